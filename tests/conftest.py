@@ -70,6 +70,14 @@ def completed_run(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
     return run(small(tmp_path_factory.mktemp("completed_run")))
 
 
+@pytest.fixture(scope="session")
+def public_run(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
+    """Like ``completed_run``, but with real public samples instead of synthetic ones."""
+    from tests.system.small import run, small
+
+    return run(small(tmp_path_factory.mktemp("public_run"), public=True))
+
+
 @pytest.fixture(autouse=True)
 def reset_logging() -> Iterator[None]:
     """Undo the logging setup of in-process CLI commands, whose stream closes with the test."""

@@ -32,7 +32,7 @@ def _own_plugins(monkeypatch: pytest.MonkeyPatch) -> None:
 def scenario_with(folder: Path, code: str) -> Path:
     """Write ``plugin.py`` and a scenario that loads it."""
     (folder / "plugin.py").write_text(code, encoding="utf-8")
-    scenario = small(folder / "runs", plugins=[str(folder / "plugin.py")])
+    scenario = small(folder / "runs", public=True, plugins=[str(folder / "plugin.py")])
     return write_scenario(folder / "s.toml", scenario)
 
 
@@ -63,7 +63,7 @@ def test_config_hash_depends_on_plugin_content_but_not_path(tmp_path: Path) -> N
         (tmp_path / name).mkdir()
         hashes.append(load_scenario(scenario_with(tmp_path / name, code)).config_hash)
     assert hashes[0] == hashes[1] != hashes[2]
-    assert small(tmp_path).config_hash not in hashes
+    assert small(tmp_path, public=True).config_hash not in hashes
 
 
 @pytest.mark.parametrize("code", ["import nothing_of_that_name", "class Half(:", None])

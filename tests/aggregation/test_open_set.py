@@ -195,7 +195,7 @@ def test_refusing_and_private_clients_send_only_probabilities(tmp_path):
         {"clients": [1], "mechanism": {"name": "hard-labels"}},
         {"clients": [2], "mechanism": {"name": "pate", "num_teachers": 2}, "epsilon": 50},
     ]
-    folder = run(small(tmp_path, clients=SHARDS, privacy={"override": override}))
+    folder = run(small(tmp_path, public=True, clients=SHARDS, privacy={"override": override}))
     sent = {(e["client"], name) for e in folder.records("ledger") for name in e["arrays"]}
     extra = {("client-3", "log_odds"), ("client-3", "class_prior")}
     assert sent == {(f"client-{index}", "probs") for index in range(4)} | extra
@@ -225,7 +225,9 @@ def test_class_of_an_excluded_or_coarse_client_is_reported(tmp_path, fields, exp
 
 
 def test_teacher_with_one_sample_per_class_is_not_left_untrained(tmp_path):
-    folder = prepare_run(small(tmp_path, privacy={"min_document_frequency": 1}), 0).client(0)
+    folder = prepare_run(
+        small(tmp_path, public=True, privacy={"min_document_frequency": 1}), 0
+    ).client(0)
     data = {"text": ["apple", "brick", "cloud", "drum", "eagle"], "label": list(range(5))}
     write_rows(folder / "private.jsonl", data)
     probs = ClassifierClient(load_client(folder)).predict(data["text"])

@@ -19,7 +19,7 @@ Run = Callable[..., RunDirectory]
 def run_small(out: Path, **changes: Any) -> RunDirectory:
     """Run one seed of a small scenario, with tables replaced by keyword."""
     defaults = {"student": {"model": "bow", "epochs": 1}, "method": [{"name": "cross-entropy"}]}
-    scenario = small(out, **defaults | changes)
+    scenario = small(out, public=True, **defaults | changes)
     with open_engine(scenario) as grid_for:
         return run_seed(scenario, 0, grid_for)
 

@@ -50,6 +50,7 @@ def audited(tmp_path_factory):
     """A completed run after ``fedkd audit``, and the output of that command."""
     scenario = small(
         tmp_path_factory.mktemp("audit"),
+        public=True,
         teacher={"model": "bow", "hidden_size": 32, "max_steps": 100},
         student={"model": "bow", "epochs": 1},
         method=[{"name": "lelp", "split_at": "server", "num_subclasses": 2}],

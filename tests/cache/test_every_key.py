@@ -192,10 +192,10 @@ def vary(key: str, folder: Path) -> tuple[Scenario, Scenario]:
     """Return two valid scenarios that differ in ``key``."""
     context = [changes for pattern, changes in CONTEXTS.items() if fnmatch(key, pattern)]
     listed = [value for pattern, value in VALUES.items() if fnmatch(key, pattern)][:1]
-    before, field = tiny(folder, *context), FIELDS[key]
+    before, field = tiny(folder, *context, public=True), FIELDS[key]
     for value in listed or [v for v in candidates(field.annotation) if v != field.default]:
         with suppress(FedkdError):
-            after = tiny(folder, *context, {key.rpartition(":")[2]: value})
+            after = tiny(folder, *context, {key.rpartition(":")[2]: value}, public=True)
             get_task(after).check(after)
             if after.model_dump() != before.model_dump():
                 return before, after
@@ -246,7 +246,7 @@ def write_matrix(file: Path, seed: int) -> None:
 
 
 def write_student(folder: Path, seed: int) -> None:
-    trained = complete(tiny(folder.parent, {"seeds": [seed], "run.baselines": False}))
+    trained = complete(tiny(folder.parent, {"seeds": [seed], "run.baselines": False}, public=True))
     shutil.copytree(trained.root / "student", folder, dirs_exist_ok=True)
 
 
@@ -273,7 +273,7 @@ FILES = {
 def test_cached_result_equals_uncached_after_changing_a_file(key, tmp_path):
     name, write, context = FILES[key]
     write(tmp_path / name, 1)
-    scenario = tiny(tmp_path, context, {key.rpartition(":")[2]: str(tmp_path / name)})
+    scenario = tiny(tmp_path, context, {key.rpartition(":")[2]: str(tmp_path / name)}, public=True)
     before = outcome(complete(scenario))
     write(tmp_path / name, 2)
     cached, uncached = cached_and_uncached(scenario)

@@ -111,7 +111,7 @@ def test_command_line_exclusions_accumulate(source, tmp_path):
     ("changes", "exclude", "fields"),
     [
         ({"teacher.epochs": 9}, [], {"key": "teacher.epochs"}),
-        (PATE, [], {"key": "privacy.epsilon"}),
+        ({"privacy": PATE["privacy"]}, [], {"key": "privacy.epsilon"}),
         ({"method": "lelp"}, [], {"code": "release_not_stored"}),
         ({"method.0.weights": "bias"}, [], {"code": "release_not_stored"}),
         ({}, ["nobody"], {"key": "exclude", "value": "nobody"}),

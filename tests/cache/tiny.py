@@ -23,13 +23,17 @@ MODEL = {"model": "bow", "epochs": 2, "num_features": 256}
 TOPIC_MODEL = {"num_topics": 3, "hidden_sizes": [4], "epochs": 1}
 TOPICS = {
     "topics": {"encoder": "lsa:4", "teacher": TOPIC_MODEL, "student": dict(TOPIC_MODEL)},
+    "data.transfer.from": "train",
     "topics.queries": "documents",
     "topics.upload.top_k": 8,
     "method": [{"name": "topics"}],
     "teacher": None,
     "student": None,
 }
-PATE = {"privacy": {"epsilon": 500.0, "mechanism": {"name": "pate", "num_teachers": 2}}}
+PATE = {
+    "data.transfer.from": "train",
+    "privacy": {"epsilon": 500.0, "mechanism": {"name": "pate", "num_teachers": 2}},
+}
 
 
 def write_data(file: Path, seed: int = 0, size: int = 150) -> str:
@@ -44,16 +48,17 @@ def write_data(file: Path, seed: int = 0, size: int = 150) -> str:
     return str(file)
 
 
-def tiny(folder: Path, *changes: dict[str, Any]) -> Scenario:
-    """Return a three-client scenario with its data in ``folder``. Changes have dotted keys."""
+def tiny(folder: Path, *changes: dict[str, Any], public: bool = False) -> Scenario:
+    """Return a three-client scenario with its data in ``folder``. Changes have dotted keys.
+
+    The transfer set is the default, a synthetic one, unless ``public`` asks for real samples.
+    """
+    origin = {"from": "train"} if public else {}
     if not (data := folder / "data.csv").exists():
         write_data(data)
     values = {
         "name": "tiny",
-        "data": {
-            "source": str(data),
-            "transfer": {"from": "train", "max_samples": 30, "num_augmented": 0},
-        },
+        "data": {"source": str(data), "transfer": origin | {"max_samples": 30}},
         "clients": {"count": 3},
         "teacher": dict(MODEL),
         "student": dict(MODEL),

@@ -35,7 +35,7 @@ JOB = "teacher.num_features=64", "privacy={epsilon=3, mechanism.name='gaussian'}
 
 
 def test_each_client_spends_its_budget_on_one_release(tmp_path):
-    run = complete(tiny(tmp_path, PRIVATE))
+    run = complete(tiny(tmp_path, PRIVATE, public=True))
     assert outcome(run)["baselines"]["teachers-mean"]["accuracy"] > 0.7
     releases = [entry for entry in run.records("ledger") if entry["kind"] != "describe"]
     assert [entry["kind"] for entry in releases] == ["class_sums"] * 3
@@ -46,7 +46,7 @@ def test_each_client_spends_its_budget_on_one_release(tmp_path):
 @pytest.mark.parametrize("name", ["gaussian", "client-gaussian"])
 def test_canary_audit_passes_but_catches_a_third_of_the_noise(tmp_path, monkeypatch, name):
     privacy = {"epsilon": 1, "mechanism": {"name": name}}
-    run = complete(tiny(tmp_path, {"privacy": privacy, "run.baselines": False}))
+    run = complete(tiny(tmp_path, {"privacy": privacy, "run.baselines": False}, public=True))
     result = audit_seed(run)
     (bounds,) = (result.epsilon[c] for c, found in result.membership.items() if "canary" in found)
     assert 0.2 < bounds.lower < bounds.upper
@@ -66,7 +66,7 @@ def test_canary_audit_passes_but_catches_a_third_of_the_noise(tmp_path, monkeypa
     ],
 )
 def test_settings_that_need_teachers_are_refused(tmp_path, key, value):
-    scenario = tiny(tmp_path, PRIVATE, {key: value})
+    scenario = tiny(tmp_path, PRIVATE, {key: value}, public=True)
     blamed = {"rounds": "rounds.count", "method.0": "privacy.mechanism"}.get(key, key)
     with raises(ScenarioError, key=blamed):
         get_task(scenario).check(scenario)
@@ -75,7 +75,7 @@ def test_settings_that_need_teachers_are_refused(tmp_path, key, value):
 def test_check_refuses_too_many_features(tmp_path, monkeypatch):
     monkeypatch.setattr("fedkd.federation.privacy.public_features.MAX_EMBEDDING_DIM", 8)
     with raises(ModelError, key="teacher.model"):
-        plan(tiny(tmp_path, PRIVATE))
+        plan(tiny(tmp_path, PRIVATE, public=True))
 
 
 class Coordinator:
@@ -151,7 +151,7 @@ def test_linear_student_on_the_same_features_is_the_prototype_head(tmp_path):
     model = {"model": "mlp", "hidden_sizes": [], "epochs": 1}
     changes = {"data.input_type": "table", "teacher": model, "student": model}
     changes["method.0.calibration"] = "none"  # It would shift the head's intercepts.
-    result = outcome(complete(tiny(tmp_path, PRIVATE, changes)))
+    result = outcome(complete(tiny(tmp_path, PRIVATE, changes, public=True)))
     head, student = result["baselines"]["teachers-mean"], result["methods"]["cross-entropy"]
     assert student["nll"] == pytest.approx(head["nll"], abs=0.01) and student["accuracy"] > 0.8
 
@@ -159,7 +159,7 @@ def test_linear_student_on_the_same_features_is_the_prototype_head(tmp_path):
 @pytest.mark.parametrize("secure", [False, True])
 def test_class_sums_work_without_dp(tmp_path, secure):
     privacy = {"statistics": [{"name": "class_sums"}], "secure_aggregation": secure}
-    plan(scenario := tiny(tmp_path, {"privacy": privacy}))
+    plan(scenario := tiny(tmp_path, {"privacy": privacy}, public=True))
     run = complete(scenario)
     assert outcome(run)["baselines"]["teachers-mean"]["accuracy"] > 0.8
     releases = [entry for entry in run.records("ledger") if entry["arrays"]]
@@ -201,6 +201,6 @@ def test_client_with_negated_sums_does_not_steer_the_classifier(tmp_path, monkey
         return reply if int(client.folder.name) else replace(reply, arrays=forged)
 
     monkeypatch.setattr(app, "release_statistic", release)
-    run = complete(tiny(tmp_path, PRIVATE))
+    run = complete(tiny(tmp_path, PRIVATE, public=True))
     assert outcome(run)["baselines"]["teachers-mean"]["accuracy"] > 0.7
     assert "clipped_statistic" in codes(run.warnings())

@@ -37,7 +37,9 @@ def prepared(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
     """A shared, read-only run directory with four untrained clients."""
     teacher = {"model": "bow", "epochs": 1}
     out = tmp_path_factory.mktemp("prepared")
-    return prepare_run(small(out, teacher=teacher, method=[{"name": "cross-entropy"}]), 0)
+    return prepare_run(
+        small(out, public=True, teacher=teacher, method=[{"name": "cross-entropy"}]), 0
+    )
 
 
 @pytest.fixture

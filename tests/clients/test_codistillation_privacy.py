@@ -105,7 +105,7 @@ def test_codistilled_non_private_teacher_is_discarded_when_switching_to_dp_sgd(d
 
 
 def test_omitting_codistill_from_allowed_requests_disables_it_without_excluding_client(tmp_path):
-    scenario = small(tmp_path, method=[{"name": "cross-entropy"}], rounds={"count": 2})
+    scenario = small(tmp_path, public=True, method=[{"name": "cross-entropy"}], rounds={"count": 2})
     allowed = ("describe", "train", "predict_transfer")
     policy = restrict_policy(
         PrivacyPolicy(allowed_requests=allowed, allow_codistillation=True), scenario

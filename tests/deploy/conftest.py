@@ -24,7 +24,7 @@ def notice_counts(notes: Sequence[str], code: str) -> list[int]:
 
 @pytest.fixture
 def scenario_file(tmp_path: Path) -> Path:
-    return write_scenario(tmp_path / "small.toml", small(tmp_path / "runs"))
+    return write_scenario(tmp_path / "small.toml", small(tmp_path / "runs", public=True))
 
 
 @pytest.fixture(scope="module")

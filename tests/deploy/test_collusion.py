@@ -84,7 +84,7 @@ def test_limit_covers_all_jobs_even_if_they_were_approved_together(tmp_path, mon
 
 def test_check_shows_and_limits_the_epsilon_under_collusion(tmp_path):
     changes = {"privacy": PRIVACY, "clients.count": 10}
-    lines = [text for _, text in make_plan(tiny(tmp_path, changes)).releases]
+    lines = [text for _, text in make_plan(tiny(tmp_path, changes, public=True)).releases]
     assert [*details(lines, "unmasked_epsilon", "epsilon")] == [worst_case(3, 4)]
     with raises(PolicyError, key="privacy.max_unmasked_epsilon"):
-        make_plan(tiny(tmp_path, changes, {"privacy.max_unmasked_epsilon": 6}))
+        make_plan(tiny(tmp_path, changes, {"privacy.max_unmasked_epsilon": 6}, public=True))

@@ -42,7 +42,9 @@ def simulate(folder, monkeypatch, num_dropped):
     monkeypatch.setattr("clients.app.release_masked", contribute)
     folder.mkdir()
     changes = {"clients.count": 10, "clients.quorum": 3, "run.max_retries": 0}
-    return complete(tiny(folder, changes, {"privacy": PRIVACY, "run.baselines": False}))
+    return complete(
+        tiny(folder, changes, {"privacy": PRIVACY, "run.baselines": False}, public=True)
+    )
 
 
 @pytest.mark.slow
@@ -116,7 +118,7 @@ def test_job_cannot_assume_less_collusion_than_the_client(tmp_path):
 
 def test_overflow_is_refused_from_public_sizes(tmp_path):
     with raises(PolicyError, code="overflow"):
-        expected_snr(tiny(tmp_path, {"privacy": PRIVACY}), [200_000] * 3, 2)
+        expected_snr(tiny(tmp_path, {"privacy": PRIVACY}, public=True), [200_000] * 3, 2)
 
 
 @pytest.mark.slow
@@ -126,7 +128,7 @@ def test_loopback_deployment(tmp_path):
         "privacy": PRIVACY | {"spare_clients": 0},
         "data.source": write_data(tmp_path / "large.csv", size=900),
     }
-    scenario = tiny(tmp_path, changes, {"data.transfer.max_samples": 150})
+    scenario = tiny(tmp_path, changes, {"data.transfer.max_samples": 150}, public=True)
     file = write_scenario(tmp_path / "private.toml", scenario)
     run = RunDirectory(run_demo(tmp_path / "demo", file, print).parent / "0")
     assert outcome(run)["baselines"]["teachers-mean"]["accuracy"] > 0.6

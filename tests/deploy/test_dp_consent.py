@@ -103,11 +103,11 @@ def test_coordinators_epsilon_is_limited_over_jobs_that_were_approved_together(t
 
 
 def test_demo_consents_only_to_what_its_job_needs(tmp_path):
-    private = small(tmp_path, privacy={"epsilon": 3})
+    private = small(tmp_path, public=True, privacy={"epsilon": 3})
     assert demo_policy(private, 0, "a") == {"epsilon": 3, "delta": 1e-5}
-    client_level = small(tmp_path, privacy={"epsilon": 3, "unit": "client"})
+    client_level = small(tmp_path, public=True, privacy={"epsilon": 3, "unit": "client"})
     assert demo_policy(client_level, 0, "a")["unit"] == "client"
-    exposed = small(tmp_path, rounds={"count": 2})
+    exposed = small(tmp_path, public=True, rounds={"count": 2})
     assert set(demo_policy(exposed, 0, "a")) == {"allow_without_dp", "allow_codistillation"}
     with raises(PolicyError, key="privacy.epsilon"):
         run_demo(tmp_path / "demo", write_scenario(tmp_path / "a.toml", exposed), print)

@@ -48,7 +48,7 @@ from tests.system.small import small, write_scenario, write_server_csv
 
 @pytest.fixture
 def simulated(tmp_path: Path) -> RunDirectory:
-    return prepare_run(small(tmp_path / "runs"), 0)
+    return prepare_run(small(tmp_path / "runs", public=True), 0)
 
 
 @pytest.fixture
@@ -67,7 +67,7 @@ def test_pretrained_teacher_path_comes_from_client_settings(
 ) -> None:
     teacher = {"model": "predictions", "path": "of/the/scenario.csv", "on_unmapped": "drop"}
     folder, file = tmp_path / "deployment", tmp_path / "pretrained.toml"
-    write_scenario(file, small(tmp_path / "runs", teacher=teacher))
+    write_scenario(file, small(tmp_path / "runs", public=True, teacher=teacher))
     init_deployment(folder, CLIENTS, "localhost", 8443, file)
     client = folder / "clients" / CLIENTS[0]
     assert "unmapped" in (client / "client.toml").read_text()
@@ -361,6 +361,6 @@ def test_adversary_is_configured_in_client_settings(deployment: Path) -> None:
 )
 def test_privacy_sweep_cannot_be_deployed(tmp_path: Path, grid: str) -> None:
     file = tmp_path / "scenario.toml"
-    file.write_text(f"{dump_scenario(small(tmp_path))}\n[sweep.grid]\n{grid}\n")
+    file.write_text(f"{dump_scenario(small(tmp_path, public=True))}\n[sweep.grid]\n{grid}\n")
     with raises(DeployError, key="sweep"):
         check_deployable(read_scenario(tmp_path / "scenario.toml"), CLIENTS)

@@ -23,6 +23,7 @@ def test_deployed_secure_aggregation_matches_simulation_and_requires_peer_keys(
     model = {"model": "bow", "epochs": 1}
     scenario = small(
         tmp_path / "runs",
+        public=True,
         seeds=[0, 1],
         privacy={"secure_aggregation": True},
         teacher=model,
@@ -53,6 +54,7 @@ def test_deployed_secure_rounds_need_every_clients_consent(tmp_path: Path) -> No
     model = {"model": "bow", "epochs": 1}
     scenario = small(
         tmp_path / "runs",
+        public=True,
         privacy={"secure_aggregation": True},
         rounds={"count": 2, "digest_epochs": 1, "revisit_epochs": 1},
         aggregation={"max_client_weight": 0.26},

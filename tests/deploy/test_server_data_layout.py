@@ -20,6 +20,7 @@ def test_deployment_matches_simulation_without_sharing_server_data(tmp_path: Pat
     model = {"model": "bow", "epochs": 1}
     scenario = small(
         tmp_path / "runs",
+        public=True,
         server={"source": str(file)},
         teacher=model,
         run={"output_dir": str(tmp_path)},

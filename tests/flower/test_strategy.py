@@ -73,7 +73,7 @@ def test_flower_strategy_soft_labels_match_distill_and_scenario_run(options, tmp
     monkeypatch.setattr(server, "train_student", record)
     clients = {"count": 3, "partition": {"by": "dirichlet", "alpha": 0.5}}
     method = [{"name": "cross-entropy"}]
-    folder = run(small(tmp_path, method=method, clients=clients, aggregation=options))
+    folder = run(small(tmp_path, public=True, method=method, clients=clients, aggregation=options))
     [(_, stored, space, setup, trained)] = calls
     probs = [stored.read(k, slice(0, stored.num_samples)) for k in range(3)]
     # The stored sizes are already capped, and so no longer whole numbers.

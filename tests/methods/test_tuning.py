@@ -102,7 +102,9 @@ def test_methods_name_the_settings_in_which_they_cannot_help(method, setting, ex
 @pytest.mark.parametrize("hidden_size", [0, 8])
 def test_check_warns_about_lelp_with_a_linear_student(hidden_size, tmp_path):
     models = {"teacher": {"hidden_size": 16}, "student": {"hidden_size": hidden_size}}
-    federation = build_federation(small(tmp_path, method=[{"name": "lelp"}], **models), 0)
+    federation = build_federation(
+        small(tmp_path, public=True, method=[{"name": "lelp"}], **models), 0
+    )
     assert ("no_hidden_layer" in codes(federation.warnings)) == (hidden_size == 0)
 
 

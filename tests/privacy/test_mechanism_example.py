@@ -24,7 +24,7 @@ def test_documented_custom_mechanism_is_applied_and_accounted(
     code, table = code_blocks(base)
     Path("noisy_label.py").write_text(code, encoding="utf-8")
     file = write_scenario(
-        Path("s.toml"), small(tmp_path / "runs", method=[{"name": "cross-entropy"}])
+        Path("s.toml"), small(tmp_path / "runs", public=True, method=[{"name": "cross-entropy"}])
     )
     text = table.replace("[privacy]", file.read_text(encoding="utf-8") + "[privacy]")
     file.write_text(text, encoding="utf-8")

@@ -226,7 +226,10 @@ def test_overrides_apply_per_client_and_privacy_table_changes_config_hash(tmp_pa
     assert privacy.for_client(0, "a").epsilon == 3
     assert privacy.for_client(1, "b").epsilon == 1
     assert privacy.for_client(2, "c").min_train_samples == 9
-    plain, private = small(tmp_path), small(tmp_path, privacy={"delta": 1e-6})
+    plain, private = (
+        small(tmp_path, public=True),
+        small(tmp_path, public=True, privacy={"delta": 1e-6}),
+    )
     assert plain.config_hash != private.config_hash
     assert plain.privacy is None
 

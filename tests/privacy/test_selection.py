@@ -36,7 +36,7 @@ BUDGET = {"privacy": {"epsilon": 3}, "teacher.hidden_size": 0}
     ],
 )
 def test_selected_mechanism_passes_the_check_and_survives_saving(tmp_path, changes, name):
-    scenario = tiny(tmp_path, BUDGET, changes)
+    scenario = tiny(tmp_path, BUDGET, changes, public=True)
     assert scenario.privacy.for_client(0, "a").mechanism.name == name
     assert ("mechanism" in dict(make_plan(scenario).releases)) == (name != "pate")
     saved = parse_scenario(tomllib.loads(dump_scenario(scenario)), "saved")
@@ -79,7 +79,7 @@ def test_client_level_budget_never_falls_back_to_record_level():
 
 
 def test_check_and_run_explain_the_selection_and_warn_of_noise(tmp_path):
-    scenario = tiny(tmp_path, BUDGET, {"privacy.epsilon": 0.1, "run.baselines": False})
+    scenario = tiny(tmp_path, BUDGET, {"privacy.epsilon": 0.1, "run.baselines": False}, public=True)
     (result,) = load_results(complete(scenario).root)
     assert scenario.privacy.selection in describe_leakage([result])
     warnings = make_plan(scenario).warnings

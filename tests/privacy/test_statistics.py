@@ -43,7 +43,7 @@ def declared():
 def simulate(folder, changes=None, **privacy):
     settings = {"plugins": [PLUGIN], "run.baselines": False, "run.max_retries": 0}
     privacy = {"privacy": {"statistics": LISTED, **privacy}}
-    return complete(tiny(folder, settings, privacy, changes or {}))
+    return complete(tiny(folder, settings, privacy, changes or {}, public=True))
 
 
 def total(run):
@@ -83,9 +83,12 @@ def test_two_statistics_share_the_budget_and_get_its_noise(tmp_path, secure, num
 
 def test_check_describes_the_statistic_and_topic_models_refuse_it(tmp_path, declared):
     settings = {"plugins": [PLUGIN], "privacy": {"statistics": LISTED}}
-    assert any(declared.reveals in text for _, text in make_plan(tiny(tmp_path, settings)).releases)
+    assert any(
+        declared.reveals in text
+        for _, text in make_plan(tiny(tmp_path, settings, public=True)).releases
+    )
     with raises(FedkdError, key="privacy.statistics"):
-        make_plan(tiny(tmp_path, settings, TOPICS))
+        make_plan(tiny(tmp_path, settings, TOPICS, public=True))
 
 
 def test_client_level_encoding_bounds_any_dataset(declared):
@@ -159,7 +162,7 @@ def test_client_level_norm_limit_does_not_grow_with_the_size(tmp_path, monkeypat
 def test_dropout_between_two_masked_statistics_does_not_waste_the_budget(tmp_path):
     privacy = {"statistics": LISTED, "epsilon": 4, "secure_aggregation": True}
     changes = {"clients.count": 5, "clients.quorum": 3, "run.max_retries": 0, "privacy": privacy}
-    scenario = tiny(tmp_path, changes, {"plugins": [PLUGIN], "run.baselines": False})
+    scenario = tiny(tmp_path, changes, {"plugins": [PLUGIN], "run.baselines": False}, public=True)
     run = run_scenario(scenario, client_app=DropoutClients({(0, "query.secagg_masked"): 1}))
     left_out = [event["left_out"] for event in events(run, event="secure aggregation")]
     assert left_out == [[], ["client-0"]]
@@ -188,7 +191,7 @@ def test_policy_that_lists_statistics_refuses_others():
 @pytest.mark.parametrize("names", [["masked"], ["label_counts"] * 2, ["unknown"]])
 def test_reserved_repeated_and_unknown_names_are_refused(tmp_path, names):
     with pytest.raises(ScenarioError):
-        tiny(tmp_path, {"privacy": {"statistics": [{"name": name} for name in names]}})
+        tiny(tmp_path, {"privacy": {"statistics": [{"name": name} for name in names]}}, public=True)
 
 
 @pytest.mark.slow

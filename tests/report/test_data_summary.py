@@ -58,5 +58,5 @@ def test_summary_of_texts_has_classes_but_no_words(tmp_path):
     assert Page(html).tags.count("table") == 1
 
 
-def test_run_with_public_samples_has_no_summary(completed_run):
-    assert not section(completed_run)
+def test_run_with_public_samples_has_no_summary(public_run):
+    assert not section(public_run)

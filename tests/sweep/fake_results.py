@@ -59,7 +59,7 @@ def write_fake_privacy_page(folder: Path, clients: Sequence[str]) -> Path:
         {"none": None, "dp-sgd": "record", "pate": "client"}.items()
     ):
         values = {"privacy": {"mechanism": {"name": name}}}
-        trial = Trial(values, small(folder, seeds=results.seeds, **values))
+        trial = Trial(values, small(folder, public=True, seeds=results.seeds, **values))
         write_fake_run(
             trial.scenario.folder(), seeds=results.seeds, clients=clients, rows=120 - 30 * index
         )

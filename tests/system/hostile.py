@@ -181,6 +181,11 @@ FOLLOW_UPS: Mapping[str, Corruption] = {
 }
 CLASSIFICATION: Table = {
     "describe": DESCRIPTIONS,
+    "words": {"garbled word sketch": edit_array(set_first(7), "sketch")},
+    "text_statistics": {
+        "NaN word counts": edit_array(lambda counts: counts * np.nan, "counts"),
+        "missing word counts": edit_array(lambda counts: counts[1:], "counts"),
+    },
     "train": TRAIN_METRICS,
     "predict": PREDICTIONS,
     "further": FOLLOW_UPS,

@@ -39,18 +39,20 @@ MIXED_TEACHERS = {
 }
 
 
-def small(out: Path, *, chunk_size: int = 500, **changes: Any) -> Scenario:
+def small(out: Path, *, public: bool = False, chunk_size: int = 500, **changes: Any) -> Scenario:
     """Return a four-client scenario on generated data. ``changes`` replace entire tables.
 
     It has 150 transfer and 1,000 test samples. Smaller chunks make a run several times slower.
+    The transfer set is the default, a synthetic one, unless ``public`` asks for real samples.
     """
+    origin = {"from": "train"} if public else {}
     values: dict[str, Any] = {
         "name": "small",
         "seeds": [0],
         "data": {
             "source": "generated:moods",
             "domain_column": "domain",
-            "transfer": {"from": "train", "max_samples": 150, "num_augmented": 0},
+            "transfer": origin | {"max_samples": 150},
             "max_samples": 800,
         },
         "labels": {"geometry": "coordinates"},

@@ -14,7 +14,7 @@ from fedkd.app.report.results import load_results
 from fedkd.app.report.sections.client_evaluation import client_evaluation_section
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import PolicyError, ScenarioError
-from fedkd.federation.protocol.messages import metrics_content
+from fedkd.federation.protocol.messages import metrics_content, parse_request
 from fedkd.federation.run_directory import RunDirectory
 from tests.errors import raises
 from tests.system.small import PowerCutError, run, same_result, small
@@ -62,6 +62,7 @@ def restricted_run(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
     return run(
         small(
             tmp_path_factory.mktemp("restricted"),
+            public=True,
             clients=CLIENTS,
             teacher=teacher,
             privacy={"override": override},
@@ -94,16 +95,19 @@ def test_report_names_clients_without_metrics(restricted_run):
 
 @pytest.mark.slow
 def test_evaluation_survives_client_errors_invalid_metrics_and_server_crash(tmp_path):
+    def is_evaluation(message: Message) -> bool:
+        return str(parse_request(message.content)["request_id"]).startswith("evaluation/")
+
     def faulty_app(message: Message, context: Context) -> Message:
         request = message.metadata.message_type, context.node_config["partition-id"]
         if request == ("query.send_student", 3):
             raise RuntimeError("the disk is full")
-        if request == ("query.statistic", 2):
+        if is_evaluation(message) and context.node_config["partition-id"] == 2:
             return Message(metrics_content({"accuracy": 7.0}), reply_to=message)
         return app(message, context)
 
     def crash(direction: str, message: Message, data: bytes) -> None:
-        if message.metadata.message_type == "query.statistic":
+        if direction == "down" and is_evaluation(message):
             raise PowerCutError
 
     scenario = small(tmp_path, clients=CLIENTS, method=[{"name": "cross-entropy"}])
@@ -140,7 +144,7 @@ def test_private_evaluation_is_noisy_and_charged_to_the_budget(secure, tmp_path)
     assert 0 < abs(error) < 2 * evaluation["noise_errors"]["accuracy"] < 0.1
     charged = [e for e in folder.records("ledger") if e["client"] == "food" and e["epsilon_spent"]]
     spent = {entry["kind"]: entry["epsilon_spent"] for entry in charged}
-    assert spent["class_sums"] < 6 and 7.5 < spent["evaluation"] <= 8
+    assert spent["hashed_words"] < 6 and 7.5 < spent["evaluation"] <= 8
     assert "±" in client_evaluation_section(load_results(folder.root.parent))
 
 

@@ -21,7 +21,7 @@ def test_quantized_encoding_reduces_traffic_and_preserves_accuracy(
     for client in read_json(folder.result)["clients"]:
         stored = np.load(folder.transfer_predictions / client / "probs.npy", mmap_mode="r").dtype
         assert stored.names == names and (names or stored == np.uint8)
-    released = [entry["processing"] for entry in folder.records("ledger") if entry["row_range"]]
+    released = [e["processing"] for e in folder.records("ledger") if e["kind"] == "probabilities"]
     assert set(released) == {describe_encoding("none", encoding, 3, 7)} != {"none"}
     baseline, quantized = read_json(completed_run.result), read_json(folder.result)
     for client, counts in quantized["bytes"].items():

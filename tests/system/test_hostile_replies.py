@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 from flwr.app import RecordDict
 
-from fedkd._utils.files import read_json
 from fedkd.app.scenario.config import Scenario
 from fedkd.federation.protocol.messages import release_content
 from fedkd.federation.protocol.release import Release
@@ -32,7 +31,7 @@ BOW = {"model": "bow", "hidden_size": 16, "epochs": 3}
 RUN = {"chunk_size": 64, "backoff": 0.0, "max_retries": 40}
 
 
-def classifiers(out: Path, **changes: Any) -> Scenario:
+def classifiers(out: Path) -> Scenario:
     return small(
         out,
         clients={"count": 4, "partition": {"by": "domain"}, "quorum": 3},
@@ -41,34 +40,32 @@ def classifiers(out: Path, **changes: Any) -> Scenario:
         method=[{"name": "cross-entropy"}, {"name": "lelp", "num_subclasses": 3}],
         release={"encoding": "float32"},
         run=RUN | {"output_dir": str(out)},
-        **changes,
     )
 
 
-def topic_models(out: Path, **changes: Any) -> Scenario:
+def topic_models(out: Path) -> Scenario:
     clients = {"count": 4, "partition": {"by": "dirichlet", "alpha": 0.5}, "quorum": 3}
-    return small_topics(out, clients=clients, run=RUN | {"output_dir": str(out)}, **changes)
+    return small_topics(out, clients=clients, run=RUN | {"output_dir": str(out)})
 
 
-def secure_aggregation(out: Path, **changes: Any) -> Scenario:
+def secure_aggregation(out: Path) -> Scenario:
     return small(
         out,
         clients={"count": 5, "partition": {"by": "dirichlet", "alpha": 0.5}, "quorum": 4},
         privacy={"secure_aggregation": True},
         method=[{"name": "cross-entropy"}],
         run=RUN | {"output_dir": str(out)},
-        **changes,
     )
 
 
-def test_malicious_client_reply_cases_have_65_distinct_names():
+def test_malicious_client_reply_cases_have_68_distinct_names():
     names = [
         n
         for table in (CLASSIFICATION, TOPICS, SECURE_AGGREGATION)
         for r in table.values()
         for n in r
     ]
-    assert len(names) == len(set(names)) == 65
+    assert len(names) == len(set(names)) == 68
 
 
 def test_hostile_predictions_do_not_block_storing_valid_ones(tmp_path):
@@ -115,8 +112,8 @@ def test_hostile_replies_are_logged_and_equivalent_to_dropout(
         expected = "BudgetError" if name == "fake budget refusal" else "ReleaseError"
         assert failure["error"] == expected, (name, failure)
         assert failure["reason"].isprintable() and len(failure["reason"]) < 1100, name
-    second = list(read_json(attacked.root / "federation.json")["clients"])[1]
-    faults = {"rate": 1.0, "kinds": ["drop"], "stages": ["predict"], "clients": [second]}
-    silenced = scenario(tmp_path / "silenced", faults=faults)
+    silenced = scenario(tmp_path / "silenced")
     no_retries = silenced.run.model_copy(update={"max_retries": 0})
-    assert same_result(attacked, run(silenced.model_copy(update={"run": no_retries})))
+    dropout = HostileClients({}, failing_stage)  # Without malicious replies, client 1 only crashes.
+    expected = run(silenced.model_copy(update={"run": no_retries}), client_app=dropout)
+    assert same_result(attacked, expected)

@@ -20,11 +20,12 @@ def count_prediction_messages(folder: RunDirectory) -> int:
     return sum(record.get("kind") == "query.predict" for record in folder.records("wire"))
 
 
-# Eight messages each: description, training, every transfer and test chunk, and evaluation.
-SLOW = [pytest.param(message, marks=pytest.mark.slow) for message in (5, 12, 17, 36)]
+# Eight messages each: description, words, word counts, generator, training, the transfer chunk,
+# two test chunks, and evaluation.
+SLOW = [pytest.param(message, marks=pytest.mark.slow) for message in (12, 21, 29, 36, 41, 60)]
 
 
-@pytest.mark.parametrize("message", [0, 44, *SLOW])
+@pytest.mark.parametrize("message", [0, 68, *SLOW])
 def test_run_resumes_after_server_crash_between_messages(message, completed_run, tmp_path):
     scenario = small(tmp_path)
     with pytest.raises(PowerCutError):
@@ -61,7 +62,7 @@ def chunked_run(tmp_path_factory) -> RunDirectory:
 def test_run_resumes_after_server_crash_between_transfer_chunks(chunked_run, tmp_path):
     scenario = small(tmp_path, chunk_size=64)
     with pytest.raises(PowerCutError):
-        run(scenario, tap=power_cut(25))
+        run(scenario, tap=power_cut(49))
     assert same_result(chunked_run, run(scenario))
 
 

@@ -61,7 +61,7 @@ FOLLOW_UP_FIELDS = {
 
 def lelp_scenario(out: Path, **changes):
     values = {"teacher": BOW, "student": BOW, "method": METHODS, "labels": {"geometry": "onehot"}}
-    return small(out, **(values | changes))
+    return small(out, public=True, **(values | changes))
 
 
 @pytest.fixture(scope="module")

@@ -76,6 +76,7 @@ def test_endpoint_outage_drops_only_its_client_and_leaks_no_private_text(tmp_pat
         endpoint = {"model": "endpoint", "url": server.url, "name": "m", "backoff": 0.001}
         scenario = small(
             tmp_path,
+            public=True,
             teacher={"epochs": 1, "override": [{"clients": [1], "max_retries": 1} | endpoint]},
             clients={"count": 4, "partition": {"by": "domain"}, "quorum": 3},
             method=[{"name": "cross-entropy"}],

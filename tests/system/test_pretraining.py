@@ -24,7 +24,9 @@ def pretraining_scenario(out: Path, **changes: Any) -> Scenario:
     server = SERVER | {"source": str(write_server_csv(out.parent / "server.csv"))}
     privacy = {"override": [{"clients": ["work"], "allow_pretraining": False}]}
     method = [{"name": "cross-entropy"}]
-    return small(out, **{"server": server, "privacy": privacy, "method": method} | changes)
+    return small(
+        out, public=True, **{"server": server, "privacy": privacy, "method": method} | changes
+    )
 
 
 @pytest.fixture(scope="module")
@@ -38,8 +40,8 @@ def accuracies(folder: RunDirectory) -> dict[str, float]:
     return {name: r["accuracy"] for name, r in baselines.items() if name.startswith("teacher/")}
 
 
-def test_pretraining_improves_teachers_unless_client_opts_out(pretrained_run, completed_run):
-    before, after = accuracies(completed_run), accuracies(pretrained_run)
+def test_pretraining_improves_teachers_unless_client_opts_out(pretrained_run, public_run):
+    before, after = accuracies(public_run), accuracies(pretrained_run)
     assert after.pop("teacher/work") == before.pop("teacher/work")
     assert all(after[name] > before[name] + 0.05 for name in before)
     assert events(pretrained_run, code="pretraining_skipped", clients=["work"])

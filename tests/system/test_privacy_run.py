@@ -42,6 +42,7 @@ def budget_scenario(out: Path) -> Scenario:
     noise = calibrate_noise(lambda s: PrivacyEvent("gaussian", s / 2**0.5, 100), BUDGET, DELTA)
     return small(
         out,
+        public=True,
         chunk_size=64,
         clients={"count": 4, "partition": {"by": "domain"}, "quorum": 3},
         teacher=QUICK,
@@ -119,7 +120,12 @@ def test_clients_send_only_predictions_and_metrics_under_every_mechanism(tmp_pat
     messages: list[tuple[str, str, bytes]] = []
     overrides = [{"clients": [i], "mechanism": spec} for i, spec in enumerate(mechanisms)]
     scenario = small(
-        tmp_path, teacher=QUICK, student=QUICK, method=ONE_METHOD, privacy={"override": overrides}
+        tmp_path,
+        public=True,
+        teacher=QUICK,
+        student=QUICK,
+        method=ONE_METHOD,
+        privacy={"override": overrides},
     )
     finished = run_scenario(
         scenario,
@@ -169,7 +175,7 @@ def test_check_command_prints_guarantees_and_rejects_large_delta(tmp_path):
         "mechanism": {"name": "pate", "num_teachers": 2},
         "override": [{"clients": [1], "epsilon": 1}],
     }
-    scenario = small(tmp_path, chunk_size=64, privacy=privacy)
+    scenario = small(tmp_path, public=True, chunk_size=64, privacy=privacy)
     file = write_scenario(tmp_path / "noisy.toml", scenario)
     printed = CliRunner().invoke(app, ["check", str(file)])
     assert printed.exit_code == 0
@@ -207,7 +213,9 @@ def test_ledger_command_detects_modified_and_missing_entries(budget_run):
 
 @pytest.mark.slow
 def test_privacy_sweep_reports_utility_epsilon_and_leakage(tmp_path):
-    scenario = small(tmp_path, seeds=[0, 1], teacher=QUICK, student=QUICK, method=ONE_METHOD)
+    scenario = small(
+        tmp_path, public=True, seeds=[0, 1], teacher=QUICK, student=QUICK, method=ONE_METHOD
+    )
     grid = "privacy=[{}, {epsilon=3, mechanism={name='dp-sgd', steps=4}}]"
     plan = plan_sweep(write_scenario(tmp_path / "small.toml", scenario), grid=[grid])
     page = run_sweep(plan).folder / "report.html"

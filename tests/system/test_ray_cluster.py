@@ -115,7 +115,7 @@ def no_training_in_driver():
 
 def with_plugin(out: Path, signals: Path, overrides: list[str], **tables):
     (out / "plugin.py").write_text(f"{PLUGIN}\nSIGNALS = Path({str(signals)!r})")
-    scenario = small(out, plugins=[str(out / "plugin.py")], method=METHOD, **tables)
+    scenario = small(out, public=True, plugins=[str(out / "plugin.py")], method=METHOD, **tables)
     return load_scenario(write_scenario(out / "s.toml", scenario), overrides)
 
 
@@ -140,7 +140,7 @@ def test_workers_get_a_gpu_and_exchange_files_with_the_driver(cluster, out):
     def move(folder: Path, name: str):
         return (folder / "old").rename(folder / "new"), Path(name).exists(), ray.get_gpu_ids()
 
-    with open_engine(small(out, run=options(out))):
+    with open_engine(small(out, public=True, run=options(out))):
         [(file, visible, gpus)] = run_tasks([Task(move, (out, str(out)), writes=[out])])
     assert list(out.iterdir()) == [file] and file.read_bytes() == data
     assert len(gpus) == 1 and visible == (not cluster.isolation)
@@ -156,13 +156,21 @@ def test_file_transfers_do_not_oversubscribe_the_nodes(out):
 def test_worker_with_other_source_code_is_rejected(out, monkeypatch):
     monkeypatch.setattr(ray_engine, "code_hash", lambda: "other")
     with raises(EngineError, code="version_mismatch"):
-        run(small(out, run=options(out)))
+        run(small(out, public=True, run=options(out)))
 
 
 def rounds(out: Path, run):
     server = {"max_samples": 100, "use_as_teacher": False, "pretrain_teachers": True}
     clients = {"count": 2, "evaluate_student": True}
-    return small(out, method=METHOD, rounds={"count": 2}, server=server, clients=clients, run=run)
+    return small(
+        out,
+        public=True,
+        method=METHOD,
+        rounds={"count": 2},
+        server=server,
+        clients=clients,
+        run=run,
+    )
 
 
 def topics(out: Path, run):
@@ -174,13 +182,13 @@ def word_queries(out: Path, run):
 
 
 def secure_aggregation(out: Path, run):
-    return small(out, method=METHOD, privacy={"secure_aggregation": True}, run=run)
+    return small(out, public=True, method=METHOD, privacy={"secure_aggregation": True}, run=run)
 
 
 def local_model(out: Path, settings):
-    saved = run(small(out, method=METHOD)).student("cross-entropy")
+    saved = run(small(out, public=True, method=METHOD)).student("cross-entropy")
     teacher = {"model": "frozen", "name": str(saved)}
-    return small(out, method=METHOD, teacher=teacher, run=settings)
+    return small(out, public=True, method=METHOD, teacher=teacher, run=settings)
 
 
 def tables(out: Path, run):
@@ -240,7 +248,7 @@ def test_mixed_teachers_encoder_student_and_fedavg_match_inline_backend(out):
 
 def test_concurrent_sweep_trials_train_each_teacher_once(out, monkeypatch):
     monkeypatch.setenv("FEDKD_CACHE", str(out / "cache"))
-    scenario = small(out, method=METHOD, run=options(out, baselines=False))
+    scenario = small(out, public=True, method=METHOD, run=options(out, baselines=False))
     plan = plan_sweep(write_scenario(out / "s.toml", scenario), grid=["student.epochs=[1,2,3]"])
     with no_training_in_driver():
         run_sweep(plan)
@@ -299,7 +307,9 @@ def test_guide_command_runs_on_the_cluster(line, cluster, tmp_path, monkeypatch)
         cluster.add_worker()
     # The GPU only exists on the cluster, so a local Ray instance would refuse this scenario.
     settings = options(tmp_path, "inline", baselines=False)
-    write_scenario(tmp_path / "scenario.toml", small(tmp_path, method=METHOD, run=settings))
+    write_scenario(
+        tmp_path / "scenario.toml", small(tmp_path, public=True, method=METHOD, run=settings)
+    )
     results = tmp_path / "inline" if line == RUN else cluster.driver_dir / "runs"
     if line == SUBMIT and not HAS_JOB_SERVER:  # Run the entry point as the job server would.
         monkeypatch.setenv("RAY_ADDRESS", f"127.0.0.1:{cluster.port}")

@@ -79,7 +79,7 @@ def all_workers(folder: Path, count: int = NUM_SLOTS) -> set[tuple[int, str]]:
 def test_whole_run_starts_one_process_per_slot_and_matches_inline_backend(tmp_path):
     def scenario(backend, **run):
         run |= {"output_dir": str(tmp_path / backend), "backend": backend, "deterministic": True}
-        return small(tmp_path, method=[{"name": "cross-entropy"}], run=run)
+        return small(tmp_path, public=True, method=[{"name": "cross-entropy"}], run=run)
 
     before = all_workers(tmp_path / "before")
     assert {gpu for _, gpu in before} == {"0", "1"}

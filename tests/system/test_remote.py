@@ -111,9 +111,11 @@ def test_unapproved_job_waits_and_an_interrupt_cancels_it(deployment, tmp_path):
         raise KeyboardInterrupt
 
     with raises(DeployError, key="clients.count"):
-        deployment.queue.submit(small(tmp_path, clients={"count": 4}))
+        deployment.queue.submit(small(tmp_path, public=True, clients={"count": 4}))
     with pytest.raises(KeyboardInterrupt):
-        run_remote(small(tmp_path, clients=CLIENTS), **vars(deployment.queue), log=interrupt)
+        run_remote(
+            small(tmp_path, public=True, clients=CLIENTS), **vars(deployment.queue), log=interrupt
+        )
     with raises(DeployError, code="run_failed"):
         deployment.queue.wait(deployment.queue.jobs()[0].id, print)
     assert not list(deployment.server.parent.rglob("ledger.jsonl"))
@@ -127,6 +129,7 @@ def test_mixed_teachers_match_inline_and_private_data_stays_in_place(deployment,
         deployment,
         small(
             tmp_path,
+            public=True,
             clients=CLIENTS,
             teacher=teacher,
             server=server,
@@ -152,6 +155,7 @@ def test_rounds_pretraining_and_federated_evaluation_match_inline(deployment, tm
     server = {"use_as_teacher": False, "warm_start": False, "pretrain_teachers": True}
     scenario = small(
         tmp_path,
+        public=True,
         method=[{"name": "cross-entropy"}],
         rounds={"count": 3},
         clients=CLIENTS | {"evaluate_student": True},
@@ -183,7 +187,9 @@ def kill_and_restart(folder):
 @pytest.mark.parametrize("seconds", [3, pytest.param(100, marks=pytest.mark.soak)])
 @pytest.mark.slow
 def test_job_survives_kills_and_a_link_cut_without_resubmission(deployment, tmp_path, seconds):
-    scenario = small(tmp_path, clients=CLIENTS, run={"output_dir": str(tmp_path), "max_retries": 0})
+    scenario = small(
+        tmp_path, public=True, clients=CLIENTS, run={"output_dir": str(tmp_path), "max_retries": 0}
+    )
     deployment.imitate(scenario, inline := run(scenario))
     server, client = deployment.server, deployment.clients[0]
     (client / "hold.py").write_text(HOLD_TRAINING)

@@ -32,7 +32,7 @@ METHODS = [{"name": "cross-entropy"}]
 
 
 def rounds_scenario(out, rounds: dict[str, Any], **changes: Any):
-    return small(out, method=METHODS, rounds=rounds, **changes)
+    return small(out, public=True, method=METHODS, rounds=rounds, **changes)
 
 
 def round_history(folder: RunDirectory) -> list[Any]:
@@ -305,4 +305,4 @@ def test_early_stopping_follows_the_likelihood_of_the_server_validation_set(tmp_
 )
 def test_plan_rejects_settings_incompatible_with_rounds(changes, error, key, tmp_path):
     with raises(error, key=key):
-        make_plan(small(tmp_path, **{"method": METHODS} | changes))
+        make_plan(small(tmp_path, public=True, **{"method": METHODS} | changes))

@@ -22,6 +22,7 @@ def three_rounds(out: Path) -> Scenario:
     """
     return small(
         out,
+        public=True,
         method=[{"name": "cross-entropy"}],
         rounds={"count": 3},
         clients={"count": 4, "partition": {"by": "domain"}, "evaluate_student": True},

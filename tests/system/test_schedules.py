@@ -33,6 +33,7 @@ SCHEDULES = 200
 def scenario(out: Path) -> Scenario:
     return small(
         out,
+        public=True,
         clients={"count": 4, "partition": {"by": "domain"}, "quorum": 1},
         method=[{"name": "knot", "weights": "bias"}],
         run={"output_dir": str(out), "chunk_size": 128, "backoff": 0.0},

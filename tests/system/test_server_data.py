@@ -29,7 +29,7 @@ def run_with_validation(folder: Path, extra: Sequence[tuple[str, str]] = ()) -> 
         "select_on_validation": True,
     }
     method = [{"name": "knot"}, {"name": "kd"}]
-    return run(small(folder / "runs", server=server, method=method))
+    return run(small(folder / "runs", public=True, server=server, method=method))
 
 
 @pytest.fixture(scope="module")
@@ -44,7 +44,9 @@ def pretrained(tmp_path_factory: pytest.TempPathFactory) -> tuple[RunDirectory, 
     folder, recorder = tmp_path_factory.mktemp("server"), Recorder()
     server = {"source": str(write_server_csv(folder / "server.csv")), "select_on_validation": True}
     method = [{"name": "kd"}]
-    return run(small(folder / "runs", server=server, method=method), tap=recorder), recorder
+    return run(
+        small(folder / "runs", public=True, server=server, method=method), tap=recorder
+    ), recorder
 
 
 def test_test_samples_in_server_data_do_not_affect_results(validated_run, tmp_path):
@@ -69,7 +71,7 @@ def test_calibration_on_server_data_lowers_nll_and_ece(tmp_path):
         [{"name": "kd"}, {"name": "knot"}],
     )
     before, after = (
-        run(small(tmp_path / str(calibrate), server=server, method=method))
+        run(small(tmp_path / str(calibrate), public=True, server=server, method=method))
         for calibrate in (False, True)
         for server in [{"source": server_data, "use_as_teacher": False, "calibrate": calibrate}]
     )
@@ -88,7 +90,7 @@ def test_calibration_failure_warns_and_run_completes(tmp_path, monkeypatch):
 
     monkeypatch.setattr("fedkd.methods.training.apply_calibration", fail)
     server = {"source": str(write_server_csv(tmp_path / "server.csv")), "use_as_teacher": False}
-    folder = run(small(tmp_path / "runs", server=server, method=[{"name": "kd"}]))
+    folder = run(small(tmp_path / "runs", public=True, server=server, method=[{"name": "kd"}]))
     assert events(folder, code="calibration_failed", method="kd")
 
 
@@ -102,7 +104,9 @@ def test_calibrating_the_student_does_not_affect_its_training_in_later_rounds(tm
             "warm_start": False,
             "calibrate": calibrate,
         }
-        folder = run(small(tmp_path / str(calibrate), server=server, rounds={"count": 2}))
+        folder = run(
+            small(tmp_path / str(calibrate), public=True, server=server, rounds={"count": 2})
+        )
         undo = Calibration.load(folder.student("cross-entropy")).inverse()
         with np.load(folder.predictions_file) as arrays:
             uncalibrated = undo.apply(arrays["probs/cross-entropy"].astype(np.float64))
@@ -110,18 +114,18 @@ def test_calibrating_the_student_does_not_affect_its_training_in_later_rounds(tm
     assert accuracies[0] == pytest.approx(accuracies[1], abs=0.003)
 
 
-def test_teacher_trained_on_the_server_sends_no_data_to_clients(pretrained, completed_run):
+def test_teacher_trained_on_the_server_sends_no_data_to_clients(pretrained, public_run):
     folder, recorder = pretrained
     server_data = ServerDataset.read(folder.server)
     assert len(server_data.validation) == 75
     sent = b"".join(data for *_, data in recorder.messages)
     assert b"indeed" not in sent
     assert sorted(read_json(folder.result)["bytes"]) == sorted(
-        read_json(completed_run.result)["bytes"]
+        read_json(public_run.result)["bytes"]
     )
     assert not list(folder.root.rglob("server/ledger*"))
     for client in read_json(folder.result)["clients"]:
-        expected = completed_run.transfer_predictions / client / "probs.npy"
+        expected = public_run.transfer_predictions / client / "probs.npy"
         assert (
             folder.transfer_predictions / client / "probs.npy"
         ).read_bytes() == expected.read_bytes()
@@ -131,12 +135,12 @@ def test_student_is_warm_started_from_saved_model_trained_on_server_data(tmp_pat
     """With a negligible learning rate, the student must reproduce the server model exactly."""
     server: dict[str, Any] = {"max_samples": 200, "use_as_teacher": False, "calibrate": False}
     student = {"model": "bow", "epochs": 4}
-    first = run(small(tmp_path / "one", server=server, student=student))
+    first = run(small(tmp_path / "one", public=True, server=server, student=student))
     frozen = student | {"learning_rate": 1e-30}
     # Tuning the temperature and calibration would both rescale the student.
     method = [{"name": "knot", "display_name": "knot", "temperature": 1, "calibration": "none"}]
     server["model_path"] = str(first.server / "model")
-    folder = run(small(tmp_path / "two", server=server, student=frozen, method=method))
+    folder = run(small(tmp_path / "two", public=True, server=server, student=frozen, method=method))
     with np.load(folder.predictions_file) as arrays:
         assert np.array_equal(arrays["probs/server-model"], arrays["probs/knot"])
     assert read_json(folder.result)["baselines"]["server-model"]["accuracy"] > 0.4
@@ -163,19 +167,19 @@ def test_best_validation_loss_is_at_most_initial_loss(pretrained):
 )
 def test_plan_rejects_invalid_server_settings(tmp_path, tables, error, key):
     with raises(error, key=key):
-        make_plan(small(tmp_path, **{"server": {"max_samples": 100}} | tables))
+        make_plan(small(tmp_path, public=True, **{"server": {"max_samples": 100}} | tables))
 
 
-def test_plan_rejects_server_checkpoint_with_wrong_architecture_or_classes(completed_run, tmp_path):
-    server = {"max_samples": 100, "model_path": str(completed_run.student("cross-entropy"))}
+def test_plan_rejects_server_checkpoint_with_wrong_architecture_or_classes(public_run, tmp_path):
+    server = {"max_samples": 100, "model_path": str(public_run.student("cross-entropy"))}
     with raises(ModelError, key="server.model_path", code="model_type_mismatch"):
-        make_plan(small(tmp_path, server=server, student={"model": "transformer"}))
+        make_plan(small(tmp_path, public=True, server=server, student={"model": "transformer"}))
     student = {"model": "bow", "hidden_size": 8}
-    make_plan(small(tmp_path, server=server, student=student))
+    make_plan(small(tmp_path, public=True, server=server, student=student))
     clients = {"count": 4, "partition": {"by": "domain"}, "evaluate_student": True}
-    make_plan(small(tmp_path, server=server, clients=clients))
+    make_plan(small(tmp_path, public=True, server=server, clients=clients))
     with raises(ModelError, key="server.model_path", code="architecture_mismatch"):
-        make_plan(small(tmp_path, server=server, clients=clients, student=student))
+        make_plan(small(tmp_path, public=True, server=server, clients=clients, student=student))
     labels = {"keep": ["joy", "anger", "sadness"]}
     with raises(ModelError, key="server.model_path", code="class_mismatch"):
-        make_plan(small(tmp_path, server=server, labels=labels))
+        make_plan(small(tmp_path, public=True, server=server, labels=labels))

@@ -47,7 +47,7 @@ def test_heterogeneous_teachers_distill_into_transformers_compatible_student(ber
     }
     student = {"model": "transformer", "epochs": 2, **TINY}
     method = [{"name": "knot", "weights": "norm"}, {"name": "cross-entropy"}]
-    scenario = small(tmp_path, teacher=teacher, student=student, method=method)
+    scenario = small(tmp_path, public=True, teacher=teacher, student=student, method=method)
     folder = run(scenario)
     result = read_json(folder.result)
     kinds = [client["teacher"] for client in result["clients"].values()]
@@ -77,7 +77,7 @@ def test_public_texts_are_embedded_once_across_server_clients_and_seeds(
 
     monkeypatch.setattr(SentenceEncoder, "embed_batch_invariant", count)
     model = {"model": "encoder", "name": bert, "hidden_size": 0, "max_steps": 1}
-    scenario = small(tmp_path, teacher=model, student=model, seeds=[0, 1])
+    scenario = small(tmp_path, public=True, teacher=model, student=model, seeds=[0, 1])
     cached: set[str] = set()
     for seed in scenario.seeds:
         folder = prepare_run(scenario, seed)
@@ -98,7 +98,8 @@ def test_public_texts_are_embedded_once_across_server_clients_and_seeds(
 def test_encoder_and_transformer_students_are_deterministic(student, bert, tmp_path):
     model = {"model": student, "epochs": 2} | ({"name": bert} if student == "encoder" else TINY)
     runs = [
-        run(small(tmp_path / str(i), student=model, method=[{"name": "knot"}])) for i in range(2)
+        run(small(tmp_path / str(i), public=True, student=model, method=[{"name": "knot"}]))
+        for i in range(2)
     ]
     hashes = [read_json(run.result)["hashes"] for run in runs]
     assert hashes[0] == hashes[1]
@@ -107,7 +108,7 @@ def test_encoder_and_transformer_students_are_deterministic(student, bert, tmp_p
 def test_missing_tokenizer_is_rejected_before_writing_client_data(bert, tmp_path):
     copy = tmp_path / "model"
     shutil.copytree(bert, copy, ignore=shutil.ignore_patterns("tokenizer*"))
-    scenario = small(tmp_path, teacher={"model": "encoder", "name": str(copy)})
+    scenario = small(tmp_path, public=True, teacher={"model": "encoder", "name": str(copy)})
     with raises(ModelError, key="teacher.name", value=str(copy)):
         run_scenario(scenario)
     assert not list(scenario.folder().rglob("private.jsonl"))
@@ -180,9 +181,9 @@ def test_single_class_and_tiny_clients_participate_with_warnings(tmp_path):
 )
 def test_invalid_scenario_is_rejected_before_writing_client_data(changes, error, key, tmp_path):
     with raises(error, key=key):
-        make_plan(small(tmp_path, **changes))
+        make_plan(small(tmp_path, public=True, **changes))
     with raises(error, key=key):
-        run_scenario(small(tmp_path, **changes))
+        run_scenario(small(tmp_path, public=True, **changes))
     assert not list(tmp_path.rglob("private.jsonl"))
 
 
