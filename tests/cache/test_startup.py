@@ -69,7 +69,10 @@ def test_run_on_cached_embeddings_saves_a_standalone_student_without_transformer
     name = shutil.copytree(tiny_bert, tmp_path / "encoder")
     model = {"model": "encoder", "name": str(name), "hidden_size": hidden_size, "epochs": 2}
     scenario = tiny(
-        tmp_path, {"teacher": None, "student": None}, {"teacher": model, "student": model}
+        tmp_path,
+        {"teacher": None, "student": None},
+        {"teacher": model, "student": model},
+        public=True,
     )
     (file := tmp_path / "tiny.toml").write_text(dump_scenario(scenario))
     imported_by("run", file)  # Plugins of earlier tests would change this process's cache keys.
