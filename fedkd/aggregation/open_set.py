@@ -197,7 +197,7 @@ def _class_masses(predictions: Ensemble, shares: Float64Array) -> Float64Array:
 def _limits(
     predictions: Ensemble, shares: Float64Array
 ) -> Iterator[tuple[int, slice, Float32Array, Float64Array]]:
-    """Yield a teacher's index, a chunk's rows, its probabilities, and the mass its peers support."""
+    """Yield a teacher's index, a chunk's rows, its probabilities and their supported mass."""
     own = _class_masses(predictions, shares)
     others = own.sum(axis=0) - own
     ratios = MAX_CLAIM_RATIO * own / np.maximum(others, _TINY)

@@ -16,23 +16,18 @@ from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.privacy.keystream import NoiseStream
-from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.generators import SENSITIVITY
 from tests.cache.tiny import outcome, tiny, write_data
 from tests.clients.secagg import make_terms
+from tests.deploy.coordinator import ask
+from tests.deploy.distributed_dp import JOB, PRIVACY, TRUSTING, charges, deploy
 from tests.deploy.federation import set_policy
-from tests.deploy.jobs import approve, run_job, submit
-from tests.deploy.reviews import configure, deploy_reviews
-from tests.deploy.test_approval import details
-from tests.deploy.test_side_channels import ask
+from tests.deploy.jobs import approve, details, run_job, submit
 from tests.errors import assert_refused, events, raises
 from tests.system.small import run as run_simulation
 from tests.system.small import write_scenario
 
-PRIVACY = {"epsilon": 3, "mechanism": {"name": "gaussian"}, "secure_aggregation": True}
-TRUSTING = "epsilon = 3\nmax_unmasked_epsilon = 10"
-JOB = "teacher.num_features=64", "privacy={epsilon=8, mechanism.name='gaussian'}"
 JOB += ("privacy.secure_aggregation=true", "privacy.spare_clients=0")
 
 
@@ -49,19 +44,8 @@ def simulate(folder, num_dropped):
 
     folder.mkdir()
     changes = {"clients.count": 10, "clients.quorum": 3, "run.max_retries": 0}
-    scenario = tiny(folder, changes, {"privacy": PRIVACY, "run.baselines": False})
+    scenario = tiny(folder, changes, {"privacy": PRIVACY, "run.baselines": False}, public=True)
     return run_simulation(scenario, client_app=client_app)
-
-
-def deploy(root, policy):
-    client = deploy_reviews(root, policy, "abc")
-    for name in "abc":
-        configure(client.with_name(name), teacher={"num_features": 64})
-    return client
-
-
-def charges(client):
-    return [entry for entry in read_ledger(client / "state/ledger.jsonl") if entry["event"]]
 
 
 @pytest.mark.slow
@@ -135,7 +119,7 @@ def test_job_cannot_assume_less_collusion_than_the_client(tmp_path):
 
 def test_overflow_is_refused_from_public_sizes(tmp_path):
     with raises(PolicyError, code="overflow"):
-        expected_snr(tiny(tmp_path, {"privacy": PRIVACY}), [200_000] * 3, 2)
+        expected_snr(tiny(tmp_path, {"privacy": PRIVACY}, public=True), [200_000] * 3, 2)
 
 
 @pytest.mark.slow
@@ -145,7 +129,7 @@ def test_loopback_deployment(tmp_path):
         "privacy": PRIVACY | {"spare_clients": 0},
         "data.source": write_data(tmp_path / "large.csv", size=900),
     }
-    scenario = tiny(tmp_path, changes, {"data.transfer.max_samples": 150})
+    scenario = tiny(tmp_path, changes, {"data.transfer.max_samples": 150}, public=True)
     file = write_scenario(tmp_path / "private.toml", scenario)
     run = RunDirectory(run_demo(tmp_path / "demo", file, print).parent / "0")
     assert outcome(run)["baselines"]["teachers-mean"]["accuracy"] > 0.6

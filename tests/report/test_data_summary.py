@@ -11,7 +11,7 @@ from fedkd.app.report.results import load_labels, read_result
 from fedkd.app.report.sections.data_summary import data_summary_section
 from fedkd.data.federation import split_federation
 from fedkd.data.types import concat_inputs
-from tests.classification.test_synthetic import hospitals, shops
+from tests.classification.scenarios import hospitals, shops
 from tests.patients import patients
 from tests.report.html_page import Page
 from tests.system.small import run
@@ -58,5 +58,5 @@ def test_summary_of_texts_has_classes_but_no_words(tmp_path):
     assert Page(html).tags.count("table") == 1
 
 
-def test_run_with_public_samples_has_no_summary(completed_run):
-    assert not section(completed_run)
+def test_run_with_public_samples_has_no_summary(public_run):
+    assert not section(public_run)

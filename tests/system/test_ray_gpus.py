@@ -27,7 +27,7 @@ from fedkd.models.runtime import explain_out_of_memory
 from fedkd.models.training import trainer
 from fedkd.models.vision.backbone import BackboneModel
 from tests.errors import raises
-from tests.models.test_backbone import IMAGES, Y_TRUE, save_checkpoint
+from tests.models.tiny_backbone import IMAGES, Y_TRUE, save_checkpoint
 from tests.system.small import same_result, small
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_charts")]
@@ -79,7 +79,7 @@ def all_workers(folder: Path, count: int = NUM_SLOTS) -> set[tuple[int, str]]:
 def test_whole_run_starts_one_process_per_slot_and_matches_inline_backend(tmp_path):
     def scenario(backend, **run):
         run |= {"output_dir": str(tmp_path / backend), "backend": backend, "deterministic": True}
-        return small(tmp_path, method=[{"name": "cross-entropy"}], run=run)
+        return small(tmp_path, public=True, method=[{"name": "cross-entropy"}], run=run)
 
     before = all_workers(tmp_path / "before")
     assert {gpu for _, gpu in before} == {"0", "1"}
