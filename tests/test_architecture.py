@@ -93,6 +93,28 @@ def test_nothing_imports_the_simulated_adversaries_and_faults():
     assert not [module for module in graph.keys() - simulation if graph[module] & simulation]
 
 
+def test_only_the_application_and_the_entry_points_know_the_scenario():
+    importers = {
+        module
+        for module, names in import_graph(plugins=True).items()
+        if any(name.startswith("fedkd.app.scenario") for name in names) and package(module) != "app"
+    }
+    assert importers == {"fedkd", "clients.app", "server.app"}
+
+
+def test_tables_that_the_plan_completes_are_read_from_the_plan():
+    """The scenario's own lack the chosen mechanism, statistics and transfer set."""
+    pattern = r"scenario\.(privacy|aggregation|data\.transfer|clients\.evaluate_student)\b"
+    readers = {
+        file
+        for file, tree in TREES.items()
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Attribute) and re.search(f"{pattern}$", ast.unparse(node))
+    }
+    assert readers
+    assert all(file.startswith("fedkd/app/scenario/") for file in readers), readers
+
+
 @pytest.mark.parametrize("depth", [1, 99], ids=["packages", "modules"])
 def test_imports_have_no_cycles(depth):
     graph = defaultdict(set)

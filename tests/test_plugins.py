@@ -10,15 +10,16 @@ import pytest
 
 import fedkd
 from fedkd._utils import registry
-from fedkd._utils.files import read_json
+from fedkd._utils.files import read_arrays, read_json
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.scenario.load import load_scenario, read_scenario
 from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import ArgumentError, ScenarioError
 from fedkd.methods import METHODS
 from fedkd.models.teachers.callable import CallableTeacher
+from tests.classification.scenarios import hospitals
 from tests.errors import raises
-from tests.system.small import small, write_scenario
+from tests.system.small import run, small, write_scenario
 
 GUIDE = Path(__file__).resolve().parents[1] / "docs" / "extending.md"
 EXAMPLES = re.findall(r"^```python\n(.*?)^```", GUIDE.read_text("utf-8"), re.DOTALL | re.MULTILINE)
@@ -47,6 +48,24 @@ def test_documented_plugins_run_alongside_builtin_methods(tmp_path: Path) -> Non
     assert set(read_json(results.seeds[0].result)["methods"]) >= {"vote", "cross-entropy"}
     released = np.load(next(results.folder.glob("0/teacher_predictions/**/probs*.npy")))
     assert released.min() >= 0.5 / released.shape[1] * 0.99
+
+
+@pytest.mark.parametrize("privacy", [{}, {"epsilon": 8, "secure_aggregation": True}])
+def test_documented_generator_runs_from_one_file(tmp_path: Path, privacy) -> None:
+    (code,) = (example for example in EXAMPLES if "GeneratorKind" in example)
+    (tmp_path / "plugin.py").write_text(code, encoding="utf-8")
+    changes = {
+        "plugins": list(registry.load_plugins([tmp_path / "plugin.py"])),
+        "data.input_columns": ["age", "glucose"],
+        "data.transfer.generator": "class_means",
+        "privacy": privacy,
+    }
+    folder = run(hospitals(tmp_path, **changes))
+    result = read_json(folder.result)
+    assert result["baselines"]["generator-classifier"]["accuracy"] > 0.65  # The classes are even.
+    assert result["methods"]["cross-entropy"]["accuracy"] > 0.65
+    assert [file.stem for file in folder.statistic("*").parent.iterdir()] == ["class_means"]
+    assert (read_arrays(folder.statistic("class_means"))["_stddev"] > 0) == bool(privacy)
 
 
 def test_documented_callable_teacher_returns_predictions(tmp_path: Path, monkeypatch) -> None:

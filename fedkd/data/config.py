@@ -38,6 +38,7 @@ class TransferConfig(BaseConfig):
         description="Dataset split to treat as public, or 'synthetic' to sample from the clients' "
         "summed statistics, or 'schema' to sample rows from the schema alone. The default is "
         "'synthetic', unless there is a `source`.",
+        json_schema_extra={"default": "synthetic"},  # The references show what the plan chooses.
     )
     generator: str | None = Field(
         None,

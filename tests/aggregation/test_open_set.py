@@ -25,10 +25,9 @@ from fedkd.federation.privacy.policy import merge_policies
 from fedkd.federation.protocol.encoding import encode
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases.predictions import Probabilities
-from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.transfer import StudentSamples
 from fedkd.pipeline.calibration import Population
-from server.classification.round import warn_about_untaught_classes
+from fedkd.pipeline.targets import check_untaught_classes
 from tests.errors import raises
 from tests.system.small import run, small
 
@@ -105,6 +104,15 @@ def test_outvoted_teacher_is_discounted_unless_it_alone_recognizes_the_sample():
     weights[1:, 1] = 1e-4
     actual = discount_unsupported(ArrayEnsemble(100, 2, np.ones(5), probs=probs), weights)
     np.testing.assert_allclose(actual[0, :3], [0.2, 1, 1], rtol=1e-3)
+
+
+def test_teacher_that_merely_differs_from_its_peers_keeps_its_weight():
+    """Another site is five times as sure of the rare class on a few samples."""
+    risk = np.full((100, 5), 0.1)
+    risk[:10, 0] = 0.5
+    ensemble = ArrayEnsemble(100, 2, np.ones(5), probs=np.stack([1 - risk, risk], axis=2))
+    weights = np.ones((5, 100), np.float32)
+    np.testing.assert_allclose(discount_unsupported(ensemble, weights), weights, rtol=1e-4)
 
 
 def test_unsupported_class_gains_neither_samples_nor_prior():
@@ -215,11 +223,10 @@ def test_class_of_an_absent_client_is_reported(tmp_path):
         ({"groups": np.array([[0, 0, 2], [0, 1, 2], [0, 1, 2]])}, [["a"]]),
     ],
 )
-def test_class_of_an_excluded_or_coarse_client_is_reported(tmp_path, fields, expected):
+def test_class_of_an_excluded_or_coarse_client_is_reported(fields, expected):
     teachers = {"class_counts": np.eye(3), "groups": None, "trust_weights": None} | fields
-    folder = RunDirectory(tmp_path)
-    warn_about_untaught_classes(SimpleNamespace(**teachers), "abc", folder)
-    assert [event["classes"] for event in folder.records("events")] == expected
+    notices = check_untaught_classes(SimpleNamespace(**teachers), "abc")
+    assert [notice.details["classes"] for notice in notices] == expected
 
 
 def test_teacher_with_one_sample_per_class_is_not_left_untrained(tmp_path):

@@ -163,25 +163,23 @@ def test_generator_and_teachers_are_cached_until_the_data_changes(tmp_path, monk
 def test_synthetic_is_the_default_only_if_nothing_else_is_asked_for(tmp_path):
     unset = {"data.transfer.from": None, "data.transfer.max_samples": None}
     default = hospitals(tmp_path, **unset)
-    assert default.sampling.statistic == "table_statistics"
+    assert default.plan.sampling.statistic == "table_statistics"
     (tmp_path / "saved.toml").write_text(dump_scenario(default))
     assert load_scenario(tmp_path / "saved.toml").config_hash == default.config_hash
-    assert shops(tmp_path, **unset).sampling.statistic == "text_statistics"
+    assert shops(tmp_path, **unset).plan.sampling.statistic == "text_statistics"
     for given in ({"data.transfer.from": "train"}, {"data.transfer.source": "public.csv"}):
-        assert hospitals(tmp_path, **unset | given).sampling is None
-    assert (
-        build(tmp_path, **unset, **{"data.source": "x", "data.input_type": "image"}).sampling
-        is None
-    )
+        assert hospitals(tmp_path, **unset | given).plan.sampling is None
+    with raises(ScenarioError, key="data.transfer.from", code="missing_key"):
+        build(tmp_path, **unset, **{"data.source": "x", "data.input_type": "image"})
 
 
 def test_a_size_alone_makes_no_private_sample_public(tmp_path):
     sized = {"data.transfer.from": None, "data.transfer.max_samples": 50}
     scenario = hospitals(tmp_path, **sized)
     assert scenario.plan.sampling.num_samples == 50
-    assert not scenario.data.discloses_samples
+    assert not scenario.plan.data.discloses_samples
     topics = load_scenario("topics-quickstart", ["data.transfer={max_samples=50}"])
-    assert not topics.data.discloses_samples
+    assert not topics.plan.data.discloses_samples
     for input_type in ("image", "pair"):
         with raises(ScenarioError, key="data.transfer.from", code="missing_key"):
             build(tmp_path, **sized, **{"data.source": "x", "data.input_type": input_type})

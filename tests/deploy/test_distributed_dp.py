@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 import pytest
 from dp_accounting import get_epsilon_gaussian, get_sigma_gaussian
-from fedkd.app.tasks.classification.prototypes import expected_snr
 
 from clients.app import app
 from clients.classification.secure_aggregation import release_masked
@@ -16,6 +15,7 @@ from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.privacy.keystream import NoiseStream
+from fedkd.federation.public_facts import take_census
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.generators import SENSITIVITY
 from tests.cache.tiny import outcome, tiny, write_data
@@ -119,7 +119,7 @@ def test_job_cannot_assume_less_collusion_than_the_client(tmp_path):
 
 def test_overflow_is_refused_from_public_sizes(tmp_path):
     with raises(PolicyError, code="overflow"):
-        expected_snr(tiny(tmp_path, {"privacy": PRIVACY}, public=True), [200_000] * 3, 2)
+        take_census(tiny(tmp_path, {"privacy": PRIVACY}).plan.privacy, [200_000] * 3, 1.0)
 
 
 @pytest.mark.slow

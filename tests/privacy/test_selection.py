@@ -37,19 +37,20 @@ BUDGET = {"privacy": {"epsilon": 3}, "teacher.hidden_size": 0}
 )
 def test_selected_mechanism_passes_the_check_and_survives_saving(tmp_path, changes, name):
     scenario = tiny(tmp_path, BUDGET, changes, public=True)
-    assert scenario.privacy.for_client(0, "a").mechanism.name == name
-    assert ("mechanism" in dict(make_plan(scenario).releases)) == (name != "pate")
+    assert scenario.plan.privacy.for_client(0, "a").mechanism.name == name
+    assert ("privacy.mechanism" in [c.key for c in make_plan(scenario).choices]) == (name != "pate")
     saved = parse_scenario(tomllib.loads(dump_scenario(scenario)), "saved")
-    assert saved.privacy == scenario.privacy
+    assert saved.plan.privacy == scenario.plan.privacy
 
 
 @pytest.mark.parametrize("secure", [False, True])
-def test_fine_tuned_backbone_does_not_count_as_frozen_features(secure):
-    privacy = PrivacyConfig(epsilon=3, secure_aggregation=secure)
-    selected = [
-        privacy.select_mechanism({"model": "backbone", "fine_tune": fine_tune}, []).mechanism.name
-        for fine_tune in (False, True)
-    ]
+def test_fine_tuned_backbone_does_not_count_as_frozen_features(tmp_path, secure):
+    selected = []
+    for fine_tune in (False, True):
+        teacher = {"teacher": {"model": "backbone", "fine_tune": fine_tune, "hidden_size": 0}}
+        changes = {"privacy": {"epsilon": 3, "secure_aggregation": secure}}
+        scenario = tiny(tmp_path, teacher, changes, public=True)
+        selected.append(scenario.plan.privacy.mechanism.name)
     assert selected == ["gaussian", "dp-sgd"]
 
 
@@ -81,7 +82,8 @@ def test_client_level_budget_never_falls_back_to_record_level():
 def test_check_and_run_explain_the_selection_and_warn_of_noise(tmp_path):
     scenario = tiny(tmp_path, BUDGET, {"privacy.epsilon": 0.1, "run.baselines": False}, public=True)
     (result,) = load_results(complete(scenario).root)
-    assert scenario.privacy.selection in describe_leakage([result])
+    (choice,) = (c for c in scenario.plan.choices if c.key == "privacy.mechanism")
+    assert any(choice.reason in sentence for sentence in describe_leakage([result]))
     warnings = make_plan(scenario).warnings
     assert warnings[codes(warnings).index("low_signal")] in result.warnings
 

@@ -57,7 +57,7 @@ def test_schema_shows_the_transfer_set_that_a_scenario_gets_by_default():
         }
     )
     lines = list(format_schema(TransferConfig))
-    assert lines[0].startswith(f'from = "{scenario.data.transfer.from_}"')
+    assert lines[0].startswith(f'from = "{scenario.plan.data.transfer.from_}"')
 
 
 def test_valid_keys_at_resolves_list_indices_and_aliases():

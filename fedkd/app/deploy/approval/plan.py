@@ -419,8 +419,8 @@ def parse_old_job(job: Job, folder: Path) -> Scenario:
             return parse_job(job.model_copy(update={"scenario": values}), folder)
         except ScenarioError as error:
             removed = [str(part.key) for part in error.flatten() if part.code == "removed"]
-            # A removed mechanism's settings go with its name.
-            keys = [key.replace("mechanism.name", "mechanism") for key in removed]
+            # The other settings of a mechanism or a stopping rule go with its name.
+            keys = [key.removesuffix(".name").removesuffix(".metric") for key in removed]
             if not keys or not _delete_key(values, keys[0]):
                 raise
 

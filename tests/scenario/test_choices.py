@@ -1,0 +1,117 @@
+"""The plan makes every automatic choice, and leaves the scenario as the user wrote it."""
+
+from __future__ import annotations
+
+import tomllib
+
+import pytest
+
+from fedkd._utils.files import read_json
+from fedkd.app.experiment.prepare import prepare_run
+from fedkd.app.scenario.compatibility import check_conflicts
+from fedkd.app.scenario.load import dump_scenario, parse_scenario
+from fedkd.app.tasks.task_type import make_plan
+from fedkd.errors import ScenarioError
+from tests.classification.scenarios import hospitals, shops
+from tests.errors import raises
+
+UNSET = {"data.transfer.from": None}
+TEXTS = {"name": "a", "data": {"source": "generated:moods"}, "clients": {"count": 4}}
+KNOT = {"method": [{"name": "knot"}]}
+
+
+def choices(scenario):
+    return {choice.key: choice.value for choice in scenario.plan.choices}
+
+
+def test_choices_do_not_rewrite_the_scenario():
+    values = TEXTS | KNOT | {"privacy": {"epsilon": 3.0}}
+    scenario = parse_scenario(values)
+    assert choices(scenario).items() >= {
+        ("data.transfer.from", "synthetic"),
+        ("data.transfer.generator", "hashed_text"),
+        ("privacy.mechanism", "gaussian"),
+    }
+    assert not scenario.plan.has_teachers
+    assert scenario.privacy.mechanism.name == "none"
+    assert tomllib.loads(dump_scenario(scenario)) == values
+
+
+def test_copy_with_other_settings_gets_its_own_plan():
+    private = parse_scenario(TEXTS | KNOT | {"privacy": {"epsilon": 3}})
+    exact = private.model_copy(update={"privacy": None})
+    assert (private.plan.generator.name, exact.plan.generator.name) == ("hashed_text", "text")
+
+
+def test_writing_out_the_choices_changes_nothing(tmp_path):
+    default = hospitals(tmp_path, **UNSET)
+    explicit = hospitals(tmp_path, **choices(default))
+    assert choices(default)["data.transfer.use_as_teacher"] is True
+    assert not explicit.plan.choices
+    assert explicit.config_hash == default.config_hash
+
+
+@pytest.mark.parametrize(
+    ("changes", "joins"),
+    [
+        ({"privacy.secure_aggregation": True}, True),
+        ({"aggregation.max_client_weight": 0.9}, True),
+        ({"aggregation.robust": "median"}, False),
+        ({"method": [{"name": "knot", "weights": "bias"}]}, False),
+    ],
+)
+def test_plan_says_whether_the_generator_teaches(tmp_path, changes, joins):
+    assert choices(hospitals(tmp_path, **changes))["data.transfer.use_as_teacher"] is joins
+
+
+@pytest.mark.parametrize("secure", [False, True])
+def test_plan_says_which_defenses_secure_aggregation_turns_off(tmp_path, secure):
+    scenario = shops(tmp_path, **{"privacy.secure_aggregation": secure})
+    assert any(key.startswith("defenses") for key in choices(scenario)) == secure
+
+
+def test_check_prints_and_the_run_stores_every_choice(tmp_path):
+    scenario = hospitals(tmp_path, **UNSET, **{"privacy.epsilon": 8})
+    printed = repr(make_plan(scenario))
+    stored = read_json(prepare_run(scenario, 0).root / "plan.json")
+    assert len(stored) == len(scenario.plan.choices) >= 4
+    for choice in scenario.plan.choices:
+        assert choice.reason in printed
+        assert stored[choice.key] == {"value": choice.value, "reason": choice.reason}
+
+
+def test_statistics_only_uses_class_prototypes_with_public_data(tmp_path):
+    changes = {"data.transfer.from": "train", "privacy.statistics_only": True}
+    plan = shops(tmp_path, **changes).plan
+    assert (plan.generator.name, plan.has_teachers, plan.sampling) == ("class_sums", False, None)
+
+
+@pytest.mark.parametrize(
+    ("name", "changes"),
+    [("table", {}), ("text", {"privacy.epsilon": 3}), ("hashed_text", {}), ("class_sums", {})],
+)
+def test_unsuitable_generator_is_refused(tmp_path, name, changes):
+    with raises(ScenarioError, key="data.transfer.generator", value=name):
+        shops(tmp_path, **changes, **{"data.transfer.generator": name})
+
+
+@pytest.mark.parametrize(
+    ("tables", "written"),
+    [
+        ({"teacher": {"model": "predictions", "path": "a.csv"}}, {"teacher.model"}),
+        ({"method": [{"name": "lelp", "splitter": "oracle"}]}, {"method.0.splitter"}),
+        ({"privacy": {"epsilon": 3}, "rounds": {"count": 2}}, {"rounds.count", "privacy.epsilon"}),
+        ({"privacy": {"epsilon": 3, "unit": "client"}}, {"privacy.unit"}),
+        (
+            {"privacy": {"epsilon": 3}, "method": [{"name": "lelp"}]},
+            {"privacy.epsilon", "method.0.name"},
+        ),
+    ],
+)
+def test_refusals_name_only_keys_that_the_user_wrote(tables, written):
+    with pytest.raises(ScenarioError) as caught:
+        check_conflicts(parse_scenario(TEXTS | KNOT | tables))
+    for error in caught.value.flatten():
+        assert error.key in written
+        for chosen in ("data.transfer.from", "privacy.mechanism", "privacy.statistics"):
+            assert chosen not in error.message

@@ -1,0 +1,153 @@
+"""The student depends on the data, and not on the route by which the replies reach the pipeline.
+
+All runs use the default settings without public data. A simulation derives each client's noise
+from the seed, and the Flower nodes get the same keys.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+
+import numpy as np
+import pytest
+
+import fedkd
+from clients.classification.client import ClassifierClient
+from clients.classification.open_set import open_set_odds
+from clients.client import load_client
+from fedkd.app.scenario.load import parse_scenario
+from fedkd.data.types import to_inputs
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.flower import (
+    DistillationStrategy,
+    reply_with_predictions,
+    reply_with_statistics,
+    sample_transfer_set,
+)
+from fedkd.generators import load_generator
+from tests.classification.scenarios import hospitals
+from tests.flower.grids import make_grid
+from tests.system.small import run
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::RuntimeWarning")]
+NUM_SAMPLES = 1500
+NUM_CLIENTS = 4
+TOLERANCE = 0.01  # mean absolute difference of the probabilities on the test set
+CLIENTS = {"count": NUM_CLIENTS, "partition": {"by": "dirichlet", "alpha": 0.5}}
+
+
+def scenario(kind, root, **tables):
+    settings = {"clients": CLIENTS, "method": [{"name": "knot"}], **tables}
+    if kind == "table":
+        defaults = {"teacher.epochs": None, "student.epochs": None, "data.transfer.from": None}
+        return hospitals(root, **settings, **defaults, **{"data.transfer.max_samples": NUM_SAMPLES})
+    transfer = {"max_samples": NUM_SAMPLES}
+    data = {"source": "generated:moods", "max_samples": 1200, "transfer": transfer}
+    return parse_scenario({"name": kind, "data": data, "run": {"output_dir": str(root)}} | settings)
+
+
+@dataclass
+class Reference:
+    kind: str
+    folder: RunDirectory
+
+    def distance(self, student) -> float:
+        test = self.folder.public_inputs("test").to_python()
+        own = fedkd.load_student(self.folder.root / "student")
+        return float(np.abs(student.predict_proba(test) - own.predict_proba(test)).mean())
+
+    @property
+    def generator(self):
+        return load_generator(self.folder.generator.read_bytes())
+
+    @property
+    def class_names(self):
+        return list(self.folder.read_manifest().class_names)
+
+    @property
+    def clients(self):
+        return [load_client(self.folder.client(index)) for index in range(NUM_CLIENTS)]
+
+
+@pytest.fixture(scope="module", params=["table", "texts"])
+def reference(request, tmp_path_factory):
+    return Reference(request.param, run(scenario(request.param, tmp_path_factory.mktemp("plain"))))
+
+
+def student_with(reference, root, **tables):
+    return fedkd.load_student(run(scenario(reference.kind, root, **tables)).root / "student")
+
+
+def test_secure_aggregation_leaves_the_student_nearly_unchanged(reference, tmp_path):
+    student = student_with(reference, tmp_path, privacy={"secure_aggregation": True})
+    assert reference.distance(student) <= TOLERANCE
+
+
+def test_cap_that_binds_no_client_changes_nothing(reference, tmp_path):
+    sizes = np.array([client.num_samples for client in reference.clients])
+    cap = sizes.max() / sizes.sum() + 0.01
+    assert (
+        reference.distance(
+            student_with(reference, tmp_path, aggregation={"max_client_weight": cap})
+        )
+        == 0
+    )
+
+
+def test_cap_that_binds_changes_the_student(reference, tmp_path):
+    student = student_with(reference, tmp_path, aggregation={"max_client_weight": 1 / NUM_CLIENTS})
+    assert reference.distance(student) > TOLERANCE
+
+
+def test_distill_gives_the_servers_student(reference):
+    clients = reference.clients
+    folders = [reference.folder.transfer_predictions / client.config.name for client in clients]
+    probs, log_odds, counts = (
+        np.array([np.load(folder / f"{name}.npy") for folder in folders], np.float64)
+        for name in ("probs", "log_odds", "class_prior")
+    )
+    student = fedkd.distill(
+        list(probs / probs.sum(axis=2, keepdims=True)),
+        reference.folder.public_inputs("transfer"),
+        class_names=reference.class_names,
+        sizes=[client.num_samples for client in clients],
+        odds=np.exp(log_odds.T),
+        class_counts=counts,
+        generator=reference.generator,
+    )
+    assert reference.distance(student) <= TOLERANCE
+
+
+def test_flower_strategy_gives_the_servers_student(reference):
+    kind = reference.generator.kind
+    names = reference.class_names
+    expected = reference.folder.public_inputs("transfer")
+
+    def describe(client, message):
+        data = client.load_private_data("private")
+        labels = np.take(names, data["label"])
+        options = {"class_names": names, "perturbation": client.perturbation}
+        return reply_with_statistics(message, kind, data["inputs"].to_python(), labels, **options)
+
+    def predict(client, message):
+        samples = to_inputs(sample_transfer_set(message, kind)).conform(expected.schema, "samples")
+        labels = client.load_private_data("private")["label"]
+        return reply_with_predictions(
+            message,
+            ClassifierClient(client).predict(samples),
+            kind,
+            class_names=names,
+            num_examples=len(labels),
+            odds=open_set_odds(client, samples),
+            class_counts=np.bincount(labels, minlength=len(names)),
+            perturbation=client.perturbation,
+        )
+
+    nodes = [partial(predict, client) for client in reference.clients]
+    statistics = [partial(describe, client) for client in reference.clients]
+    strategy = DistillationStrategy(kind, class_names=names, num_samples=NUM_SAMPLES)
+    strategy.start(make_grid(nodes, statistics=statistics))
+    assert not strategy.failures
+    assert strategy.generator.to_bytes() == reference.generator.to_bytes()
+    assert reference.distance(strategy.distilled) <= TOLERANCE
