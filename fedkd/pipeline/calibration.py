@@ -27,6 +27,7 @@ from fedkd.calibration.temperature import (
     temperature_from_spread,
 )
 from fedkd.generators import TextKind
+from fedkd.generators.perturbation import COUNT_NOISE
 from fedkd.methods.base import Method
 from fedkd.pipeline.queries import Queries
 from fedkd.pipeline.settings import PipelineSettings
@@ -174,7 +175,10 @@ def add_references(
     if view.class_prior is None:
         prior, variance = generator.class_prior
         reported = reported_priors(clients)
-        if reported.any(axis=1).all():  # Unlike the statistics, these count all rows equally.
+        # The statistics lack the clients that declined, and some rows of people with many.
+        noise = COUNT_NOISE * reported.size**0.5
+        is_incomplete = generator.class_counts.sum() < clients.client_sizes.sum() - 4 * noise
+        if is_incomplete and reported.any(axis=1).all():
             prior = clients.client_sizes @ reported
         view = replace(view, class_prior=prior, class_prior_variance=variance)
     # Two classes give the other rules nothing to measure, so students are sharpened toward naive
