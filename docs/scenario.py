@@ -10,8 +10,8 @@ from typing import NamedTuple
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
-from fedkd._utils.validation import nested_config_type
-from fedkd.app.scenario.config import Scenario
+from fedkd._utils.validation import nested_config_type, valid_keys_at
+from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.app.scenario.schema import format_default, is_list, type_name
 from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.methods import METHODS
@@ -121,11 +121,17 @@ def _basic_rows() -> dict[str, Row]:
 
 def _table_sections() -> Iterator[str]:
     """Yield a section for each TOML table of a scenario."""
-    rows_by_path = {path: _rows(cls) for path, cls, _ in _walk(Scenario)}
-    for path, cls, field in _walk(Scenario):
+    tables = [*_walk(Scenario), *(t for t in _walk(TopicScenario) if t[0].startswith("topics"))]
+    rows_by_path = {path: _rows(cls) for path, cls, _ in tables}
+    for path, cls, field in tables:
         rows = rows_by_path[path]
         yield f"## `[[{path}]]`" if is_list(field.annotation) else f"## `[{path}]`"
         yield field.description or _summary(cls)
+        accepted = valid_keys_at(TopicScenario, path.split("."))
+        if not accepted:
+            yield "This table only applies to classification."
+        elif not rows.keys() <= set(accepted):
+            yield f"A scenario with `[topics]` only accepts {_code_list(accepted)}."
         if source := SHARED_WITH.get(path):
             shared = [key for key in rows if key in rows_by_path[source]]
             yield f"See [`[{source}]`](#{source.replace('.', '')}) for {_code_list(shared)}."

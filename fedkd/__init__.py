@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from fedkd.app.api import load_student, plan, redistill, run
     from fedkd.app.experiment.results import RunResults
     from fedkd.app.report.terminal.dry_run import DryRun
-    from fedkd.app.scenario.config import Scenario
+    from fedkd.app.scenario.config import Scenario, TopicScenario
     from fedkd.app.scenario.load import load_scenario
     from fedkd.distillation.api import DistillResult, distill
     from fedkd.distillation.augmentation import augment
@@ -37,6 +37,7 @@ __all__ = [
     "RunResults",
     "Scenario",
     "Student",
+    "TopicScenario",
     "TrainedClassifier",
     "__version__",
     "augment",
@@ -64,7 +65,7 @@ __getattr__, __dir__, _ = lazy_loader.attach(
         "app.report.terminal.dry_run": ["DryRun"],
         "federation.plan": ["Plan"],
         "app.scenario.load": ["load_scenario"],
-        "app.scenario.config": ["Scenario"],
+        "app.scenario.config": ["Scenario", "TopicScenario"],
         "distillation.classifier": ["TrainedClassifier"],
         "models.student": ["Student"],
     },

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Annotated, Any, ClassVar, get_args
+from typing import Annotated, Any, ClassVar, Self, get_args
 
 from pydantic import (
     BaseModel,
@@ -32,6 +32,13 @@ class BaseConfig(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True, populate_by_name=True, strict=False)
     removed: ClassVar[Mapping[str, str]] = {}
+
+    @classmethod
+    def from_base(cls, table: BaseConfig | None) -> Self:
+        """Extend a table of a base class, or an absent one, with the defaults of the other keys."""
+        if isinstance(table, cls):
+            return table
+        return cls(**table.model_dump(by_alias=True, exclude_unset=True) if table else {})
 
     @model_validator(mode="before")
     @classmethod

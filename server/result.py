@@ -12,10 +12,10 @@ from fedkd.app.report.results import SeedResult
 from fedkd.federation.run_directory import RunDirectory
 
 from .requests import parse_round_index
-from .task import RunContext
+from .task import AnyContext
 
 
-def write_result(result: SeedResult, context: RunContext) -> None:
+def write_result(result: SeedResult, context: AnyContext) -> None:
     """Complete a task's result from the manifest and the run logs, and write ``result.json``."""
     folder = result.folder
     manifest = context.manifest

@@ -8,14 +8,14 @@ from flwr.serverapp import Grid
 
 from fedkd._utils.files import write_text
 from fedkd.errors import Notice, QuorumError
-from fedkd.federation.plan import Plan
+from fedkd.federation.plan import Plan, TopicPlan
 from fedkd.federation.run_directory import RunDirectory
 
 from .result import link_main_student, write_result
-from .task import ClientSample, OutcomeT, RunContext, ServerTask
+from .task import AnyContext, ClientSample, Context, OutcomeT, ServerTask
 
 
-def run_seed(grid: Grid, plan: Plan, seed: int, folder: RunDirectory) -> None:
+def run_seed(grid: Grid, plan: Plan | TopicPlan, seed: int, folder: RunDirectory) -> None:
     """Run one seed in a prepared run directory, resuming if it was interrupted.
 
     Args:
@@ -27,8 +27,8 @@ def run_seed(grid: Grid, plan: Plan, seed: int, folder: RunDirectory) -> None:
     Raises:
         QuorumError: If too few clients reply.
     """
-    context = RunContext(grid, plan, seed, folder)
-    task = _create_task(context)
+    task = _create_task(grid, plan, seed, folder)
+    context = task.context
     result = task.evaluate(_run_rounds(task, context))
     write_result(result, context)
     link_main_student(folder, next(iter(result.methods)))
@@ -36,22 +36,24 @@ def run_seed(grid: Grid, plan: Plan, seed: int, folder: RunDirectory) -> None:
     write_text(folder.root / "DONE", "")
 
 
-def _create_task(context: RunContext) -> ServerTask[Any]:
+def _create_task(
+    grid: Grid, plan: Plan | TopicPlan, seed: int, folder: RunDirectory
+) -> ServerTask[Any]:
     """Create the scenario's task without importing the other task's models."""
-    if not context.plan.queries_transfer_set:
-        from .topics.words import WordQueryServer  # noqa: PLC0415
+    if isinstance(plan, Plan):
+        from .classification.run import ClassificationServer  # noqa: PLC0415
 
-        return WordQueryServer(context)
-    if context.plan.topics is not None:
+        return ClassificationServer(Context(grid, plan, seed, folder))
+    if plan.queries_transfer_set:
         from .topics.run import TopicServer  # noqa: PLC0415
 
-        return TopicServer(context)
-    from .classification.run import ClassificationServer  # noqa: PLC0415
+        return TopicServer(Context(grid, plan, seed, folder))
+    from .topics.words import WordQueryServer  # noqa: PLC0415
 
-    return ClassificationServer(context)
+    return WordQueryServer(Context(grid, plan, seed, folder))
 
 
-def _run_rounds(task: ServerTask[OutcomeT], context: RunContext) -> list[OutcomeT]:
+def _run_rounds(task: ServerTask[OutcomeT], context: AnyContext) -> list[OutcomeT]:
     """Run all rounds, unless early stopping or exhausted privacy budgets end the run first."""
     rounds = context.rounds
     dispatcher = context.dispatcher

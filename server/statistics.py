@@ -24,7 +24,7 @@ from fedkd.generators.perturbation import COUNT_NOISE
 from .protocol import discover_clients
 from .requests import Request, require_quorum
 from .secure_aggregation import SecureAggregationServer, pin_clients
-from .task import RunContext
+from .task import AnyContext
 
 _MAX_NOISE_MULTIPLIER = 1e15  # A client cannot even sample this much noise.
 _MAX_NOISE_RATIO = 10  # to the median client's noise
@@ -58,7 +58,7 @@ class Total:
         return math.hypot(self.stddev, self.perturbation)
 
 
-def discover_contributors(context: RunContext) -> dict[str, int]:
+def discover_contributors(context: AnyContext) -> dict[str, int]:
     """Return the training set size of each client that the run's statistics are planned for.
 
     Raises:
@@ -76,7 +76,7 @@ def discover_contributors(context: RunContext) -> dict[str, int]:
 
 
 def collect(
-    context: RunContext,
+    context: AnyContext,
     statistic: Statistic,
     query: Query,
     sizes: Mapping[str, int],
@@ -161,7 +161,7 @@ def collect(
     return replace(summed, perturbation=perturbation, parts=parts)
 
 
-def planned_noise(context: RunContext, clients: Iterable[str]) -> float:
+def planned_noise(context: AnyContext, clients: Iterable[str]) -> float:
     """Return the noise multiplier to plan a query for: the median that the clients report.
 
     It is 0 if the job lets a client send exact values and that client does, because it accepts no
@@ -174,19 +174,19 @@ def planned_noise(context: RunContext, clients: Iterable[str]) -> float:
     return median([noise for noise in reported.values() if noise] or [0.0])
 
 
-def _privacy_unit(context: RunContext, client: str) -> str | None:
+def _privacy_unit(context: AnyContext, client: str) -> str | None:
     """Return the unit of the DP that the job requires of a client, or None if it requires none."""
     privacy = context.plan.privacy
     return privacy.for_client(context.clients.index(client), client).protected_unit
 
 
-def _num_units(context: RunContext, client: str, num_samples: int) -> int:
+def _num_units(context: AnyContext, client: str, num_samples: int) -> int:
     """Return how many privacy units, each within the sensitivity, a client's values sum over."""
     return 1 if _privacy_unit(context, client) == "client" else num_samples
 
 
 def _drop_noisy_clients(
-    context: RunContext, name: str, stddevs: Mapping[str, float], signals: Mapping[str, float]
+    context: AnyContext, name: str, stddevs: Mapping[str, float], signals: Mapping[str, float]
 ) -> list[str]:
     """Return the clients to sum. Claiming more noise raises a client's norm limit, so it is capped.
 
@@ -207,7 +207,7 @@ def _drop_noisy_clients(
 
 
 def _collect_masked(
-    context: RunContext,
+    context: AnyContext,
     statistic: Statistic,
     query: Query,
     sizes: Mapping[str, int],
@@ -251,7 +251,7 @@ def _collect_masked(
 
 
 def _drop_high_noise_clients(
-    context: RunContext, name: str, demands: Mapping[str, float]
+    context: AnyContext, name: str, demands: Mapping[str, float]
 ) -> list[str]:
     """Return the clients whose required noise multiplier would not drown a masked sum."""
     limit = _MAX_DEMAND_RATIO * median_low(demands.values()) or _MAX_DEMAND_IF_EXACT
@@ -265,7 +265,7 @@ def _drop_high_noise_clients(
     return [client for client, noise in demands.items() if noise <= limit]
 
 
-def _num_spare(context: RunContext) -> int:
+def _num_spare(context: AnyContext) -> int:
     """Return ``privacy.spare_clients``, or in a simulation as many as its clients allow."""
     privacy = context.plan.privacy
     if context.is_deployed:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from typing import Generic, Protocol, TypeVar
 
 from flwr.serverapp import Grid
 
 from fedkd.app.report.results import SeedResult
 from fedkd.data.types.storage import fingerprint
-from fedkd.federation.plan import Plan
+from fedkd.federation.plan import BasePlan, Plan, TopicPlan
 from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.run_directory import RunDirectory
 
@@ -18,9 +18,10 @@ from .requests import RequestDispatcher
 from .store import PublicSet
 
 OutcomeT = TypeVar("OutcomeT")
+PlanT_co = TypeVar("PlanT_co", bound=BasePlan, covariant=True)
 
 
-class RunContext:
+class Context(Generic[PlanT_co]):
     """The settings, public datasets and client connection of a run with one random seed.
 
     Args:
@@ -30,7 +31,7 @@ class RunContext:
         folder: Run directory of this seed.
     """
 
-    def __init__(self, grid: Grid, plan: Plan, seed: int, folder: RunDirectory) -> None:
+    def __init__(self, grid: Grid, plan: PlanT_co, seed: int, folder: RunDirectory) -> None:
         run = plan.requests
         self.plan = plan
         self.seed = seed
@@ -54,6 +55,11 @@ class RunContext:
         self.dispatcher = RequestDispatcher(grid, folder, run.max_retries, run.timeout, run.backoff)
 
 
+AnyContext = Context[BasePlan]
+RunContext = Context[Plan]
+TopicContext = Context[TopicPlan]
+
+
 @dataclass(frozen=True)
 class ClientSample:
     """The clients sampled for one round, with the round's index, quorum and directory."""
@@ -66,6 +72,10 @@ class ClientSample:
 
 class ServerTask(Protocol[OutcomeT]):
     """The task-specific steps of a run. ``OutcomeT`` is the task's record of one round."""
+
+    @property
+    def context(self) -> AnyContext:
+        """The run that the task belongs to."""
 
     def run_round(self, sample: ClientSample, history: Sequence[OutcomeT], /) -> OutcomeT:
         """Collect predictions and distill one student per method, reusing any work on disk.

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from fedkd._utils.validation import valid_keys_at
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.federation.client_settings import ClientSettings
 from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.methods import METHODS
@@ -120,7 +120,9 @@ def test_lazy_relative_and_dynamic_imports_are_found(source):
     assert list(names) == ["fedkd.app.api"]
 
 
-TABLES = "|".join(name for name in Scenario.model_fields if valid_keys_at(Scenario, [name]))
+TABLES = "|".join(
+    ["topics", *(name for name in Scenario.model_fields if valid_keys_at(Scenario, [name]))]
+)
 KEY_PATH = rf"(?:{TABLES})(?:\.(?!shape\b)\w+)+"  # `topics.shape` refers to an array argument.
 REGISTRIES = {
     "teacher": MODELS,
@@ -155,7 +157,7 @@ def string_value(node: ast.AST) -> str:
 def is_scenario_key(key: str) -> bool:
     """Return whether the scenario, or a built-in model, method or mechanism, has this key."""
     key = re.sub(r"\.\d+", "", key)
-    candidates = [(Scenario, key.split(".")), (ClientSettings, key.split("."))]
+    candidates = [(kind, key.split(".")) for kind in (Scenario, TopicScenario, ClientSettings)]
     for table, registry in REGISTRIES.items():
         if key.startswith(f"{table}."):
             path = key.removeprefix(f"{table}.").split(".")

@@ -12,7 +12,15 @@ from fedkd.config import BaseConfig
 RobustRule = Literal["none", "median", "agreement"]
 
 
-class AggregationConfig(BaseConfig):
+class BaseAggregationConfig(BaseConfig):
+    """Server-side weighting of the teachers."""
+
+    max_client_weight: Annotated[float, Field(gt=0, le=1)] = Field(
+        1.0, description="Cap on a client's size-based weight. The excess goes to other clients."
+    )
+
+
+class AggregationConfig(BaseAggregationConfig):
     """Server-side correction and weighting of teacher predictions before distillation.
 
     A ``[[method]]`` can override these settings in a nested ``aggregation`` table.
@@ -45,9 +53,6 @@ class AggregationConfig(BaseConfig):
         description="Byzantine-robust aggregation rule. The median replaces the weighted mean, and "
         "agreement excludes teachers that agree with no others. Both can lower accuracy if clients "
         "are non-IID.",
-    )
-    max_client_weight: Annotated[float, Field(gt=0, le=1)] = Field(
-        1.0, description="Cap on a client's size-based weight. The excess goes to other clients."
     )
 
     def for_method(self, aggregation: AggregationConfig | None) -> AggregationConfig:

@@ -49,7 +49,7 @@ class PartitionConfig(BaseConfig):
         return self
 
 
-class ClientsConfig(BaseConfig):
+class BaseClientsConfig(BaseConfig):
     """The clients, each of which has private data and a teacher model."""
 
     count: PositiveInt = Field(description="Number of clients. Optional with one file per client.")
@@ -59,6 +59,28 @@ class ClientsConfig(BaseConfig):
         description="Number of clients that must reply for the run to continue. Defaults to all "
         "in a simulation, and to two thirds, rounded up, in a deployment.",
     )
+
+    def required_replies(self, num_asked: int, *, deployed: bool) -> int:
+        """Return the quorum of a step in which ``num_asked`` clients take part.
+
+        >>> [ClientsConfig(count=n).required_replies(n, deployed=True) for n in (2, 3, 5, 10)]
+        [2, 2, 4, 7]
+        """
+        if self.quorum is not None:
+            return min(self.quorum, num_asked)
+        return num_asked - num_asked // 3 if deployed else num_asked
+
+    @model_validator(mode="after")
+    def _check_quorum(self) -> Self:
+        if self.quorum is not None and self.quorum > self.count:
+            message = f"$key is $value, but there are only {self.count} clients."
+            raise ScenarioError(message, key="quorum", value=self.quorum)
+        return self
+
+
+class ClientsConfig(BaseClientsConfig):
+    """The clients, each of which has private data and a classifier as its teacher."""
+
     names: tuple[str, ...] | None = Field(
         None, description="Domains to use as clients when partitioning by domain. Defaults to all."
     )
@@ -73,16 +95,6 @@ class ClientsConfig(BaseConfig):
         description="Send the first method's student to the clients for federated evaluation.",
     )
 
-    def required_replies(self, num_asked: int, *, deployed: bool) -> int:
-        """Return the quorum of a step in which ``num_asked`` clients take part.
-
-        >>> [ClientsConfig(count=n).required_replies(n, deployed=True) for n in (2, 3, 5, 10)]
-        [2, 2, 4, 7]
-        """
-        if self.quorum is not None:
-            return min(self.quorum, num_asked)
-        return num_asked - num_asked // 3 if deployed else num_asked
-
     @model_validator(mode="after")
     def _check_label_shifts(self) -> Self:
         if self.label_shifts is not None and len(self.label_shifts) != self.count:
@@ -91,10 +103,7 @@ class ClientsConfig(BaseConfig):
         return self
 
     @model_validator(mode="after")
-    def _check_quorum_and_names(self) -> Self:
-        if self.quorum is not None and self.quorum > self.count:
-            message = f"$key is $value, but there are only {self.count} clients."
-            raise ScenarioError(message, key="quorum", value=self.quorum)
+    def _check_names(self) -> Self:
         if self.names is not None:
             if self.partition.by != "domain":
                 raise ScenarioError("$key only applies to a partition by domain.", key="names")

@@ -25,7 +25,7 @@ SAMPLED_ORIGINS = ("synthetic", "schema")
 DEFAULT_NUM_SAMPLED = 8000
 
 
-class TransferConfig(BaseConfig):
+class BaseTransferConfig(BaseConfig):
     """The unlabeled transfer set on which teachers are queried: public or synthetic samples."""
 
     removed: ClassVar[Mapping[str, str]] = {
@@ -39,6 +39,26 @@ class TransferConfig(BaseConfig):
         "summed statistics, or 'schema' to sample rows from the schema alone. The default is "
         "'synthetic', unless there is a `source`.",
     )
+    max_samples: PositiveInt | None = Field(
+        None,
+        description="Maximum number of samples to distill on. By default, all public samples or "
+        "8,000 synthetic ones, or for topic models 150 per topic and at least 3,000.",
+    )
+
+    @property
+    def is_sampled(self) -> bool:
+        """Whether every party draws the samples from a generator, so that none is real."""
+        return self.from_ in SAMPLED_ORIGINS
+
+    @property
+    def num_sampled(self) -> int:
+        """Number of samples to draw from a generator."""
+        return self.max_samples or DEFAULT_NUM_SAMPLED
+
+
+class TransferConfig(BaseTransferConfig):
+    """The unlabeled samples on which classifiers are queried: public or synthetic ones."""
+
     generator: str | None = Field(
         None,
         description="The generator of a synthetic transfer set: 'table', 'embeddings', 'text', "
@@ -46,11 +66,6 @@ class TransferConfig(BaseConfig):
     )
     source: str | None = Field(
         None, description="Separate dataset whose training split supplies the transfer set."
-    )
-    max_samples: PositiveInt | None = Field(
-        None,
-        description="Maximum number of samples to distill on. By default, all public samples or "
-        "8,000 synthetic ones, or for topic models 150 per topic and at least 3,000.",
     )
     num_augmented: Annotated[int, Field(ge=0, strict=True)] = Field(
         0,
@@ -68,18 +83,22 @@ class TransferConfig(BaseConfig):
         """The split of ``data.source`` that public samples come from, if they do."""
         return "train" if self.source or self.is_sampled else self.from_ or "train"
 
-    @property
-    def is_sampled(self) -> bool:
-        """Whether every party draws the samples from a generator, so that none is real."""
-        return self.from_ in SAMPLED_ORIGINS
 
-    @property
-    def num_sampled(self) -> int:
-        """Number of samples to draw from a generator."""
-        return self.max_samples or DEFAULT_NUM_SAMPLED
+class BaseReaderConfig(BaseConfig):
+    """The columns and parsing options of a file of texts."""
+
+    text_column: str = Field("text", description="Name of the text column.")
+    label_column: str = Field("label", description="Name of the label column.")
+    delimiter: Annotated[str, Field(min_length=1, max_length=1)] | None = Field(
+        None, description="CSV delimiter. Detected from the header by default."
+    )
+    on_bad_rows: Literal["error", "drop"] = Field(
+        "error",
+        description="Whether malformed, empty or unlabeled rows raise an error or are dropped.",
+    )
 
 
-class ReaderConfig(BaseConfig):
+class ReaderConfig(BaseReaderConfig):
     """The columns and parsing options that a scenario and a ``client.toml`` have in common."""
 
     input_type: str | None = Field(
@@ -97,19 +116,10 @@ class ReaderConfig(BaseConfig):
         "categories and missing-value codes, or the format of images. `fedkd init` drafts one. "
         "In a scenario, 'heart_disease' names that dataset's bundled schema.",
     )
-    text_column: str = Field("text", description="Name of the text column.")
-    label_column: str = Field("label", description="Name of the label column.")
     group_column: str | None = Field(
         None,
         description="Column that identifies a person with several rows, such as a patient ID. A "
         "group stays in one split and one client, and the column is never an input.",
-    )
-    delimiter: Annotated[str, Field(min_length=1, max_length=1)] | None = Field(
-        None, description="CSV delimiter. Detected from the header by default."
-    )
-    on_bad_rows: Literal["error", "drop"] = Field(
-        "error",
-        description="Whether malformed, empty or unlabeled rows raise an error or are dropped.",
     )
     on_bad_cells: Literal["error", "repair"] | None = Field(
         None,
@@ -131,7 +141,7 @@ class ReaderConfig(BaseConfig):
         return self.on_bad_cells == "repair"
 
 
-class DataConfig(ReaderConfig):
+class BaseDataConfig(BaseReaderConfig):
     """The dataset that supplies the private, transfer and test samples."""
 
     source: str | tuple[str, ...] | dict[str, str] = Field(
@@ -140,12 +150,7 @@ class DataConfig(ReaderConfig):
         "files by split. `fedkd datasets` lists the datasets that are downloaded by name. "
         "A deployment with a synthetic transfer set needs none."
     )
-    domain_column: str | None = Field(
-        None,
-        description="Column that assigns each sample to a domain, such as a site, for partitioning "
-        "by domain. 'source' uses the name of the sample's dataset.",
-    )
-    transfer: TransferConfig = TransferConfig()
+    transfer: BaseTransferConfig = BaseTransferConfig()
     labeled: bool = Field(
         True,
         description="Set to false to distill pretrained teachers on unlabeled texts. `source` is "
@@ -155,9 +160,6 @@ class DataConfig(ReaderConfig):
         0.2,
         description="Fraction of the training data held out if there is no test split. With 0, no "
         "test set is used and the run reports agreement with the teachers instead of accuracy.",
-    )
-    max_samples: PositiveInt | None = Field(
-        None, description="Randomly subsample the training set to this size. Unlimited by default."
     )
 
     @property
@@ -178,6 +180,20 @@ class DataConfig(ReaderConfig):
         transfer = table.get("transfer")
         is_sampled = isinstance(transfer, Mapping) and transfer.get("from") in SAMPLED_ORIGINS
         return {"source": (), **table} if is_sampled or table.get("schema") else table
+
+
+class DataConfig(ReaderConfig, BaseDataConfig):
+    """The dataset that supplies a classifier's private, transfer and test samples."""
+
+    transfer: TransferConfig = TransferConfig()
+    domain_column: str | None = Field(
+        None,
+        description="Column that assigns each sample to a domain, such as a site, for partitioning "
+        "by domain. 'source' uses the name of the sample's dataset.",
+    )
+    max_samples: PositiveInt | None = Field(
+        None, description="Randomly subsample the training set to this size. Unlimited by default."
+    )
 
     @property
     def discloses_samples(self) -> bool:

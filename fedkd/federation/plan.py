@@ -66,42 +66,28 @@ class RequestSettings:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Plan:
+class BasePlan:
     """The settings with which a scenario will run. ``scenario.plan`` returns it.
 
     The tables are the scenario's, completed by the ``choices``. Code below ``fedkd/app/`` reads
-    only this.
+    only this. Both tasks share one protocol, so keys that topic scenarios lack have their defaults.
 
     Attributes:
         name: The scenario's name.
         rounds: The ``[rounds]`` table if there are several, or else a single round.
         sampling: How the transfer set is drawn from a generator, or None if it has real samples.
-        code_version: The user's version of custom code, for cache keys.
         choices: The automatic choices, with their reasons.
-
-    Example:
-        >>> from fedkd import load_scenario
-        >>> scenario = load_scenario("heart-disease", ["privacy.epsilon=8"])
-        >>> scenario.privacy.mechanism.name, scenario.plan.privacy.mechanism.name
-        ('none', 'gaussian')
     """
 
     name: str
     data: DataConfig
-    labels: LabelsConfig
     clients: ClientsConfig
-    teacher: TeacherSpec
-    student: ModelSpec
-    server: ServerConfig | None
-    topics: TopicsConfig | None
     method: tuple[MethodSpec, ...]
     aggregation: AggregationConfig
     privacy: PrivacyConfig
-    release: ReleaseConfig
     rounds: RoundsConfig
     sampling: Sampling | None
     requests: RequestSettings
-    code_version: str | None
     choices: tuple[Choice, ...]
 
     @property
@@ -122,7 +108,41 @@ class Plan:
     @property
     def queries_transfer_set(self) -> bool:
         """Whether teachers see the transfer set. Topic models are queried with words by default."""
-        return self.topics is None or not self.topics.queries_words
+        return True
+
+
+@dataclass(frozen=True, kw_only=True)
+class TopicPlan(BasePlan):
+    """The plan of a ``TopicScenario``."""
+
+    topics: TopicsConfig
+
+    @property
+    def queries_transfer_set(self) -> bool:
+        """Whether teachers are queried with public documents rather than with words."""
+        return not self.topics.queries_words
+
+
+@dataclass(frozen=True, kw_only=True)
+class Plan(BasePlan):
+    """The plan of a classification ``Scenario``.
+
+    Attributes:
+        code_version: The user's version of custom code, for cache keys.
+
+    Example:
+        >>> from fedkd import load_scenario
+        >>> scenario = load_scenario("heart-disease", ["privacy.epsilon=8"])
+        >>> scenario.privacy.mechanism.name, scenario.plan.privacy.mechanism.name
+        ('none', 'gaussian')
+    """
+
+    labels: LabelsConfig
+    teacher: TeacherSpec
+    student: ModelSpec
+    server: ServerConfig | None
+    release: ReleaseConfig
+    code_version: str | None
 
     @cached_property
     def instance_weights(self) -> bool:
@@ -131,12 +151,12 @@ class Plan:
             return False
         tables = [(method.model_extra or {}).get("aggregation", {}) for method in self.method]
         configs = [self.aggregation.for_method(AggregationConfig(**table)) for table in tables]
-        return self.topics is None and any(c.instance_weights == "open-set" for c in configs)
+        return any(c.instance_weights == "open-set" for c in configs)
 
     @cached_property
     def secure_sum(self) -> SecureAggregationPlan | None:
         """How predictions are summed securely, or None if they are not."""
-        if self.topics is not None or not self.privacy.secure_aggregation:
+        if not self.privacy.secure_aggregation:
             return None
         return plan_secure_aggregation(
             parse_methods(self.method),

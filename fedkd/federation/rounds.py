@@ -32,13 +32,11 @@ class EarlyStoppingConfig(BaseConfig):
         return len(scores) - 1 - best_round >= self.patience
 
 
-class RoundsConfig(BaseConfig):
+class BaseRoundsConfig(BaseConfig):
     """Co-distillation: each round, teachers train on their aggregated output and predict again.
 
     The aggregate sent to clients consists of soft labels for transfer samples or, for topic models,
     the first student's topics. Clients send the same kind of data as in one-shot distillation.
-    Topic models only use ``count``, ``clients_per_round``, ``client_fraction`` and
-    ``early_stopping``.
     """
 
     removed: ClassVar[Mapping[str, str]] = dict.fromkeys(
@@ -48,11 +46,6 @@ class RoundsConfig(BaseConfig):
     )
 
     count: PositiveInt = Field(3, description="Communication rounds; 1 is one-shot.")
-    samples_per_round: PositiveInt | None = Field(
-        None,
-        description="Number of new transfer samples queried in each round, as in DS-FL. By "
-        "default, every round uses the whole transfer set.",
-    )
     clients_per_round: Annotated[int, Field(ge=1, strict=True)] | None = Field(
         None,
         description="Number of clients sampled per round. An alternative to `client_fraction`.",
@@ -60,13 +53,41 @@ class RoundsConfig(BaseConfig):
     client_fraction: Annotated[float, Field(gt=0, le=1)] | None = Field(
         None, description="Fraction of clients sampled per round. By default, all participate."
     )
+    early_stopping: EarlyStoppingConfig | None = Field(
+        None, description="Stop co-distillation when a metric no longer improves."
+    )
+
+    @model_validator(mode="after")
+    def _check_client_sampling(self) -> Self:
+        if self.clients_per_round is not None and self.client_fraction is not None:
+            message = "$key cannot be combined with `clients_per_round`. Remove one of them."
+            raise ScenarioError(message, key="client_fraction", value=self.client_fraction)
+        return self
+
+    def num_sampled(self, num_clients: int) -> int:
+        """Return the number of clients sampled per round."""
+        if self.clients_per_round is not None:
+            return min(self.clients_per_round, num_clients)
+        return max(1, round((self.client_fraction or 1.0) * num_clients))
+
+    def sample_clients(self, names: Sequence[str], seed: int, round_index: int) -> frozenset[str]:
+        """Sample the clients of a round, deterministically from the seed and round index."""
+        order = make_rng(seed, "", round_index, "participants").permutation(len(names))
+        return frozenset(names[index] for index in order[: self.num_sampled(len(names))])
+
+
+class RoundsConfig(BaseRoundsConfig):
+    """Co-distillation of classifiers, which train on soft labels and on their private data."""
+
+    samples_per_round: PositiveInt | None = Field(
+        None,
+        description="Number of new transfer samples queried in each round, as in DS-FL. By "
+        "default, every round uses the whole transfer set.",
+    )
     private_training: Literal["every-round", "first-round"] = Field(
         "every-round",
         description="Rounds in which teachers train on private data. With first-round and DP "
         "training, later rounds consume no additional privacy budget.",
-    )
-    early_stopping: EarlyStoppingConfig | None = Field(
-        None, description="Stop co-distillation when a metric no longer improves."
     )
     digest_epochs: PositiveInt = Field(
         5,
@@ -76,13 +97,6 @@ class RoundsConfig(BaseConfig):
         5,
         description="Maximum epochs of training on private data per round (FedMD's revisit phase).",
     )
-
-    @model_validator(mode="after")
-    def _check_client_sampling(self) -> Self:
-        if self.clients_per_round is not None and self.client_fraction is not None:
-            message = "$key cannot be combined with `clients_per_round`. Remove one of them."
-            raise ScenarioError(message, key="client_fraction", value=self.client_fraction)
-        return self
 
     @property
     def num_trainings(self) -> int:
@@ -98,14 +112,3 @@ class RoundsConfig(BaseConfig):
         if self.samples_per_round is None:
             return 0, num_transfer
         return round_index * self.samples_per_round, (round_index + 1) * self.samples_per_round
-
-    def num_sampled(self, num_clients: int) -> int:
-        """Return the number of clients sampled per round."""
-        if self.clients_per_round is not None:
-            return min(self.clients_per_round, num_clients)
-        return max(1, round((self.client_fraction or 1.0) * num_clients))
-
-    def sample_clients(self, names: Sequence[str], seed: int, round_index: int) -> frozenset[str]:
-        """Sample the clients of a round, deterministically from the seed and round index."""
-        order = make_rng(seed, "", round_index, "participants").permutation(len(names))
-        return frozenset(names[index] for index in order[: self.num_sampled(len(names))])

@@ -23,7 +23,7 @@ from fedkd.topics.method import TopicQuery
 from ..protocol import collect_chunks, collect_replies, collect_whole, offer_consensus
 from ..requests import Request, RequestDispatcher, require_quorum
 from ..store import FileStore, PublicSet
-from ..task import RunContext
+from ..task import TopicContext
 from .store import predictions_name
 
 
@@ -49,7 +49,7 @@ class TopicProtocol:
     quorum: int
 
     @classmethod
-    def for_run(cls, context: RunContext) -> TopicProtocol:
+    def for_run(cls, context: TopicContext) -> TopicProtocol:
         """Return the protocol on a run's transfer set, with its overall quorum."""
         folder = context.folder.transfer_predictions
         return cls(context.dispatcher, folder, context.transfer, context.label_id, context.quorum)

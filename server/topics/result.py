@@ -27,7 +27,7 @@ from fedkd.topics.model.inference import (
 )
 
 from ..result import student_hash
-from ..task import RunContext
+from ..task import TopicContext
 from .distill import TopicStudent, TopicStudentTrainer
 
 
@@ -50,7 +50,7 @@ class TopicRound:
     students: Mapping[str, TopicStudent]
 
 
-def evaluate_topic_models(context: RunContext, history: Sequence[TopicRound]) -> SeedResult:
+def evaluate_topic_models(context: TopicContext, history: Sequence[TopicRound]) -> SeedResult:
     """Evaluate students and teachers, and write their topics to ``topics.json``."""
     outcome = history[-1]
     folder = outcome.folder

@@ -13,7 +13,6 @@ from fedkd.app.report.results import SeedResult
 from fedkd.errors import Notice
 from fedkd.federation.topics.encoding import encode_beta
 from fedkd.federation.topics.vocabulary import build_shared_vocabulary
-from fedkd.topics.config import TopicsConfig
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.method import distinct_queries, parse_topic_methods
 from fedkd.topics.metrics.diversity import top_words
@@ -23,7 +22,7 @@ from fedkd.topics.model.settings import student_settings
 from ..protocol import discover_clients
 from ..requests import require_quorum
 from ..store import drop_excluded_clients, not_stored_error
-from ..task import ClientSample, RunContext
+from ..task import ClientSample, TopicContext
 from .distill import PublicDocuments, TopicStudentTrainer
 from .protocol import TopicProtocol
 from .result import TopicRound, evaluate_topic_models
@@ -33,9 +32,9 @@ from .store import TopicTeacherPredictions
 class TopicServer:
     """Implementation of :class:`server.task.ServerTask` for document queries."""
 
-    def __init__(self, context: RunContext) -> None:
+    def __init__(self, context: TopicContext) -> None:
         self.context = context
-        self.topics = context.plan.topics or TopicsConfig()
+        self.topics = context.plan.topics
         self.methods = parse_topic_methods(context.plan.method)
         self.protocol = TopicProtocol.for_run(context)
 

@@ -29,7 +29,6 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.topics.vocabulary import build_shared_vocabulary
 from fedkd.models.determinism import single_thread
 from fedkd.models.training.checkpoints import checkpointing
-from fedkd.topics.config import TopicsConfig
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.method import WORD_COUNT_CONTROL, word_query_students
 from fedkd.topics.model.factory import fit_topic_model, load_embeddings
@@ -47,7 +46,7 @@ from fedkd.topics.word_queries import (
 
 from ..result import student_hash
 from ..statistics import collect, discover_contributors
-from ..task import ClientSample, RunContext
+from ..task import ClientSample, TopicContext
 from .protocol import TopicProtocol
 
 Checkpoint = dict[str, Any]
@@ -131,9 +130,9 @@ class PseudoDocumentTrainer:
 class WordQueryServer:
     """Implementation of :class:`server.task.ServerTask` for word queries."""
 
-    def __init__(self, context: RunContext) -> None:
+    def __init__(self, context: TopicContext) -> None:
         self.context = context
-        self.topics = context.plan.topics or TopicsConfig()
+        self.topics = context.plan.topics
         self.students = word_query_students(context.plan.method)
         self.is_secure = context.plan.privacy.secure_aggregation
         self.protocol = TopicProtocol.for_run(context)

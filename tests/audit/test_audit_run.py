@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from typer.testing import CliRunner
 
-from fedkd._utils.files import append_jsonl, read_json, read_jsonl
+from fedkd._utils.files import read_json, read_jsonl
 from fedkd.app.audit.run import (
     audit_run,
     audit_seed,
@@ -21,6 +21,7 @@ from fedkd.app.cli.app import app
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.page import write_report
 from fedkd.app.report.sections.audit import print_audit
+from fedkd.app.scenario.load import scenario_path
 from fedkd.errors import AuditError, DataError
 from fedkd.federation.run_directory import RunDirectory
 from tests.errors import codes, raises
@@ -158,7 +159,7 @@ def test_audit_skips_membership_inference_without_client_directories(audited, tm
 
 
 def test_audit_rejects_topic_model_run(tmp_path):
-    append_jsonl(tmp_path / "ledger.jsonl", {"kind": "topics"})
+    shutil.copy(scenario_path("topics-quickstart"), tmp_path / "scenario.toml")
     with raises(DataError, key="run", value=str(tmp_path)):
         audit_seed(RunDirectory(tmp_path))
 

@@ -27,6 +27,7 @@ from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.federation.requests import REQUESTS
 from fedkd.methods import METHODS
 from fedkd.models import MODELS
+from fedkd.topics.config import TopicsConfig
 from fedkd.topics.method import TopicMethod
 from tests.cache.tiny import PATE, TOPICS, complete, outcome, tiny, write_data
 from tests.tiny_bert import write_tiny_bert
@@ -158,6 +159,7 @@ def schema_keys(table: type[BaseModel], prefix: str = "") -> Iterator[tuple[str,
 
 TABLES = {
     "": Scenario,
+    "topics.": TopicsConfig,
     "teacher.": MODELS.find("bow"),
     "student.": MODELS.find("bow"),
     "method.0.": METHODS.find("knot"),

@@ -26,6 +26,7 @@ TOPICS = {
     "topics.queries": "documents",
     "topics.upload.top_k": 8,
     "method": [{"name": "topics"}],
+    "data.transfer.num_augmented": None,
     "teacher": None,
     "student": None,
 }

@@ -125,7 +125,6 @@ def test_run_reports_fedavg_accuracy_and_bytes(tmp_path: Path) -> None:
         ({}, True),
         ({"baseline": [{"name": "fedavg"}] * 2}, False),
         ({"data": {"source": "generated:moods", "test_size": 0}}, False),
-        ({"topics": {}, "method": [{"name": "topics"}], "student": {}}, False),
     ],
 )
 def test_baselines_that_cannot_run_are_refused(tables: dict, deployed: bool) -> None:

@@ -42,6 +42,13 @@ def test_json_schema_rejects_invalid_scenarios(validator, change):
     assert list(validator.iter_errors(tomllib.loads(text) | change))
 
 
+@pytest.mark.parametrize("change", [{"teacher": {}}, {"privacy": {"epsilon": 1}}])
+def test_json_schema_accepts_classification_keys_only_without_topics(validator, change):
+    for name, is_valid in (("quickstart", True), ("topics-quickstart", False)):
+        text = example_scenarios()[name].read_text(encoding="utf-8")
+        assert validator.is_valid(tomllib.loads(text) | change) == is_valid
+
+
 @pytest.mark.parametrize(("source", "is_valid"), [("a", False), (["a"], False), (["a", "b"], True)])
 def test_json_schema_requires_clients_unless_there_are_several_sources(validator, source, is_valid):
     scenario = {"name": "any", "data": {"source": source}, "method": [{"name": "knot"}]}
@@ -61,6 +68,7 @@ def test_json_schema_allows_unknown_keys_of_plugin_methods(validator):
         ("labels.geometry", "geometry = "),
         ("method.knot", "[aggregation]"),
         ("[clients]", "count = (required)"),
+        ("topics.student", "num_topics = "),
         ("teacher.epochs", 'model = "bow"'),
     ],
 )

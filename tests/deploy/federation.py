@@ -39,8 +39,9 @@ def init_deployment(root: Path, names: Sequence[str], host: str, port: int, file
     (root / "server" / "authority").rename(root / "authority")
     shutil.copy(file, root / "server" / "scenario.toml")
     key, sizes = get_task(scenario).client_config_key, dict.fromkeys(names, AGREED_SIZE)
+    teachers = scenario.topics.teacher if key == "topics" else scenario.teacher
     for index, folder in enumerate(enroll_clients(root, sizes, topics=key == "topics")):
-        model = (scenario.topics or scenario).teacher.for_client(index, folder.name)
+        model = teachers.for_client(index, folder.name)
         text = (folder / "client.toml").read_text().partition(f"\n[{key}]")[0]
         table = tomli_w.dumps({key: model.model_dump(exclude_none=True, exclude={"path"})})
         text = f"min_reply_seconds = 0\n{text}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import TopicScenario
 from fedkd.federation.run_directory import RunDirectory
 from tests.deploy.federation import init_deployment
 from tests.system.small import write_scenario
@@ -20,12 +20,14 @@ HETEROGENEOUS_TEACHERS = {
 }
 
 
-def topic_scenario(out: Path, **changes: Any) -> Scenario:
+def topic_scenario(out: Path, **changes: Any) -> TopicScenario:
     topics = {"teacher": HETEROGENEOUS_TEACHERS} | changes.pop("topics", {})
     return small_topics(out, topics=topics, **changes)
 
 
-def make_topic_deployment(base: Path, scenario: Scenario, private: RunDirectory | None) -> Path:
+def make_topic_deployment(
+    base: Path, scenario: TopicScenario, private: RunDirectory | None
+) -> Path:
     """Create a deployment whose clients use the documents of the simulated run ``private``."""
     folder = base / "deployment"
     init_deployment(folder, NAMES, "localhost", 8443, write_scenario(base / "small.toml", scenario))

@@ -186,15 +186,14 @@ def test_documented_model_plugin_trains_and_reloads(tmp_path: Path) -> None:
     )
 
 
-@pytest.mark.parametrize("family", [{}, {"topics": {}}], ids=["classification", "topics"])
-def test_every_task_rejects_unknown_model_keys(family: dict[str, Any]) -> None:
+def test_check_rejects_unknown_model_keys() -> None:
     tables = {
         "name": "any",
         "data": {"source": "generated:moods"},
         "clients": {"count": 2},
-        "method": [{"name": "topics" if family else "knot"}],
+        "method": [{"name": "knot"}],
         "teacher": {"epoch": 3},
     }
-    scenario = parse_scenario(tables | family)
+    scenario = parse_scenario(tables)
     with raises(ScenarioError, key="teacher.epoch", code="unknown_key"):
         get_task(scenario).check(scenario)

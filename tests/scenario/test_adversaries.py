@@ -39,12 +39,9 @@ def test_rejects_empty_unknown_or_duplicate_adversary_clients(clients, fields):
         attacks_by_client([AdversaryConfig(clients=clients, kind="flip")], NAMES)
 
 
-def test_rejects_adversaries_in_deployments_and_topic_scenarios(tmp_path):
+def test_rejects_adversaries_in_deployments(tmp_path):
     table = [{"clients": [0], "kind": "flip"}]
     scenario = small(tmp_path, adversary=table)
     get_task(scenario).check(scenario)
     with raises(DeployError, key="adversary"):
         get_task(scenario).check(scenario, deployed=True)
-    topics = small(tmp_path, adversary=table, topics={}, method=[{"name": "topics"}])
-    with raises(ScenarioError, key="adversary"):
-        get_task(topics).check(topics)

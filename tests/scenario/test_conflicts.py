@@ -73,9 +73,7 @@ OPTIONS = {
     },
     "own-median": knot(aggregation={"robust": "median"}),
     "agreement": {"aggregation.robust": "agreement"},
-    "mean-prior": {"aggregation.prior_correction": "mean-prediction"},
     "fixed-prior": {"aggregation.prior_strength": 0.5},
-    "tuned-prior": {"aggregation.prior_strength": "tuned"},
     "open-set": {"aggregation.instance_weights": "open-set"},
     "one-round": rounds(count=1, clients_per_round=1),
     "fraction": rounds(client_fraction=0.5),
@@ -112,8 +110,7 @@ OPTIONS = {
     "baseline": {"baseline": [{"name": "fedavg"}]},
     "unlabeled": {"data.labeled": False},
     "dirichlet": {"clients.partition": {"by": "dirichlet", "alpha": 1}},
-    "domain": {"clients.partition": {"by": "domain"}, "data.domain_column": "domain"},
-    "max-samples": {"data.max_samples": 100},
+    "domain": {"clients.partition": {"by": "domain"}},
     "relabel": {"labels.keep": ["x", "y"], "labels.rename": {"z": "y"}},
     "own-transfer": {"data.transfer.source": "public.csv"},
     "transfer-split": {"data.transfer.from": "validation"},
@@ -213,7 +210,6 @@ EXPECTED = {
     "exact-sums rounds": ["rounds.count"],
     "exact-sums lelp": ["privacy.statistics"],
     "exact-sums dp-sgd": [MECHANISM],
-    "exact-sums topics": ["privacy.statistics", "privacy.statistics"],
     "one-prototypes": ["privacy.override"],
     # Rounds and the server's data
     "rounds subclasses": ["teacher.num_subclasses"],
@@ -221,7 +217,6 @@ EXPECTED = {
     "transport subclasses": ["teacher.loss"],
     "transport labels": ["teacher.loss"],
     "shifts deployed": ["clients.label_shifts"],
-    "shifts topics": ["clients.label_shifts"],
     "shifts unlabeled": ["clients.label_shifts"],
     "pretraining saved-model": ["server.pretrain_teachers"],
     "fraction quorum": ["clients.quorum"],
@@ -254,40 +249,23 @@ EXPECTED = {
     "unlabeled server": [],
     "unlabeled server-split": ["server.source"],
     # Topic models
-    **{f"topics {name}": [MECHANISM] for name in ("dp-sgd", "pate", "hard-labels", "prototypes")},
+    **{f"topics {name}": [] for name in ("rounds", "cap", "deployed")},
     "topics secure": [SECURE],
     "topics lda": ["topics.student.model"],
     "topics synthetic": ["data.transfer.from"],
     "word-answers": ["privacy.statistics.0.name"],
     **{f"words {name}": [] for name in ("secure", "synthetic", "lda", "noisy-words", "deployed")},
-    "words dp-sgd": [MECHANISM],
     "words rounds": ["rounds.count"],
     "words dense": ["topics.upload"],
     "words cap": ["aggregation.max_client_weight"],
     "words secure noisy-words": ["topics.vocabulary.epsilon"],
     "words synthetic public-fraction": ["topics.public_fraction"],
     "words synthetic no-source deployed": [],
-    "topics epsilon": ["privacy.epsilon"],
-    "topics labels": ["labels.override"],
-    "topics median": ["aggregation.robust"],
-    "topics tuned-prior": ["aggregation.prior_strength"],
-    "topics mean-prior": ["aggregation.prior_correction"],
-    "topics open-set": ["aggregation.instance_weights"],
-    "topics adversary": ["adversary"],
-    "topics augmented": ["data.transfer.num_augmented"],
-    "topics baseline": ["baseline"],
-    "topics evaluate": ["clients.evaluate_student"],
-    "topics server": ["server"],
-    "topics max-samples": ["data.max_samples"],
-    "topics relabel": ["labels.keep", "labels.rename"],
-    "topics own-transfer": ["data.transfer.source"],
     "topics transfer-split": ["data.transfer.from"],
-    "topics table": ["data.input_type", "data.input_columns"],
-    "topics slices": ["rounds.samples_per_round"],
     "topics no-test": ["data.test_size"],
     "topics no-test deployed": [],
     "topics domain": ["clients.partition.by"],
-    "topics stop-server": [METRIC, METRIC],
+    "topics stop-server": [METRIC],
     "topics stop-coherence": [],
     "centralized stop-coherence": [METRIC],
     # Transfer sets from a generator
@@ -365,7 +343,7 @@ def test_listed_combinations_blame_exactly_the_expected_keys():
 def test_all_other_pairs_of_main_features_and_methods_are_accepted():
     assert sorted(ALL_METHODS) == sorted(METHODS.built_in())
     listed = {frozenset(case.split()) for case in EXPECTED}
-    pairs = (*combinations(MAIN, 2), *product([*ALL_METHODS, "topics"], MAIN))
+    pairs = (*combinations(MAIN, 2), *product(ALL_METHODS, MAIN))
     cases = [" ".join(pair) for pair in pairs if frozenset(pair) not in listed]
     assert len(cases) > 150
     assert {case: keys for case in cases if (keys := blamed(case))} == {}

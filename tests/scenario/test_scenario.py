@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import (
     add_error_locations,
     example_scenarios,
@@ -48,7 +49,7 @@ def test_example_scenarios_load_and_start_with_a_comment(file):
 @pytest.mark.parametrize("file", SCENARIOS, ids=lambda file: file.stem)
 def test_example_scenarios_have_valid_models_and_methods(file):
     scenario = load_scenario(file)
-    if scenario.topics is None:
+    if isinstance(scenario, Scenario):
         check_model_specs(scenario.teacher, scenario.student)
         parse_methods(scenario.method)
 

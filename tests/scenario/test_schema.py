@@ -7,7 +7,7 @@ import re
 from pydantic import Field
 
 from fedkd._utils.validation import valid_keys_at
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.scenario.schema import format_schema
 from fedkd.config import BaseConfig
@@ -41,7 +41,7 @@ def test_schema_lists_keys_before_tables_and_wraps_descriptions():
 
 
 def test_schema_describes_every_key_within_80_columns():
-    lines = list(format_schema(Scenario))
+    lines = [*format_schema(Scenario), *format_schema(TopicScenario)]
     assert max(map(len, lines)) <= 80
     assert not [line for line in lines if re.match(r"(\w+) = .*: \1$", line)]  # no description
     assert "[data.transfer]" in lines and "[[method]]" in lines
@@ -63,8 +63,9 @@ def test_schema_shows_the_transfer_set_that_a_scenario_gets_by_default():
 def test_valid_keys_at_resolves_list_indices_and_aliases():
     assert valid_keys_at(Scenario, ["data", "transfer"]) == [
         "from",
-        "source",
         "max_samples",
+        "generator",
+        "source",
         "num_augmented",
         "use_as_teacher",
     ]

@@ -149,7 +149,6 @@ def test_private_evaluation_is_noisy_and_charged_to_the_budget(secure, tmp_path)
     [
         ({"student": {"model": "transformer"}}, "student.model"),
         ({"method": [{"name": "lelp"}]}, "clients.evaluate_student"),
-        ({"topics": {}, "method": [{"name": "topics"}]}, "clients.evaluate_student"),
     ],
 )
 def test_client_evaluation_rejects_unsupported_students(changes, key, tmp_path):

@@ -5,11 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import TopicScenario
 from fedkd.app.scenario.load import parse_scenario
 
 
-def small_topics(out: Path, **changes: Any) -> Scenario:
+def small_topics(out: Path, **changes: Any) -> TopicScenario:
     """Return a scenario with document queries. ``changes`` replace tables, but merge ``topics``."""
     topics = {
         "queries": "documents",
@@ -30,7 +30,7 @@ def small_topics(out: Path, **changes: Any) -> Scenario:
     return parse_scenario(values | changes)
 
 
-def small_word_queries(out: Path, **changes: Any) -> Scenario:
+def small_word_queries(out: Path, **changes: Any) -> TopicScenario:
     """Return a scenario with word queries and LDA, which ``changes`` modify like the one above."""
     topics = {"teacher": {"epochs": 40}, "student": {"num_topics": 10, "epochs": 30}}
     values: dict[str, Any] = {

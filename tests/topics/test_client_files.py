@@ -11,7 +11,7 @@ import pytest
 
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.results import read_result
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import TopicScenario
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.app.tasks.topics.prepare import build_topic_federation, input_hashes, read_corpus
 from fedkd.errors import DataError
@@ -31,7 +31,7 @@ def write_texts(file: Path, site: str, count: int) -> str:
     return str(file)
 
 
-def scenario(folder: Path, sources: list[str], **clients: Any) -> Scenario:
+def scenario(folder: Path, sources: list[str], **clients: Any) -> TopicScenario:
     data = {"source": sources, "transfer": {"from": "train", "max_samples": 40}}
     return small_topics(folder, data=data, clients=clients)
 

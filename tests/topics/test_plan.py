@@ -30,15 +30,12 @@ CLIENTS = ["client-0", "client-1", "client-2"]
         ({"privacy": {"vocabulary_epsilon": 1}}, {"key": "topics.vocabulary.epsilon"}),
         ({"privacy": {"min_train_samples": 100_000}}, {"key": "privacy.min_train_samples"}),
         ({"privacy": {"secure_aggregation": True}}, {"key": "privacy.secure_aggregation"}),
-        ({"privacy": {"epsilon": 3}}, {"key": "privacy.epsilon"}),
-        ({"data": {"source": "generated:topics", "max_samples": 90}}, {"key": "data.max_samples"}),
         (
             {"data": {"source": "generated:topics", "transfer": {"from": "validation"}}},
             {"key": "data.transfer.from"},
         ),
         (
             {
-                "data": {"source": "generated:topics", "domain_column": "domain"},
                 "clients": {"count": 2, "partition": {"by": "domain"}},
             },
             {"key": "clients.partition.by"},

@@ -161,10 +161,10 @@ def audit_seed(
         DataError: If the run trained topic models, or has neither canaries nor a test set.
     """
     entries = list(folder.records("ledger"))
-    if any(entry["kind"] == "topics" for entry in entries):
+    scenario = load_scenario(folder.scenario)
+    if not isinstance(scenario, Scenario):
         message = "Only classification runs can be audited, but $value is a topic modeling run."
         raise DataError(message, key="run", value=str(folder.root))
-    scenario = load_scenario(folder.scenario)
     seed = int(read_json(folder.result)["seed"])
     guarantees = guarantees_by_client(entries)
     privacy = scenario.plan.privacy

@@ -29,6 +29,7 @@ def datasets(
 
 def scenarios() -> None:
     """List the bundled scenarios. Run one with `fedkd run NAME`."""
+    from fedkd.app.scenario.config import Scenario
     from fedkd.app.scenario.load import example_scenarios, load_scenario
 
     group = ""
@@ -39,7 +40,7 @@ def scenarios() -> None:
             typer.secho(f"{group.upper():<{width}}  {'DATA':>8}", bold=True)
         scenario = load_scenario(file)
         source = scenario.data.source
-        server = scenario.server
+        server = scenario.server if isinstance(scenario, Scenario) else None
         sources = [source] if isinstance(source, str) else source
         size = _download_size(
             *sources, scenario.plan.data.transfer.source, server and server.source

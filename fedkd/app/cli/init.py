@@ -19,7 +19,7 @@ from fedkd.errors import DataError, ScenarioError, rescope_error_key
 if TYPE_CHECKING:
     from fedkd.app.experiment.profile import Columns, DataProfile
     from fedkd.app.report.terminal.dry_run import DryRun
-    from fedkd.app.scenario.config import Scenario
+    from fedkd.app.scenario.config import AnyScenario
     from fedkd.data.readers.sources import ResolvedSource
 
 _MAX_COLUMNS_LENGTH = 480
@@ -178,13 +178,16 @@ def _init_unlabeled(
     from fedkd._utils.text import sanitize
     from fedkd.app.experiment.scaffold import TeacherClasses, scaffold_unlabeled
     from fedkd.app.report.terminal.table import print_text
+    from fedkd.app.scenario.config import Scenario
     from fedkd.app.tasks.classification.unlabeled import probe_teachers
     from fedkd.data.samples import format_truncated
 
     teachers = [relative_path(t, target.parent) if Path(t).exists() else t for t in teachers]
     draft = scaffold_unlabeled(name, sources, text, teachers, TeacherClasses())
     with rescope_error_key("data.text_column", "--text"):
-        num_texts, class_names = probe_teachers(_parse_draft(draft, target))
+        scenario = _parse_draft(draft, target)
+        assert isinstance(scenario, Scenario)  # This template has no [topics] table.
+        num_texts, class_names = probe_teachers(scenario)
         classes = TeacherClasses.align(class_names)
         draft = scaffold_unlabeled(name, sources, text, teachers, classes)
         needs_editing = classes.unnamed or classes.are_unmatched
@@ -279,7 +282,7 @@ def _find_paths(
         return data, resolve_sources([relative_path(path, Path()) for path in paths]), target
 
 
-def _parse_draft(draft: str, target: Path) -> Scenario:
+def _parse_draft(draft: str, target: Path) -> AnyScenario:
     from fedkd.app.scenario.load import parse_scenario
 
     target.parent.mkdir(parents=True, exist_ok=True)  # or paths such as ../data.csv do not open

@@ -6,14 +6,16 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from pydantic import BaseModel
+from pydantic.json_schema import models_json_schema
 
 from fedkd._utils.validation import nested_config_type
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.app.scenario.schema import format_key, format_schema
 from fedkd.errors import ScenarioError, closest
 from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.methods import METHODS
 from fedkd.models import MODELS, is_pretrained
+from fedkd.topics.config import TopicsConfig
 from fedkd.topics.method import TopicMethod
 
 _MAX_NAMES = 12
@@ -22,6 +24,8 @@ _MAX_NAMES = 12
 def scenario_lines() -> Iterator[str]:
     """Yield the documentation of all scenario keys, including methods, mechanisms and models."""
     yield from format_schema(Scenario)
+    yield "\n[topics]\n# Distill topic models. The keys that only classifiers use are then refused."
+    yield from format_schema(TopicsConfig, "topics.")
     for tables, key, classes in (
         ("[[method]]", "name", _methods()),
         ("a mechanism", "name", MECHANISMS.built_in()),
@@ -69,7 +73,8 @@ def _entries() -> dict[str, list[tuple[str, tuple[str, ...]]]]:
     def add(path: str, heading: str, lines: Iterable[str]) -> None:
         entries.setdefault(path, []).append((heading, tuple(lines)))
 
-    for path, lines in _tables(Scenario, ""):
+    # Both classes have the shared tables, and those of classification have all of their keys.
+    for path, lines in (dict(_tables(TopicScenario, "")) | dict(_tables(Scenario, ""))).items():
         add(path, path, lines)
     for table, key, kinds in (
         ("method", "name", _methods()),
@@ -99,7 +104,7 @@ def _tables(model: type[BaseModel], prefix: str) -> Iterator[tuple[str, list[str
 
 def json_schema() -> dict[str, Any]:
     """Return the scenario's JSON Schema, which TOML editors load through ``#:schema FILE``."""
-    schema = Scenario.model_json_schema(by_alias=True)
+    kinds, schema = models_json_schema([(Scenario, "validation"), (TopicScenario, "validation")])
     tables = schema["$defs"]
     models = _models(trainable=True)
     tables["MethodSpec"] = _tagged_union(schema, tables["MethodSpec"], "name", _methods())
@@ -112,8 +117,13 @@ def json_schema() -> dict[str, Any]:
     # Several sources are one client each, which makes [clients] optional.
     several_sources = {"properties": {"source": {"type": "array", "minItems": 2}}}
     several_sources_given = {"properties": {"data": {**several_sources, "required": ["source"]}}}
-    schema["required"].remove("clients")
-    schema |= {"if": several_sources_given, "else": {"required": ["clients"]}}
+    for kind, _ in kinds:
+        tables[kind.__name__]["required"].remove("clients")
+    schema |= {
+        "anyOf": list(kinds.values()),
+        "if": several_sources_given,
+        "else": {"required": ["clients"]},
+    }
     return {"$schema": "http://json-schema.org/draft-07/schema#", **schema}
 
 

@@ -17,7 +17,7 @@ from fedkd.app.deploy.layout import check_deployable
 from fedkd.app.deploy.settings import CLIENT_FILE, read_client_settings
 from fedkd.app.deploy.submit import JobClient
 from fedkd.app.experiment.prepare import prepare_run
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.load import read_scenario
 from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import PolicyError
@@ -26,7 +26,6 @@ from fedkd.federation.protocol.job import JOB_FILE
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import filter_settings, is_pretrained
-from fedkd.models.spec import ModelSpec
 
 DEMO_PRIVACY = "privacy={epsilon=3, secure_aggregation=true, max_unmasked_epsilon=7}"
 
@@ -45,7 +44,7 @@ def enroll_clients(root: Path, sizes: Mapping[str, int], *, topics: bool = False
     return folders
 
 
-def imitate_client(folder: Path, scenario: Scenario, run: RunDirectory, index: int) -> None:
+def imitate_client(folder: Path, scenario: AnyScenario, run: RunDirectory, index: int) -> None:
     """Give a deployed client the data and model of client ``index`` of a simulation.
 
     Args:
@@ -62,28 +61,31 @@ def imitate_client(folder: Path, scenario: Scenario, run: RunDirectory, index: i
             data[key] = str(file)
             if key == "path":
                 data["num_samples"] = size
-    if not scenario.topics:
-        data["class_names"] = read_json(run.manifest)["class_names"]
-    if scenario.data.group_column:
+    if scenario.plan.data.group_column:
         data["group_column"] = "group"
         if people := set(read_rows(source / "private.jsonl").get("group", ())):
             data["num_people"] = len(people)
-    model = (scenario.topics or scenario).teacher.for_client(index, settings.name)
-    if isinstance(model, ModelSpec) and is_pretrained(model.model):
-        data.pop("num_samples", None)  # The teacher was not trained on these samples.
     values = {"name": settings.name, "server": settings.server, "data": data}
-    table = model.model_dump(exclude_none=True)
-    values |= {"topics": table} if scenario.topics else {"teacher": filter_settings(table)}
+    if isinstance(scenario, TopicScenario):
+        topic_model = scenario.topics.teacher.for_client(index, settings.name)
+        values["topics"] = topic_model.model_dump(exclude_none=True)
+    else:
+        data["class_names"] = read_json(run.manifest)["class_names"]
+        model = scenario.teacher.for_client(index, settings.name)
+        if is_pretrained(model.model):
+            data.pop("num_samples", None)  # The teacher was not trained on these samples.
+        values["teacher"] = filter_settings(model.model_dump(exclude_none=True))
     write_text(folder / CLIENT_FILE, tomli_w.dumps(values))
 
 
-def demo_policy(scenario: Scenario, index: int, name: str) -> dict[str, object]:
+def demo_policy(scenario: AnyScenario, index: int, name: str) -> dict[str, object]:
     """Return a ``policy.toml`` that permits a scenario's client what it needs, and nothing more."""
     privacy = scenario.plan.privacy
     policy = privacy.for_client(index, name)
+    server = scenario.server if isinstance(scenario, Scenario) else None
     needs = {
         "allow_codistillation": scenario.plan.rounds.count > 1,
-        "allow_pretraining": bool(scenario.server and scenario.server.pretrain_teachers),
+        "allow_pretraining": bool(server and server.pretrain_teachers),
         "allow_student_evaluation": scenario.plan.clients.evaluate_student,
         "allow_exact_statistics": bool(policy.statistics) and not policy.epsilon,
     }
@@ -117,9 +119,11 @@ def run_demo(
     output = f"run.output_dir={root / 'data'}"
     scenario = read_scenario(file or Path("quickstart"), [*overrides, output])
     server = root / "server"
-    scenario = scenario.model_copy(update={"seeds": scenario.seeds[:1], "baseline": ()})
+    scenario = scenario.model_copy(update={"seeds": scenario.seeds[:1]})
+    if isinstance(scenario, Scenario):
+        scenario = scenario.model_copy(update={"baseline": ()})
     get_task(scenario).check(scenario, deployed=True)
-    if not (allow_without_dp or (scenario.plan.privacy and scenario.plan.privacy.epsilon)):
+    if not (allow_without_dp or scenario.plan.privacy.epsilon):
         raise _no_consent()
     with socket.create_server(("127.0.0.1", 0)) as unused:
         enrollment.init_server(server, "localhost", unused.getsockname()[1])

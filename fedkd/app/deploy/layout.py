@@ -15,7 +15,7 @@ import numpy as np
 from fedkd._utils.files import write_json, write_text
 from fedkd.app.deploy.settings import STATE_DIR, WORK_DIR
 from fedkd.app.experiment.prepare import write_scenario, write_server_files
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import AnyScenario, TopicScenario
 from fedkd.app.scenario.load import dump_scenario
 from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import DataError, DeployError
@@ -25,17 +25,23 @@ from fedkd.federation.protocol.roster import Roster, read_roster
 from fedkd.federation.run_directory import RunDirectory
 
 
-def check_deployable(scenario: Scenario, clients: Sequence[str]) -> None:
+def check_deployable(scenario: AnyScenario, clients: Sequence[str]) -> None:
     """Raise :class:`FedkdError` if a scenario needs a simulation or does not fit the clients."""
-    draws = scenario.topics.upload.num_posterior_samples if scenario.topics else 0
+    if isinstance(scenario, TopicScenario):
+        draws = (
+            "topics.upload.num_posterior_samples",
+            scenario.topics.upload.num_posterior_samples,
+            1000,
+        )
+    else:
+        draws = ("release.num_bias_inputs", scenario.release.num_bias_inputs, 100_000)
     sampling = scenario.plan.sampling
     for key, value, limit in (
         ("seeds", len(scenario.seeds), MAX_SEEDS),
         ("rounds.count", scenario.rounds.count if scenario.rounds else 1, 1000),
         ("data.transfer.max_samples", sampling.num_samples if sampling else 0, MAX_SAMPLED),
         ("data.transfer.num_augmented", scenario.plan.data.transfer.num_augmented, MAX_SAMPLED),
-        ("release.num_bias_inputs", scenario.release.num_bias_inputs, 100_000),
-        ("topics.upload.num_posterior_samples", draws, 1000),
+        draws,
     ):
         if value > limit:
             raise DeployError(f"A job limits $key to {limit:,}, got $value.", key=key, value=value)
@@ -47,7 +53,7 @@ def check_deployable(scenario: Scenario, clients: Sequence[str]) -> None:
     scenario.check_clients(clients)
 
 
-def create_job(folder: Path, scenario: Scenario) -> Job:
+def create_job(folder: Path, scenario: AnyScenario) -> Job:
     """Load a scenario's public data, and write ``job.json`` and the run directories in ``work``.
 
     Every call creates a new job, since only the clients know whether their data has changed. They

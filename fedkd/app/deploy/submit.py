@@ -22,7 +22,7 @@ from fedkd.app.deploy.settings import (
     split_address,
 )
 from fedkd.app.deploy.status import JobStatus
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.scenario.load import dump_scenario
 from fedkd.errors import DeployError
 
@@ -49,7 +49,7 @@ class JobClient:
         address = settings.local_address if is_local else join_address(settings.host, settings.port)
         return cls(address, folder / "ca.crt", folder / TOKEN_FILE)
 
-    def submit(self, scenario: Scenario) -> JobStatus:
+    def submit(self, scenario: AnyScenario) -> JobStatus:
         """Queue a scenario, whose data files must exist on the server."""
         return JobStatus(**self._call("POST", "", dump_scenario(scenario)))
 
@@ -106,7 +106,12 @@ class JobClient:
 
 
 def run_remote(
-    scenario: Scenario, server: str, ca: Path, token: Path, *, log: LogFunction = lambda line: None
+    scenario: AnyScenario,
+    server: str,
+    ca: Path,
+    token: Path,
+    *,
+    log: LogFunction = lambda line: None,
 ) -> tuple[PurePosixPath, ...]:
     """Submit a job with :class:`JobClient` and wait for it. Interrupting this call cancels it.
 

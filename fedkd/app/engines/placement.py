@@ -15,7 +15,7 @@ import torch
 
 from fedkd._utils.files import hash_directory
 from fedkd.app.engines.tasks import TOPIC_MODEL, Role
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.errors import EngineError, ScenarioError, closest
 from fedkd.federation.privacy.policy import POLICY_FILE
@@ -89,7 +89,7 @@ def ray_request(
 
 
 def client_task_options(
-    scenario: Scenario, folder: RunDirectory, names: Sequence[str], index: int, message_type: str
+    scenario: AnyScenario, folder: RunDirectory, names: Sequence[str], index: int, message_type: str
 ) -> dict[str, Any]:
     """Return the ``Task`` options for a request to a simulated client.
 
@@ -104,12 +104,13 @@ def client_task_options(
     name = f"seed {folder.root.name}, {names[index]}"
     state = folder.client(index)
     role = "teacher"
-    model = scenario.teacher.for_client(index, names[index]).settings
-    if scenario.topics:
+    if isinstance(scenario, TopicScenario):
         model = TOPIC_MODEL
     elif message_type == "query.send_student":
         role = "student"
         model = scenario.student.settings
+    else:
+        model = scenario.teacher.for_client(index, names[index]).settings
     key = repr((name, model, hash_directory(state, "private.jsonl", POLICY_FILE)))
     if model["model"] == "endpoint":  # All clients and seeds share its cached responses.
         key = repr((model.get("url"), model.get("name")))
@@ -154,7 +155,7 @@ def address_error(configured: str | None, problem: str, code: str) -> EngineErro
     )
 
 
-def plan_placement(scenario: Scenario, machine: MachineResources | None = None) -> str:
+def plan_placement(scenario: AnyScenario, machine: MachineResources | None = None) -> str:
     """Validate the requested resources and describe in one line where the models will run.
 
     Raises:
@@ -190,13 +191,14 @@ def plan_placement(scenario: Scenario, machine: MachineResources | None = None) 
     return f"as many models as fit on {hardware}"
 
 
-def _check_fits(scenario: Scenario, machine: MachineResources) -> None:
+def _check_fits(scenario: AnyScenario, machine: MachineResources) -> None:
     node = {"CPU": machine.cores, "GPU": len(machine.gpus), "memory": machine.memory}
-    teacher = scenario.teacher
-    models: list[tuple[Role, dict[str, Any]]] = [("student", scenario.student.settings)]
-    models += [("teacher", teacher.settings | t.settings) for t in (teacher, *teacher.override)]
-    for role, settings in models:
-        model = TOPIC_MODEL if scenario.topics else settings
+    models: list[tuple[Role, dict[str, Any]]] = [("student", TOPIC_MODEL), ("teacher", TOPIC_MODEL)]
+    if isinstance(scenario, Scenario):
+        teacher = scenario.teacher
+        models = [("student", scenario.student.settings)]
+        models += [("teacher", teacher.settings | t.settings) for t in (teacher, *teacher.override)]
+    for role, model in models:
         request = ray_request(scenario.run, role, model, has_gpus=bool(machine.gpus))
         if shortage := find_shortage(request, [node]):
             raise ScenarioError(

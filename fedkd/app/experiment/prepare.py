@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import platform
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import cache
 from importlib import metadata
@@ -15,7 +15,7 @@ from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd._utils.files import write_arrays, write_json, write_text
 from fedkd._utils.format_version import write_marker
 from fedkd._utils.runtime import RuntimeConfig, default_device
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.load import dump_scenario
 from fedkd.app.tasks.classification.label_sets import resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
@@ -31,17 +31,19 @@ from fedkd.federation.adversaries import attacks_by_client
 from fedkd.federation.misbehavior import Misbehavior
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.protocol.client_config import ClientConfig
+from fedkd.federation.protocol.config import ReleaseConfig
+from fedkd.federation.rounds import RoundsConfig
 from fedkd.federation.run_directory import TEMPLATE_FILE, Manifest, RunDirectory
 from fedkd.models import is_pretrained
 from fedkd.models.runtime import describe_device, num_threads
-from fedkd.models.spec import ModelSpec
+from fedkd.models.spec import ModelSpec, TeacherSpec
 
 _PACKAGES = ("fedkd", "flwr", "torch", "numpy", "scipy", "scikit-learn", "transformers", "datasets")
 _package_version = cache(metadata.version)  # It parses a file on every call.
 SHARED_TEXTS_DIR = "../../public"
 
 
-def prepare_run(scenario: Scenario, seed: int) -> RunDirectory:
+def prepare_run(scenario: AnyScenario, seed: int) -> RunDirectory:
     """Create a seed's run directory and partition the data, unless it is already prepared."""
     folder = RunDirectory(scenario.folder(seed))
     folder.check_format()
@@ -54,7 +56,7 @@ def prepare_run(scenario: Scenario, seed: int) -> RunDirectory:
 
 
 def write_federation(
-    scenario: Scenario, seed: int, federation: Federation, folder: RunDirectory
+    scenario: AnyScenario, seed: int, federation: Federation, folder: RunDirectory
 ) -> None:
     """Write the directory of every simulated client, then the server's files.
 
@@ -65,9 +67,14 @@ def write_federation(
         folder: Run directory of this seed.
     """
     names = [client.name for client in federation.clients]
-    attacks = attacks_by_client(scenario.adversary, names)
-    label_sets = resolve_label_sets(scenario.labels, federation, names)
-    people = count_people(scenario, federation)
+    # Topic clients have a model in another file, and leave these settings at their defaults.
+    teachers, labels, attacks, people = TeacherSpec(), LabelsConfig(), {}, {}
+    if isinstance(scenario, Scenario):
+        teachers = scenario.teacher
+        labels = scenario.labels
+        attacks = attacks_by_client(scenario.adversary, names)
+        people = count_people(scenario, federation)
+    label_sets = resolve_label_sets(labels, federation, names)
     for index, client in enumerate(federation.clients):
         client_dir = folder.client(index)
         client_dir.mkdir(parents=True, exist_ok=True)
@@ -79,7 +86,7 @@ def write_federation(
             seed,
             client.name,
             class_names=federation.class_names,
-            teacher=scenario.teacher.for_client(index, client.name),
+            teacher=teachers.for_client(index, client.name),
             num_augmented=federation.num_augmented,
             public_dir=SHARED_TEXTS_DIR,
             plugins=scenario.plugins,
@@ -88,12 +95,12 @@ def write_federation(
             config, label_set=label_sets.get(client.name), declared_samples=people.get(client.name)
         )
         if config.has_transport_loss:
-            config = replace(config, ground_cost=_ground_cost(scenario.labels, federation))
+            config = replace(config, ground_cost=_ground_cost(labels, federation))
         config.write(client_dir)
         attack = attacks.get(client.name)
         if attack or scenario.faults.rate:
             uses_cost = attack is not None and attack.kind == "farthest"
-            cost = _ground_cost(scenario.labels, federation) if uses_cost else ()
+            cost = _ground_cost(labels, federation) if uses_cost else ()
             Misbehavior(faults=scenario.faults, attack=attack, ground_cost=cost).write(client_dir)
     tests = [client.test for client in federation.clients]
     owner = np.repeat(np.arange(len(tests)), [len(split) for split in tests])
@@ -102,12 +109,12 @@ def write_federation(
         federation,
         tests,
         truth={"client": owner, **_fine_labels(federation), **_target_mean(federation)},
-        clients=_client_statistics(scenario, federation),
+        clients=_client_statistics(federation, teachers, attacks),
         inputs=get_task(scenario).input_hashes(scenario),
     )
 
 
-def write_scenario(folder: RunDirectory, scenario: Scenario) -> None:
+def write_scenario(folder: RunDirectory, scenario: AnyScenario) -> None:
     """Record the scenario, the choices of its plan and the software versions of a run."""
     write_marker(folder.root)  # first: a scenario without a marker means an incompatible run
     write_text(folder.scenario, dump_scenario(scenario, folder.root))
@@ -158,7 +165,7 @@ def write_server_files(
 
 
 def build_client_config(
-    scenario: Scenario,
+    scenario: AnyScenario,
     seed: int,
     name: str,
     *,
@@ -183,31 +190,38 @@ def build_client_config(
         deployed: Whether the client is deployed. It then draws unpredictable noise and ignores the
             scenario's hardware settings.
     """
-    run, secure_plan = scenario.run, scenario.plan.secure_sum
+    run = scenario.run
+    release = scenario.release if isinstance(scenario, Scenario) else ReleaseConfig()
     sampling = scenario.plan.sampling
     if sampling and deployed:  # A job must not make a client load a model.
         sampling = replace(sampling, encoder=None)
-    return ClientConfig(
+    config = ClientConfig(
         name=name,
         seed=seed,
         class_names=class_names,
         teacher=teacher,
-        encoding=scenario.release.encoding,
+        encoding=release.encoding,
         num_augmented=num_augmented,
-        top_k=scenario.release.top_k,
-        bias_estimator=scenario.release.bias_estimator,
-        num_bias_inputs=scenario.release.num_bias_inputs,
+        top_k=release.top_k,
+        bias_estimator=release.bias_estimator,
+        num_bias_inputs=release.num_bias_inputs,
         public_dir=public_dir,
         # A deployed client's operator chooses its hardware.
         runtime=RuntimeConfig(deterministic=run.deterministic) if deployed else run.numerics,
         secure_aggregation=scenario.plan.privacy.secure_aggregation,
-        sum_weighting=secure_plan.weighting if secure_plan else SumWeighting(),
         code_version=scenario.run.code_version,
         deployed=deployed,
         plugins=plugins,
-        instance_weights=scenario.plan.instance_weights,
-        rounds=scenario.rounds,
+        rounds=RoundsConfig.from_base(scenario.rounds) if scenario.rounds else None,
         sampling=sampling,
+    )
+    if isinstance(scenario, TopicScenario):
+        return config
+    secure_plan = scenario.plan.secure_sum
+    return replace(
+        config,
+        sum_weighting=secure_plan.weighting if secure_plan else SumWeighting(),
+        instance_weights=scenario.plan.instance_weights,
         pretrain_teacher=scenario.server is not None and scenario.server.pretrain_teachers,
         student=scenario.student if scenario.plan.clients.evaluate_student else None,
     )
@@ -219,17 +233,18 @@ def _ground_cost(labels: LabelsConfig, federation: Federation) -> tuple[tuple[fl
     return tuple(map(tuple, spaces[labels.geometry].cost.tolist()))
 
 
-def _client_statistics(scenario: Scenario, federation: Federation) -> dict[str, dict[str, Any]]:
+def _client_statistics(
+    federation: Federation, teachers: TeacherSpec, adversaries: Container[str]
+) -> dict[str, dict[str, Any]]:
     num_classes = len(federation.class_names)
-    attacks = attacks_by_client(scenario.adversary, [client.name for client in federation.clients])
     return {
         client.name: {
             "num_samples": len(client.train),
             "num_test": len(client.test),
             "label_counts": np.bincount(client.train.label, minlength=num_classes).tolist(),
-            "teacher": scenario.teacher.for_client(index, client.name).model,
-            "pretrained": is_pretrained(scenario.teacher.for_client(index, client.name).model),
-            **({"adversary": True} if client.name in attacks else {}),
+            "teacher": teachers.for_client(index, client.name).model,
+            "pretrained": is_pretrained(teachers.for_client(index, client.name).model),
+            **({"adversary": True} if client.name in adversaries else {}),
         }
         for index, client in enumerate(federation.clients)
     }

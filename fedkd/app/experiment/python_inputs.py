@@ -20,7 +20,7 @@ from fedkd._utils.registry import plugin_hash
 from fedkd._utils.session import SESSION_MODULE, Session, open_session
 from fedkd._utils.toml_files import is_overridden
 from fedkd.app.experiment.settings import flatten_keys
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.scenario.execution import ExecutionConfig, check_output_dir
 from fedkd.app.scenario.load import parse_scenario, read_values, resolve_plugins, set_value
 from fedkd.app.scenario.paths import resolve_paths, unresolve_paths
@@ -32,12 +32,14 @@ from fedkd.errors import ArgumentError, ArgumentTypeError, DataError, ModelError
 from fedkd.methods import METHODS, Method
 from fedkd.models.tabular.estimator import describe_estimator
 
-ScenarioLike = str | Path | Mapping[str, Any] | Scenario
+ScenarioLike = str | Path | Mapping[str, Any] | AnyScenario
 Table = dict[str, Any]
 
 
 @contextmanager
-def open_scenario(source: ScenarioLike, overrides: Mapping[str, Any] | None) -> Iterator[Scenario]:
+def open_scenario(
+    source: ScenarioLike, overrides: Mapping[str, Any] | None
+) -> Iterator[AnyScenario]:
     """Yield a validated scenario whose Python objects are available within the ``with`` block."""
     values = _merge(source, {} if overrides is None else overrides)
     resolve_plugins(values, import_plugins=True)
@@ -70,19 +72,20 @@ def open_scenario(source: ScenarioLike, overrides: Mapping[str, Any] | None) -> 
 
 
 def _merge(source: ScenarioLike, overrides: Mapping[str, Any]) -> Table:
-    if not isinstance(source, str | Path | Mapping | Scenario):
+    if not isinstance(source, str | Path | Mapping | AnyScenario):
         message = "$key must be a name, a path, a dict or a Scenario, not $value."
         raise ArgumentTypeError(message, key="scenario", value=type(source).__name__)
     if not isinstance(overrides, Mapping):
         message = "$key must be a dict such as {'student.epochs': 5}, not $value."
         raise ArgumentTypeError(message, key="overrides", value=type(overrides).__name__)
-    values: Table = {"name": "run", "method": [{"name": "knot"}]}
+    has_topics = isinstance(source, Mapping) and "topics" in source
+    values: Table = {"name": "run", "method": [{"name": "topics" if has_topics else "knot"}]}
     folder = Path()
     if isinstance(source, str | Path):
         folder = Path(source).parent
         values = read_values(source)[0]
         source = {}
-    elif isinstance(source, Scenario):
+    elif isinstance(source, AnyScenario):
         source = unresolve_paths(_copy(source), source.run.input_dir)
     for key, value in (*_copy(source).items(), *_copy(overrides).items()):
         set_value(values, str(key), value)

@@ -18,7 +18,7 @@ from fedkd.app.experiment.prepare import write_scenario
 from fedkd.app.experiment.results import RunResults
 from fedkd.app.experiment.runner import start_workers
 from fedkd.app.experiment.settings import flatten_keys
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.load import load_scenario
 from fedkd.app.tasks.task_type import check_execution, get_task
 from fedkd.config import unknown_client_error
@@ -40,7 +40,7 @@ _COPIED = (
 
 
 def redistill_run(
-    sources: Sequence[RunDirectory], scenario: Scenario, exclude: Collection[str]
+    sources: Sequence[RunDirectory], scenario: AnyScenario, exclude: Collection[str]
 ) -> RunResults:
     """Write a new run for ``scenario`` from the releases in ``sources``, which are only read."""
     original = load_scenario(sources[0].scenario)
@@ -56,13 +56,14 @@ def redistill_run(
     name = f"{scenario.name}-distill-{digest([origin.parts[-2:], excluded])[:6]}"
     backend = scenario.run.backend.replace("remote", "inline")
     local = {"output_dir": output_dir, "backend": backend, "baselines": False}
-    changes = {
+    changes: dict[str, object] = {
         "name": truncate_name(name, name),
         "seeds": tuple(int(source.root.resolve().name) for source in sources),
         "run": scenario.run.model_copy(update=local),
-        "clients": scenario.clients.model_copy(update={"evaluate_student": False}),
-        "baseline": (),
     }
+    if isinstance(scenario, Scenario):
+        clients = scenario.clients.model_copy(update={"evaluate_student": False})
+        changes |= {"clients": clients, "baseline": ()}
     task = get_task(scenario)
     scenario = scenario.model_copy(update=changes)
     task.check(scenario, deployed=original.run.backend == "remote")
@@ -97,7 +98,9 @@ def _remove_if_empty(*folders: Path) -> None:
             folder.rmdir()
 
 
-def _check_request(old: Scenario, new: Scenario, excluded: list[str], names: list[str]) -> None:
+def _check_request(
+    old: AnyScenario, new: AnyScenario, excluded: list[str], names: list[str]
+) -> None:
     hint = "Use `fedkd run`, which queries the clients again."
     before, after = (dict(flatten_keys(s.model_dump(by_alias=True))) for s in (old, new))
     for key in before | after:
@@ -114,20 +117,21 @@ def _check_request(old: Scenario, new: Scenario, excluded: list[str], names: lis
     if old.rounds is not None and old.rounds.count > 1:
         message = "$key is $value, so each release depends on the method and on all other clients."
         raise ScenarioError(message, key="rounds.count", value=old.rounds.count, hint=hint)
-    if new.plan.instance_weights and not old.plan.instance_weights:
-        message = "$key must be 'none', because the clients released no instance weights."
-        raise ScenarioError(message, key="aggregation.instance_weights", hint=hint)
     is_summed = not (old.plan.has_teachers and old.plan.queries_transfer_set)
-    methods = () if new.topics else parse_methods(new.method)
-    reads_totals = any(method.requirements.statistics for method in methods)
-    if excluded and (is_summed or reads_totals or new.data.transfer.use_as_teacher):
+    is_reweighted = False
+    if isinstance(old, Scenario) and isinstance(new, Scenario):
+        if new.plan.instance_weights and not old.plan.instance_weights:
+            message = "$key must be 'none', because the clients released no instance weights."
+            raise ScenarioError(message, key="aggregation.instance_weights", hint=hint)
+        reads_totals = any(method.requirements.statistics for method in parse_methods(new.method))
+        is_summed = is_summed or reads_totals or bool(new.data.transfer.use_as_teacher)
+        is_reweighted = len({(s.plan.secure_sum, s.plan.instance_weights) for s in (old, new)}) > 1
+    if excluded and is_summed:
         message = "$key cannot remove $value, because only the sum of the statistics is stored."
         raise ScenarioError(message, key="exclude", value=excluded, hint=hint)
-    if old.plan.privacy.secure_aggregation:
-        plans = {old.plan.secure_sum, new.plan.secure_sum}
-        if excluded or len(plans) > 1 or old.plan.instance_weights != new.plan.instance_weights:
-            message = "With $key, only a sum is stored: no client can be removed or reweighted."
-            raise ScenarioError(message, key="privacy.secure_aggregation", value=True, hint=hint)
+    if old.plan.privacy.secure_aggregation and (excluded or is_reweighted):
+        message = "With $key, only a sum is stored: no client can be removed or reweighted."
+        raise ScenarioError(message, key="privacy.secure_aggregation", value=True, hint=hint)
 
 
 def _copy_releases(source: RunDirectory, folder: RunDirectory, excluded: list[str]) -> None:

@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 from fedkd._utils.cache.stages import DRY_RUN, read_stamps, shared_cache_dir
 from fedkd._utils.progress import disable_progress
 from fedkd.app.report.terminal.dry_run import DryRun
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.errors import FedkdError
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import parse_model
@@ -40,7 +40,8 @@ def add_cache_forecast(plan: DryRun) -> DryRun:
     seeds = [seed for seed in scenario.seeds if not RunDirectory(scenario.folder(seed)).done]
     reused: Counter[str] = Counter()
     text = "nothing to reuse"
-    has_images = parse_model(scenario.student, "student").input_types == ("image",)
+    student = parse_model(scenario.student, "student") if isinstance(scenario, Scenario) else None
+    has_images = student is not None and student.input_types == ("image",)
     size = plan.num_transfer + sum(client.num_samples for client in plan.clients)
     if not seeds:
         text = "all seeds are complete"
@@ -57,7 +58,7 @@ def add_cache_forecast(plan: DryRun) -> DryRun:
     return replace(plan, data=(("cache", f"{cache}: {text}"), *plan.data), cached=dict(reused))
 
 
-def _dry_run(scenario: Scenario, seed: int, cache: Path) -> Counter[str]:
+def _dry_run(scenario: AnyScenario, seed: int, cache: Path) -> Counter[str]:
     from fedkd.app.experiment.runner import run_scenario  # noqa: PLC0415  # slow to import
 
     with TemporaryDirectory(dir=cache) as scratch, disable_progress():

@@ -25,13 +25,13 @@ from fedkd.app.engines.workers import worker_pool
 from fedkd.app.experiment.prepare import prepare_run
 from fedkd.app.experiment.results import RunResults
 from fedkd.app.experiment.settings import read_scenario_values
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.tasks.task_type import TaskType, check_execution, check_resumable, get_task
 from fedkd.federation.run_directory import RunDirectory, lock_run_directory
 
 
 def run_scenario(
-    scenario: Scenario,
+    scenario: AnyScenario,
     *,
     fresh: bool = False,
     log: LogFunction = lambda line: None,
@@ -73,7 +73,7 @@ def run_scenario(
         return RunResults(base, tuple(folders), report, reused)
 
 
-def _update_report(task: TaskType, base: Path) -> Path:
+def _update_report(task: TaskType[AnyScenario], base: Path) -> Path:
     """Write the report, unless neither the code nor any file of the run has changed since."""
     stamp = base / ".report"
     report = base / "report.html"
@@ -89,7 +89,7 @@ def _update_report(task: TaskType, base: Path) -> Path:
     return report
 
 
-def pending_seeds(scenario: Scenario) -> list[int]:
+def pending_seeds(scenario: AnyScenario) -> list[int]:
     """Return the seeds that lack their students or any requested baselines."""
     task = get_task(scenario)
     baselines = scenario.run.baselines
@@ -101,7 +101,7 @@ def pending_seeds(scenario: Scenario) -> list[int]:
     ]
 
 
-def _finish_seed(scenario: Scenario, seed: int, grid_for: GridFactory, log: LogFunction) -> None:
+def _finish_seed(scenario: AnyScenario, seed: int, grid_for: GridFactory, log: LogFunction) -> None:
     folder = RunDirectory(scenario.folder(seed))
     log(f"seed {seed}: {folder.root}")
     if not folder.done:
@@ -113,7 +113,7 @@ def _finish_seed(scenario: Scenario, seed: int, grid_for: GridFactory, log: LogF
             get_task(scenario).add_baselines(scenario, seed, folder)
 
 
-def run_seed(scenario: Scenario, seed: int, grid_factory: GridFactory) -> RunDirectory:
+def run_seed(scenario: AnyScenario, seed: int, grid_factory: GridFactory) -> RunDirectory:
     """Run the Flower ServerApp for one seed in this thread, reaching clients through a ``Grid``."""
     folder = prepare_run(scenario, seed)
     config: UserConfig = {"seed": seed, "run-folder": str(folder.root.resolve())}
@@ -123,7 +123,9 @@ def run_seed(scenario: Scenario, seed: int, grid_factory: GridFactory) -> RunDir
 
 @contextmanager
 def open_engine(
-    scenario: Scenario, on_message: MessageHook | None = None, client_app: ClientApp | None = None
+    scenario: AnyScenario,
+    on_message: MessageHook | None = None,
+    client_app: ClientApp | None = None,
 ) -> Iterator[GridFactory]:
     """Start the simulation backend and yield a factory for each seed's Flower ``Grid``."""
     run = scenario.run
@@ -140,7 +142,7 @@ def open_engine(
         yield grid_for
 
 
-def start_workers(scenario: Scenario, num_workers: int) -> AbstractContextManager[None]:
+def start_workers(scenario: AnyScenario, num_workers: int) -> AbstractContextManager[None]:
     """Return a context in which tasks run on Ray or, inline, on ``num_workers`` processes."""
     if scenario.run.backend != "ray":
         return worker_pool(num_workers, scenario.plugins)

@@ -1,176 +1,24 @@
-"""The :class:`Scenario` configuration class and its main tables."""
+"""The two kinds of scenario: :class:`Scenario` for classifiers, and :class:`TopicScenario`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
-from pathlib import Path
-from typing import Annotated, Any, Self
+from typing import Any
 
-from pydantic import Field, model_validator
-
-from fedkd._utils.registry import plugin_hash
-from fedkd._utils.validation import FolderName
-from fedkd.aggregation.config import AggregationConfig
-from fedkd.app.scenario.baselines import BaselineConfig
-from fedkd.app.scenario.config_hash import config_hash, with_defaults
-from fedkd.app.scenario.execution import ExecutionConfig
-from fedkd.app.scenario.paths import unresolve_paths
-from fedkd.app.scenario.plan import resolve_plan
-from fedkd.app.scenario.sweep import SweepConfig
-from fedkd.config import (
-    BaseConfig,
-    OverrideConfig,
-    unknown_client_error,
-)
-from fedkd.data.clients_config import ClientsConfig
-from fedkd.data.config import DataConfig, LabelsConfig
-from fedkd.data.server_config import ServerConfig
-from fedkd.data.types import INPUT_TYPES
-from fedkd.errors import ScenarioError
-from fedkd.federation.adversaries import AdversaryConfig
-from fedkd.federation.faults import FaultsConfig
-from fedkd.federation.plan import Plan
-from fedkd.federation.privacy.config import PrivacyConfig
+from fedkd.app.scenario.config_hash import with_defaults
+from fedkd.app.scenario.plan import resolve_plan, resolve_topic_plan
+from fedkd.app.scenario.tables import ClassificationTables, TopicTables
+from fedkd.federation.plan import Plan, TopicPlan
 from fedkd.federation.privacy.mechanisms import MECHANISMS
-from fedkd.federation.protocol.config import ReleaseConfig
-from fedkd.federation.rounds import RoundsConfig
 from fedkd.methods import METHODS
-from fedkd.methods.spec import MethodSpec
 from fedkd.models import MODELS
-from fedkd.models.spec import ModelSpec, TeacherSpec
-from fedkd.topics.config import TopicsConfig
 
 
-def _given_keys(table: object) -> dict[str, Any] | None:
-    """Copy the explicitly set keys of a table, or return None if it is not a table."""
-    if isinstance(table, BaseConfig):
-        return table.model_dump(by_alias=True, exclude_unset=True)
-    return dict(table) if isinstance(table, dict) else None
+class Scenario(ClassificationTables):
+    """The validated configuration of an experiment with classifiers, as the user wrote it.
 
-
-class Scenario(BaseConfig):
-    """The validated configuration of a federated distillation experiment, as the user wrote it.
-
-    Its :attr:`plan` has the settings that will run.
+    Its :attr:`plan` has the settings that will run, and ``folder(seed)`` is where the results go.
     """
-
-    name: FolderName = Field(description="Name of the scenario and of its results directory.")
-    seeds: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(min_length=1)] = Field(
-        (0,), description="Random seeds. The scenario runs once per seed."
-    )
-    data: DataConfig
-    labels: LabelsConfig = LabelsConfig()
-    clients: ClientsConfig
-    teacher: TeacherSpec = TeacherSpec()
-    student: ModelSpec = Field(ModelSpec(), description="The model distilled from the teachers.")
-    server: ServerConfig | None = Field(
-        None, description="Labeled data on the server, and the server model trained on it."
-    )
-    rounds: RoundsConfig | None = Field(
-        None,
-        description="Multi-round co-distillation. Without this table, distillation is one-shot.",
-    )
-    topics: TopicsConfig | None = Field(
-        None, description="Distill topic models instead of classifiers."
-    )
-    method: Annotated[tuple[MethodSpec, ...], Field(min_length=1)]
-    baseline: tuple[BaselineConfig, ...] = Field(
-        (), description="Baselines to compare with, such as FedAvg (simulation only)."
-    )
-    plugins: tuple[str, ...] = Field(
-        (), description="Python files with custom methods, models or generators (simulation only)."
-    )
-    aggregation: AggregationConfig = Field(
-        AggregationConfig(), description="Aggregation of teacher predictions into soft labels."
-    )
-    release: ReleaseConfig = ReleaseConfig()
-    run: ExecutionConfig = ExecutionConfig()
-    privacy: PrivacyConfig | None = Field(
-        None,
-        description="Differential privacy, secure aggregation and limits on what clients send.",
-    )
-    faults: FaultsConfig = FaultsConfig()
-    adversary: tuple[AdversaryConfig, ...] = Field(
-        (), description="Byzantine clients that poison their predictions (simulation only)."
-    )
-    sweep: SweepConfig | None = Field(None, description="Grid search for `fedkd sweep`.")
-
-    @model_validator(mode="before")
-    @classmethod
-    def _default_to_one_client_per_source(cls, values: Any) -> Any:
-        if not isinstance(values, dict):
-            return values
-        data, clients = _given_keys(values.get("data")), _given_keys(values.get("clients", {}))
-        if data is None or clients is None:
-            return values
-        count = len(data["source"]) if isinstance(data.get("source"), list | tuple) else 1
-        is_private = data.get("labeled") is not False  # Unlabeled sources form the transfer set.
-        if count > 1 and is_private and clients.setdefault("count", count) == count:
-            clients.setdefault("partition", {"by": "source"})
-        if (_given_keys(clients.get("partition")) or {}).get("by") != "source":
-            return values | {"clients": clients} if clients else values
-        hint = "Remove it, or pool the sources with another `clients.partition.by`."
-        if clients.setdefault("count", count) != count:
-            message = f"$key is $value, but one client per source gives {count}."
-            raise ScenarioError(message, key="clients.count", value=clients["count"], hint=hint)
-        if (column := data.get("domain_column")) not in (None, "source"):
-            message = "$key does not apply with one client per source."
-            raise ScenarioError(message, key="data.domain_column", value=column, hint=hint)
-        return values | {"data": data | {"domain_column": "source"}, "clients": clients}
-
-    @model_validator(mode="before")
-    @classmethod
-    def _default_to_models_for_input_type(cls, values: Any) -> Any:
-        data = _given_keys(values.get("data")) if isinstance(values, dict) else None
-        name = (data or {}).get("input_type")
-        if name not in (None, "text") and (kind := INPUT_TYPES.find(str(name))):
-            for role in () if values.get("topics") else ("teacher", "student"):
-                if (table := _given_keys(values.get(role, {}))) is not None:
-                    values = values | {role: {"model": kind.default_model} | table}
-        return values
-
-    @model_validator(mode="after")
-    def _check_seeds(self) -> Self:
-        if len(set(self.seeds)) != len(self.seeds):
-            raise ScenarioError("$key has duplicates: $value.", key="seeds", value=list(self.seeds))
-        return self
-
-    @model_validator(mode="after")
-    def _check_domain_column(self) -> Self:
-        if self.clients.partition.by == "domain" and self.data.domain_column is None:
-            raise ScenarioError(
-                "A partition by domain requires $key.",
-                key="data.domain_column",
-                code="missing_key",
-                hint="Name the client column, or use `by = 'source'` for one file per client.",
-            )
-        return self
-
-    @model_validator(mode="after")
-    def _check_student(self) -> Self:
-        message = "$key does not apply to students. Configure it in [teacher] or [[method]]."
-        for key in ("num_subclasses", "loss"):
-            if (value := self.student.settings.get(key)) is not None:
-                raise ScenarioError(message, key=f"student.{key}", value=value)
-        return self
-
-    @model_validator(mode="after")
-    def _check_overridden_clients(self) -> Self:
-        for key, client in self._overridden_clients():
-            if isinstance(client, int) and not 0 <= client < self.clients.count:
-                message = f"Client index $value in $key must be 0 to {self.clients.count - 1}."
-                raise ScenarioError(message, key=key, value=client)
-        return self
-
-    @model_validator(mode="after")
-    def _check_faults(self) -> Self:
-        faults, count = self.faults, self.clients.count
-        num_healthy = 0 if faults.clients is None else count - len(set(faults.clients))
-        if faults.always_fails and num_healthy < (self.clients.quorum or count):
-            message = "$key is $value, so too few clients can ever reply to reach `clients.quorum`."
-            raise ScenarioError(message, key="faults.rate", value=faults.rate, hint="Try 0.2.")
-        return self
 
     @cached_property
     def plan(self) -> Plan:
@@ -181,65 +29,40 @@ class Scenario(BaseConfig):
         """
         return resolve_plan(self)
 
-    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
-        """Return a copy, which gets its own plan."""
-        copy = super().model_copy(update=update, deep=deep)
-        vars(copy).pop("plan", None)
-        return copy
-
-    def check_clients(self, names: Sequence[str]) -> None:
-        """Raise :class:`ScenarioError` if an override or fault names a client not in ``names``.
-
-        Otherwise a typo in a privacy override would silently leave the client unprotected.
-        """
-        for key, client in self._overridden_clients():
-            if isinstance(client, str) and client not in names:
-                raise unknown_client_error(key, client, names)
-
-    def _overridden_clients(self) -> Iterator[tuple[str, int | str]]:
-        """Yield (key path, client) for each client listed in an override or in ``[faults]``."""
-        overrides: dict[str, Sequence[OverrideConfig]] = {
-            "labels.override": self.labels.override,
-            "teacher.override": self.teacher.override,
-            "privacy.override": self.privacy.override if self.privacy else (),
-            "topics.teacher.override": self.topics.teacher.override if self.topics else (),
-        }
-        for table, entries in overrides.items():
-            for index, override in enumerate(entries):
-                yield from ((f"{table}.{index}.clients", client) for client in override.clients)
-        yield from (("faults.clients", client) for client in self.faults.clients or ())
-
-    @property
-    def config_hash(self) -> str:
-        """A 12-digit hex hash of all settings that can affect the results."""
-        return config_hash(self.resolved_config())
-
     def resolved_config(self) -> dict[str, Any]:
-        """Return every setting that can change a result, defaults included, as JSON values."""
-        resolved = self.model_copy(update=self.plan.tables)
-        config = resolved.model_dump(mode="json", by_alias=True, exclude={"seeds", "run", "sweep"})
-        unresolve_paths(config, self.run.input_dir)
-        config["chunk_size"] = self.run.chunk_size  # DP noise is drawn per chunk
-        config |= self.run.numerics.model_dump(exclude_defaults=True)
-        if self.run.code_version is not None:
-            config["code_version"] = self.run.code_version
-        config["plugins"] = [plugin_hash(file) for file in self.plugins]
+        """Return every setting that can change a result, with the defaults of the named classes."""
+        config = super().resolved_config()
         privacy = config["privacy"]
         for policy in (privacy, *privacy["override"]):
             if policy["mechanism"]:
                 policy["mechanism"] = with_defaults(policy["mechanism"], MECHANISMS)
-        if self.topics is None:
-            config["method"] = [with_defaults(m, METHODS) for m in config["method"]]
-            config["student"] = with_defaults(config["student"], MODELS)
-            common = config["teacher"]
-            overrides = [
-                common | override | {"model": override["model"] or common["model"]}
-                for override in common["override"]
-            ]
-            config["teacher"] = [with_defaults(t, MODELS) for t in (common, *overrides)]
+        config["method"] = [with_defaults(m, METHODS) for m in config["method"]]
+        config["student"] = with_defaults(config["student"], MODELS)
+        common = config["teacher"]
+        overrides = [
+            common | override | {"model": override["model"] or common["model"]}
+            for override in common["override"]
+        ]
+        config["teacher"] = [with_defaults(t, MODELS) for t in (common, *overrides)]
         return config
 
-    def folder(self, seed: int | None = None) -> Path:
-        """Return the results directory of this configuration, or of one of its seeds."""
-        base = Path(self.run.output_dir) / self.name / self.config_hash
-        return base if seed is None else base / str(seed)
+
+class TopicScenario(TopicTables):
+    """The validated configuration of an experiment with topic models, as the user wrote it.
+
+    A ``[topics]`` table selects this class. It has no key that only applies to classification.
+
+    Example:
+        >>> from fedkd import load_scenario
+        >>> scenario = load_scenario("topics-quickstart")
+        >>> isinstance(scenario, TopicScenario), scenario.topics.student.num_topics
+        (True, 10)
+    """
+
+    @cached_property
+    def plan(self) -> TopicPlan:
+        """The settings with which this scenario will run, including every automatic choice."""
+        return resolve_topic_plan(self)
+
+
+AnyScenario = Scenario | TopicScenario

@@ -16,7 +16,7 @@ import tomli_w
 from fedkd._utils.files import bundled_path, suggest_path
 from fedkd._utils.registry import load_plugins, plugin_hash
 from fedkd._utils.toml_files import _locate, find_line, is_overridden, validate_file
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.paths import resolve_paths, unresolve_paths
 from fedkd.errors import ScenarioError, closest, rescope_error_key
 
@@ -30,9 +30,10 @@ _TOML_HINTS = {  # keyed by a fragment of tomllib's error message
 }
 
 
-def load_scenario(path: str | Path, overrides: Sequence[str] = ()) -> Scenario:
+def load_scenario(path: str | Path, overrides: Sequence[str] = ()) -> AnyScenario:
     """Load and validate a scenario, importing its plugins.
 
+    A file with a ``[topics]`` table gives a :class:`TopicScenario`, any other a :class:`Scenario`.
     Input paths in the file are relative to the file, those in overrides to the working directory.
 
     Args:
@@ -50,7 +51,7 @@ def load_scenario(path: str | Path, overrides: Sequence[str] = ()) -> Scenario:
     return _load(path, overrides, import_plugins=True)
 
 
-def read_scenario(path: str | Path, overrides: Sequence[str] = ()) -> Scenario:
+def read_scenario(path: str | Path, overrides: Sequence[str] = ()) -> AnyScenario:
     """Load a scenario without importing any code that it names, as required in a deployment.
 
     Raises:
@@ -59,7 +60,7 @@ def read_scenario(path: str | Path, overrides: Sequence[str] = ()) -> Scenario:
     return _load(path, overrides, import_plugins=False)
 
 
-def scenario_from_run_config(config: Mapping[str, object]) -> Scenario:
+def scenario_from_run_config(config: Mapping[str, object]) -> AnyScenario:
     """Load a scenario from a Flower run config's ``scenario`` and JSON-encoded ``overrides``."""
     overrides = json.loads(str(config.get("overrides") or "[]"))
     return read_scenario(str(config["scenario"]), overrides)
@@ -70,7 +71,7 @@ def run_dir_from_run_config(config: Mapping[str, object]) -> Path:
     return scenario_from_run_config(config).folder(int(str(config["seed"])))
 
 
-def load_trial(path: str | Path, overrides: Sequence[str], changes: Sequence[str]) -> Scenario:
+def load_trial(path: str | Path, overrides: Sequence[str], changes: Sequence[str]) -> AnyScenario:
     """Load a trial's scenario, treating values swept by the scenario file as set in that file."""
     keys = [override.partition("=")[0].strip().replace('"', "") for override in overrides]
     axes = [key.split(".", 2)[-1] for key in keys if key.startswith("sweep.")]
@@ -85,7 +86,7 @@ def _load(
     *,
     import_plugins: bool,
     from_file: Sequence[str] = (),
-) -> Scenario:
+) -> AnyScenario:
     values, text = read_values(path)
     for override in overrides:
         _apply_override(values, override)
@@ -180,7 +181,7 @@ def example_scenarios() -> dict[str, Path]:
     return dict(sorted((file.stem, file) for file in bundled_path("scenarios").rglob("*.toml")))
 
 
-def dump_scenario(scenario: Scenario, folder: Path | None = None) -> str:
+def dump_scenario(scenario: AnyScenario, folder: Path | None = None) -> str:
     """Serialize a scenario, without ``[sweep]``, for a TOML file in ``folder`` or else anywhere."""
     text = scenario.model_dump_json(
         by_alias=True, exclude_unset=True, exclude_none=True, exclude={"sweep"}
@@ -197,8 +198,8 @@ def parse_scenario(
     origin: str = "scenario",
     text: str = "",
     overrides: Sequence[str] = (),
-) -> Scenario:
-    """Validate a dictionary as a :class:`Scenario`.
+) -> AnyScenario:
+    """Validate a dictionary as a :class:`TopicScenario` if it has ``topics``, else a ``Scenario``.
 
     Args:
         values: The scenario's tables, with any overrides applied.
@@ -218,7 +219,8 @@ def parse_scenario(
             hint="Omit the key if you want no limit.",
         )
         raise _locate(error, origin, text, overrides)
-    scenario = validate_file(Scenario, values, origin, text, overrides=overrides)
+    kind: type[AnyScenario] = TopicScenario if "topics" in values else Scenario
+    scenario: AnyScenario = validate_file(kind, values, origin, text, overrides=overrides)
     try:
         scenario.plan  # noqa: B018  # An impossible choice is an error in this file.
     except ScenarioError as error:

@@ -6,14 +6,16 @@ A deployed client runs this on the approved job, so the server cannot send it an
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Generic, TypeVar
 
+from fedkd.aggregation.config import AggregationConfig
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
-from fedkd.app.scenario.compatibility.base import Tables
 from fedkd.app.scenario.generators import choose_generator, frozen_encoder, input_type
-from fedkd.data.config import SAMPLED_ORIGINS
+from fedkd.app.scenario.tables import BaseScenario, ClassificationTables, TopicTables
+from fedkd.data.clients_config import ClientsConfig
+from fedkd.data.config import SAMPLED_ORIGINS, DataConfig
 from fedkd.errors import ScenarioError
-from fedkd.federation.plan import Choice, Plan, RequestSettings
+from fedkd.federation.plan import Choice, Plan, RequestSettings, TopicPlan
 from fedkd.federation.privacy.config import MechanismSpec, PrivacyConfig, sends_only_statistics
 from fedkd.federation.protocol.client_config import Sampling
 from fedkd.federation.releases import CLASS_SUMS, TOPIC_STATISTICS, WORD_ANSWERS, WORDS
@@ -21,18 +23,20 @@ from fedkd.federation.rounds import RoundsConfig
 from fedkd.methods import parse_methods
 from fedkd.pipeline.settings import choose_generator_teacher
 
+TablesT = TypeVar("TablesT", bound=BaseScenario)
 
-class _Draft:
+
+class _Draft(Generic[TablesT]):
     """A scenario whose open settings are being filled in. The original is not changed."""
 
-    def __init__(self, scenario: Tables) -> None:
-        self.tables = scenario.model_copy(update={"privacy": scenario.privacy or PrivacyConfig()})
+    def __init__(self, scenario: TablesT) -> None:
+        privacy = PrivacyConfig.from_base(scenario.privacy)
+        self.tables = scenario.model_copy(update={"privacy": privacy})
         self.choices: list[Choice] = []
 
     @property
     def privacy(self) -> PrivacyConfig:
-        assert self.tables.privacy is not None
-        return self.tables.privacy
+        return PrivacyConfig.from_base(self.tables.privacy)
 
     def set(self, key: str, value: object) -> None:
         """Set a dotted key, given by the names of its attributes."""
@@ -52,44 +56,58 @@ class _Draft:
         """Have the clients also release these statistics."""
         self.set("privacy", self.privacy.with_statistics(statistics))
 
+    def shared_settings(self) -> dict[str, Any]:
+        """Return the attributes that the plans of both tasks take from the finished draft."""
+        tables = self.tables
+        run = tables.run
+        has_rounds = tables.rounds is not None and tables.rounds.count > 1
+        return {
+            "name": tables.name,
+            "data": DataConfig.from_base(tables.data),
+            "clients": ClientsConfig.from_base(tables.clients),
+            "method": tables.method,
+            "aggregation": AggregationConfig.from_base(tables.aggregation),
+            "privacy": self.privacy,
+            # A single round always uses every client and the whole transfer set.
+            "rounds": RoundsConfig.from_base(tables.rounds)
+            if has_rounds
+            else RoundsConfig(count=1),
+            "requests": RequestSettings(
+                run.chunk_size, run.max_retries, run.timeout, run.backoff, run.baselines
+            ),
+            "choices": tuple(self.choices),
+        }
 
-def resolve_plan(scenario: Tables) -> Plan:
+
+def resolve_plan(scenario: ClassificationTables) -> Plan:
     """Return the plan of a scenario. Use ``scenario.plan``, which does this only once.
 
     Raises:
         ScenarioError: If a choice is impossible, or depends on an invalid ``[[method]]`` table.
     """
     draft = _Draft(scenario)
-    for step in _TOPIC_STEPS if scenario.topics else _CLASSIFICATION_STEPS:
+    for step in _CLASSIFICATION_STEPS:
         step(draft)
-    tables = draft.tables
-    run = tables.run
-    has_rounds = tables.rounds is not None and tables.rounds.count > 1
     return Plan(
-        name=tables.name,
-        data=tables.data,
-        labels=tables.labels,
-        clients=tables.clients,
-        teacher=tables.teacher,
-        student=tables.student,
-        server=tables.server,
-        topics=tables.topics,
-        method=tables.method,
-        aggregation=tables.aggregation,
-        privacy=draft.privacy,
-        release=tables.release,
-        # A single round always uses every client and the whole transfer set.
-        rounds=tables.rounds if tables.rounds and has_rounds else RoundsConfig(count=1),
+        **draft.shared_settings(),
+        labels=scenario.labels,
+        teacher=scenario.teacher,
+        student=scenario.student,
+        server=scenario.server,
+        release=scenario.release,
         sampling=_sampling(draft),
-        requests=RequestSettings(
-            run.chunk_size, run.max_retries, run.timeout, run.backoff, run.baselines
-        ),
-        code_version=run.code_version,
-        choices=tuple(draft.choices),
+        code_version=scenario.run.code_version,
     )
 
 
-def _choose_transfer_set(draft: _Draft) -> None:
+def resolve_topic_plan(scenario: TopicTables) -> TopicPlan:
+    """Return the plan of a topic scenario. Its clients sample nothing: only the server does."""
+    draft = _Draft(scenario)
+    _choose_documents(draft)
+    return TopicPlan(**draft.shared_settings(), topics=scenario.topics, sampling=None)
+
+
+def _choose_transfer_set(draft: _Draft[ClassificationTables]) -> None:
     """Without public data, generate the transfer set from the clients' statistics."""
     tables = draft.tables
     data = tables.data
@@ -117,7 +135,7 @@ def _choose_transfer_set(draft: _Draft) -> None:
         )
 
 
-def _choose_mechanism(draft: _Draft) -> None:
+def _choose_mechanism(draft: _Draft[ClassificationTables]) -> None:
     """Select the mechanism for a budget."""
     privacy = draft.privacy
     if not privacy.needs_selection:
@@ -153,7 +171,7 @@ def _choose_mechanism(draft: _Draft) -> None:
     draft.choices.append(Choice("privacy.mechanism", name, reason, "privacy.epsilon"))
 
 
-def _choose_teachers(draft: _Draft) -> None:
+def _choose_teachers(draft: _Draft[ClassificationTables]) -> None:
     """Decide whether the generator's classifier replaces the teachers, joins them or neither."""
     transfer = draft.tables.data.transfer
     if draft.privacy.statistics_only and transfer.from_ not in SAMPLED_ORIGINS:
@@ -170,7 +188,7 @@ def _choose_teachers(draft: _Draft) -> None:
         draft.choose("data.transfer.use_as_teacher", joins, reason)
 
 
-def _choose_instance_weights(draft: _Draft) -> None:
+def _choose_instance_weights(draft: _Draft[ClassificationTables]) -> None:
     """Turn off what needs more than the clients send, and say so."""
     tables = draft.tables
     privacy = draft.privacy
@@ -186,7 +204,7 @@ def _choose_instance_weights(draft: _Draft) -> None:
         draft.choices.append(Choice("defenses against false instance weights", "are off", reason))
 
 
-def _choose_client_evaluation(draft: _Draft) -> None:
+def _choose_client_evaluation(draft: _Draft[ClassificationTables]) -> None:
     """A deployment without a test set gets its metrics from the clients, if that is possible."""
     tables = draft.tables
     is_open = "evaluate_student" not in tables.clients.model_fields_set
@@ -197,7 +215,7 @@ def _choose_client_evaluation(draft: _Draft) -> None:
         draft.choose("clients.evaluate_student", True, "the server has no test set")
 
 
-def _choose_cell_repair(draft: _Draft) -> None:
+def _choose_cell_repair(draft: _Draft[ClassificationTables]) -> None:
     """Under DP, simulated clients repair invalid table cells, like deployed ones."""
     data = draft.tables.data
     has_cells = data.schema_ or input_type(data, draft.tables.student) == "table"
@@ -206,11 +224,10 @@ def _choose_cell_repair(draft: _Draft) -> None:
         draft.choose("data.on_bad_cells", "repair", reason, "privacy.epsilon")
 
 
-def _choose_documents(draft: _Draft) -> None:
+def _choose_documents(draft: _Draft[TopicTables]) -> None:
     """Declare the statistics of word queries, and treat no document as public by default."""
     topics = draft.tables.topics
     data = draft.tables.data
-    assert topics is not None
     if topics.queries_words:
         masks_words = draft.privacy.secure_aggregation and topics.vocabulary.strategy != "public"
         draft.release(*(TOPIC_STATISTICS if masks_words else (WORD_ANSWERS,)))
@@ -224,10 +241,10 @@ def _choose_documents(draft: _Draft) -> None:
         draft.choose("data.transfer.from_", "synthetic", "word queries need no public document")
 
 
-def _sampling(draft: _Draft) -> Sampling | None:
+def _sampling(draft: _Draft[ClassificationTables]) -> Sampling | None:
     tables = draft.tables
     transfer = tables.data.transfer
-    if tables.topics or not transfer.is_sampled:  # Only the server draws pseudo-documents.
+    if not transfer.is_sampled:
         return None
     statistic = draft.privacy.generator_statistic
     kind = draft.privacy.generator
@@ -236,7 +253,7 @@ def _sampling(draft: _Draft) -> Sampling | None:
 
 
 # Each step may depend on the choices of those before it.
-_CLASSIFICATION_STEPS: tuple[Callable[[_Draft], None], ...] = (
+_CLASSIFICATION_STEPS: tuple[Callable[[_Draft[ClassificationTables]], None], ...] = (
     _choose_transfer_set,
     _choose_mechanism,
     _choose_teachers,
@@ -244,4 +261,3 @@ _CLASSIFICATION_STEPS: tuple[Callable[[_Draft], None], ...] = (
     _choose_client_evaluation,
     _choose_cell_repair,
 )
-_TOPIC_STEPS = (_choose_documents,)

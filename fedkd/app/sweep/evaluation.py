@@ -15,7 +15,7 @@ from fedkd.app.experiment.integrity import describe_crash, report_corruption
 from fedkd.app.experiment.runner import pending_seeds, run_scenario
 from fedkd.app.report.metrics import Metric
 from fedkd.app.report.results import mean_bytes_sent, read_result, seed_guarantee
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.sweep.points import Trial
 from fedkd.app.tasks.task_type import check_resumable, get_task
 from fedkd.errors import FedkdError
@@ -73,7 +73,9 @@ def _run_if_incomplete(trial: Trial) -> None:
             run_scenario(scenario.model_copy(update={"run": run}))
 
 
-def _evaluate_seed(scenario: Scenario, seed: int, metric_names: Collection[str]) -> StudentMetrics:
+def _evaluate_seed(
+    scenario: AnyScenario, seed: int, metric_names: Collection[str]
+) -> StudentMetrics:
     folder = RunDirectory(scenario.folder(seed))
     names = [name for name in metric_names if name not in COST_METRICS]
     students = get_task(scenario).evaluate(scenario, seed, names)

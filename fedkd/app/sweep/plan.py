@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from fedkd.app.report.metrics import Metric
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import AnyScenario, TopicScenario
 from fedkd.app.scenario.load import load_scenario
 from fedkd.app.scenario.sweep import SweepConfig
 from fedkd.app.sweep.evaluation import COST_METRICS
@@ -39,7 +39,7 @@ class SweepPlan:
     """
 
     source: SweepFile
-    scenario: Scenario
+    scenario: AnyScenario
     settings: SweepConfig
     trials: tuple[Trial, ...]
     metrics: Mapping[str, Metric]
@@ -107,7 +107,7 @@ def plan_sweep(
 
 
 def check_sweep(
-    source: SweepFile, scenario: Scenario, settings: SweepConfig, max_runs: int | None = None
+    source: SweepFile, scenario: AnyScenario, settings: SweepConfig, max_runs: int | None = None
 ) -> SweepPlan:
     """Validate the trials of a sweep and return its plan.
 
@@ -137,7 +137,7 @@ def check_sweep(
     return SweepPlan(source, scenario, settings, trials, metrics)
 
 
-def _check_scored_method(scenarios: Sequence[Scenario], settings: SweepConfig) -> None:
+def _check_scored_method(scenarios: Sequence[AnyScenario], settings: SweepConfig) -> None:
     """Refuse a method that does not exist, and swept keys that cannot affect its student."""
     scored = settings.scored_method
     num_methods = min(len(scenario.method) for scenario in scenarios)
@@ -160,11 +160,11 @@ def _check_scored_method(scenarios: Sequence[Scenario], settings: SweepConfig) -
             )
 
 
-def _select_metrics(scenarios: Sequence[Scenario], settings: SweepConfig) -> dict[str, Metric]:
+def _select_metrics(scenarios: Sequence[AnyScenario], settings: SweepConfig) -> dict[str, Metric]:
     """Return the sweep's objective and trade-off metrics, which every scenario must provide."""
     first, *others = (get_task(scenario).selection_metrics(scenario) for scenario in scenarios)
     costs = dict(COST_METRICS)
-    if any(scenario.topics for scenario in scenarios):
+    if any(isinstance(scenario, TopicScenario) for scenario in scenarios):
         del costs["epsilon"]  # Topic model releases have no DP guarantee.
     available = {n: m for n, m in first.items() if all(n in other for other in others)} | costs
     objective = settings.objective or next(iter(available))

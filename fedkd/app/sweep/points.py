@@ -13,7 +13,7 @@ import tomli_w
 
 from fedkd._utils.toml_files import is_overridden
 from fedkd.app.experiment.settings import flatten_keys
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.scenario.load import add_error_locations, load_trial
 from fedkd.app.tasks.task_type import get_task, make_plan
 from fedkd.errors import FedkdError, ScenarioError
@@ -29,7 +29,7 @@ class Trial:
     """One combination of parameter values and the resulting scenario."""
 
     params: TrialParams
-    scenario: Scenario
+    scenario: AnyScenario
 
     @property
     def overrides(self) -> tuple[str, ...]:

@@ -13,6 +13,7 @@ from fedkd.app.report.formatting import format_interval
 from fedkd.app.report.layout import SvgFigure
 from fedkd.app.report.metrics import aggregate_seeds
 from fedkd.app.report.results import SeedResult, load_results, seed_guarantee
+from fedkd.app.scenario.config import Scenario
 from fedkd.app.sweep.results import SweepResults
 from fedkd.federation.privacy.description import mechanism_label
 from fedkd.federation.privacy.guarantee import weakest_guarantee
@@ -66,7 +67,7 @@ def privacy_section(results: SweepResults) -> dict[str, Any] | None:
     """Build the privacy-utility section; None without test accuracy or if privacy is not swept."""
     scenarios = {n + 1: results.trials[n].trial.scenario for n in sorted(results.ranking)}
     first = next(iter(scenarios.values()))
-    has_accuracy = not first.topics and first.data.has_test_set
+    has_accuracy = isinstance(first, Scenario) and first.data.has_test_set
     if not has_accuracy or all(other.privacy == first.privacy for other in scenarios.values()):
         return None
     points = {}

@@ -6,9 +6,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Generic, TypeVar
 
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.tables import BaseScenario
 from fedkd.data.federation import PublicSets
 from fedkd.data.samples import Samples
 from fedkd.federation.client_settings import ClientSettings, PrivateFile
@@ -18,9 +18,11 @@ from fedkd.federation.protocol.job import PublicData
 from fedkd.federation.requests import RequestKind
 from fedkd.federation.run_directory import RunDirectory
 
+ScenarioT = TypeVar("ScenarioT", bound=BaseScenario)
+
 
 @dataclass(frozen=True)
-class ServerSetup(ABC):
+class ServerSetup(ABC, Generic[ScenarioT]):
     """Setup of a deployed server. Each task adds its own public data and files.
 
     Attributes:
@@ -28,7 +30,7 @@ class ServerSetup(ABC):
         public: The public datasets, with any labels.
     """
 
-    scenario: Scenario
+    scenario: ScenarioT
     public: PublicSets
 
     def public_data(self) -> PublicData:
@@ -55,7 +57,7 @@ class ServerSetup(ABC):
         """Return the fields of :class:`PublicData` that only this task uses."""
 
 
-class ClientSetup(ABC):
+class ClientSetup(ABC, Generic[ScenarioT]):
     """Setup of a deployed client. Each task reads its own data and declares its own queries.
 
     Args:
@@ -64,7 +66,7 @@ class ClientSetup(ABC):
         public: The public inputs that the job delivers for this seed.
     """
 
-    def __init__(self, scenario: Scenario, settings: ClientSettings, public: PublicData) -> None:
+    def __init__(self, scenario: ScenarioT, settings: ClientSettings, public: PublicData) -> None:
         self.scenario = scenario
         self.settings = settings
         self.public = public

@@ -8,7 +8,7 @@ from __future__ import annotations
 import tomllib
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.files import read_json
@@ -16,9 +16,9 @@ from fedkd._utils.runtime import default_device, use_runtime
 from fedkd.app.report.metrics import Metric
 from fedkd.app.report.summary import Summary
 from fedkd.app.report.terminal.dry_run import DryRun
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import AnyScenario, TopicScenario
 from fedkd.app.scenario.execution import ExecutionConfig, check_output_dir
-from fedkd.app.tasks.deployment import ClientSetup, ServerSetup
+from fedkd.app.tasks.deployment import ClientSetup, ScenarioT, ServerSetup
 from fedkd.data.federation import Federation
 from fedkd.data.types.base import Inputs
 from fedkd.errors import DataError
@@ -29,14 +29,14 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.student import Student
 
 
-class TaskType(Protocol):
+class TaskType(Protocol[ScenarioT]):
     """Task-specific steps of a run, implemented in ``<name>/task.py``."""
 
     @property
     def name(self) -> str:
         """Name of the task's subpackage in ``fedkd``, ``clients`` and ``server``."""
 
-    def check(self, scenario: Scenario, *, deployed: bool = False) -> None:
+    def check(self, scenario: ScenarioT, *, deployed: bool = False) -> None:
         """Validate the scenario's methods and settings without reading any data.
 
         Raises:
@@ -44,32 +44,32 @@ class TaskType(Protocol):
             DeployError: If ``deployed`` is true and a setting only works in a simulation.
         """
 
-    def dry_run(self, scenario: Scenario) -> DryRun:
+    def dry_run(self, scenario: ScenarioT) -> DryRun:
         """Load the first seed's data and describe the run. Called by :func:`make_plan`."""
 
-    def input_hashes(self, scenario: Scenario) -> dict[str, str]:
+    def input_hashes(self, scenario: ScenarioT) -> dict[str, str]:
         """Return the SHA-256 hash of each input file, or a Hub dataset's commit, by name."""
 
-    def prepare(self, scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
+    def prepare(self, scenario: ScenarioT, seed: int, folder: RunDirectory) -> Federation:
         """Partition the data across simulated clients and write the task-specific run files.
 
         Raises :class:`~fedkd.errors.FedkdError` if the data, models or policies are invalid.
         """
 
-    def has_baselines(self, scenario: Scenario, folder: RunDirectory) -> bool:
+    def has_baselines(self, scenario: ScenarioT, folder: RunDirectory) -> bool:
         """Return whether a seed's result already contains all baselines."""
 
-    def add_baselines(self, scenario: Scenario, seed: int, folder: RunDirectory) -> None:
+    def add_baselines(self, scenario: ScenarioT, seed: int, folder: RunDirectory) -> None:
         """Train the baselines outside the federated protocol and add them to the result."""
 
-    def selection_metrics(self, scenario: Scenario) -> Mapping[str, Metric]:
+    def selection_metrics(self, scenario: ScenarioT) -> Mapping[str, Metric]:
         """Return the metrics for hyperparameter selection by name, the preferred one first.
 
         Only the metrics named ``test/...`` use the test set.
         """
 
     def evaluate(
-        self, scenario: Scenario, seed: int, names: Collection[str]
+        self, scenario: ScenarioT, seed: int, names: Collection[str]
     ) -> Mapping[str, Mapping[str, float]]:
         """Compute each student's model selection metrics for a completed seed."""
 
@@ -77,12 +77,12 @@ class TaskType(Protocol):
     def client_config_key(self) -> str:
         """The table of ``client.toml`` that describes a client's model."""
 
-    def server_setup(self, scenario: Scenario, seed: int) -> ServerSetup:
+    def server_setup(self, scenario: ScenarioT, seed: int) -> ServerSetup[ScenarioT]:
         """Load a seed's public datasets on a deployed server."""
 
     def client_setup(
-        self, scenario: Scenario, settings: ClientSettings, public: PublicData
-    ) -> ClientSetup:
+        self, scenario: ScenarioT, settings: ClientSettings, public: PublicData
+    ) -> ClientSetup[ScenarioT]:
         """Combine a job's scenario and public data with a deployed client's own settings."""
 
     def write_report(self, folder: Path) -> Path:
@@ -118,12 +118,12 @@ class TaskType(Protocol):
         """Export a saved student to ONNX and return a line that reports the numerical error."""
 
 
-def get_task(scenario: Scenario) -> TaskType:
+def get_task(scenario: ScenarioT) -> TaskType[ScenarioT]:
     """Return the scenario's task, importing only that task's modules."""
-    return _load_task("classification" if scenario.topics is None else "topics")
+    return _load_task("topics" if isinstance(scenario, TopicScenario) else "classification")
 
 
-def make_plan(scenario: Scenario) -> DryRun:
+def make_plan(scenario: AnyScenario) -> DryRun:
     """Run the checks that precede a run and return its plan, without training anything."""
     task = get_task(scenario)
     task.check(scenario, deployed=scenario.run.backend == "remote")
@@ -143,7 +143,7 @@ def check_execution(run: ExecutionConfig) -> None:
         default_device()
 
 
-def check_resumable(scenario: Scenario) -> None:
+def check_resumable(scenario: AnyScenario) -> None:
     """Raise :class:`DataError` if the input files have changed since existing results were made.
 
     Otherwise a resumed run could skip or average seeds that used different data.
@@ -168,7 +168,7 @@ def check_resumable(scenario: Scenario) -> None:
             )
 
 
-def task_from_results(folder: Path) -> TaskType:
+def task_from_results(folder: Path) -> TaskType[Any]:
     """Detect the task of a results directory without loading plugins, which may no longer exist.
 
     Raises:
@@ -181,7 +181,7 @@ def task_from_results(folder: Path) -> TaskType:
     raise DataError("No run was found in $value.", key="folder", value=str(folder), hint=hint)
 
 
-def task_from_student(folder: Path) -> TaskType:
+def task_from_student(folder: Path) -> TaskType[Any]:
     """Detect the task of a saved student. The task's loader reports any missing files."""
     try:
         kind = read_json(folder / "fedkd.json")["kind"]
@@ -190,7 +190,7 @@ def task_from_student(folder: Path) -> TaskType:
     return _load_task("topics" if kind == "topics" else "classification")
 
 
-def _load_task(name: str) -> TaskType:
+def _load_task(name: str) -> TaskType[Any]:
     if name == "topics":
         from fedkd.app.tasks.topics.task import TopicTask  # noqa: PLC0415
 

@@ -86,21 +86,9 @@ class StatisticSpec(ExtensibleConfig):
         return STATISTICS.parse(self.model_dump(), "statistics")
 
 
-class PrivacyPolicy(BaseConfig):
-    """A client's privacy policy, read from ``policy.toml`` or, in simulation, the scenario."""
+class BasePolicy(BaseConfig):
+    """The limits on what a client sends, for classifiers and topic models alike."""
 
-    unit: PrivacyUnit | None = Field(
-        None,
-        description="Unit of privacy: one record, all records of a person at one client, or a "
-        "client's whole dataset. Defaults to 'person' with a `data.group_column`, and otherwise "
-        "to the mechanism's unit.",
-    )
-    epsilon: PositiveFloat | None = Field(
-        None,
-        description="Total differential privacy budget ε of a client, across all releases. A "
-        "deployed job spends its own ε out of that in policy.toml. Without a `mechanism`, fedkd "
-        "selects one.",
-    )
     delta: Fraction = Field(
         1e-5,
         description="The δ of (ε, δ)-DP. It must be below 1 / (the client's training set size).",
@@ -109,18 +97,6 @@ class PrivacyPolicy(BaseConfig):
         None,
         description="Privacy budget for the word counts released to build a topic model "
         "vocabulary, across all runs. It does not cover the topic model's predictions.",
-    )
-    mechanism: MechanismSpec = Field(default_factory=MechanismSpec)
-    statistics: tuple[StatisticSpec, ...] = Field(
-        (),
-        description="Additive statistics that clients release, with equal shares of the budget. "
-        "A generator adds its own. In policy.toml, it rules out all others.",
-    )
-    # Only the built-in ones: a plugin must be accepted explicitly.
-    allowed_mechanisms: tuple[str, ...] = Field(
-        ("none", "dp-sgd", "pate", "gaussian"),
-        description="Privacy mechanisms that a scenario may request instead of the client's "
-        "default.",
     )
     allowed_requests: tuple[RequestKind, ...] | None = Field(
         None,
@@ -157,16 +133,50 @@ class PrivacyPolicy(BaseConfig):
         description="Fraction of clients that may drop out of secure aggregation. Beyond it, "
         "nothing is unmasked. Larger values need more noise.",
     )
+    allow_codistillation: bool | None = Field(
+        None,
+        description="Allow training the teacher on the consensus of all clients' predictions "
+        "([rounds]). Defaults to true in a simulation and false in a deployment.",
+    )
+    allow_exact_statistics: bool | None = Field(
+        None,
+        description="Allow releasing `statistics` without noise. Defaults to true in a simulation "
+        "and false in a deployment.",
+    )
+
+
+class PrivacyPolicy(BasePolicy):
+    """A client's privacy policy, read from ``policy.toml`` or, in simulation, the scenario."""
+
+    unit: PrivacyUnit | None = Field(
+        None,
+        description="Unit of privacy: one record, all records of a person at one client, or a "
+        "client's whole dataset. Defaults to 'person' with a `data.group_column`, and otherwise "
+        "to the mechanism's unit.",
+    )
+    epsilon: PositiveFloat | None = Field(
+        None,
+        description="Total differential privacy budget ε of a client, across all releases. A "
+        "deployed job spends its own ε out of that in policy.toml. Without a `mechanism`, fedkd "
+        "selects one.",
+    )
+    mechanism: MechanismSpec = Field(default_factory=MechanismSpec)
+    statistics: tuple[StatisticSpec, ...] = Field(
+        (),
+        description="Additive statistics that clients release, with equal shares of the budget. "
+        "A generator adds its own. In policy.toml, it rules out all others.",
+    )
+    # Only the built-in ones: a plugin must be accepted explicitly.
+    allowed_mechanisms: tuple[str, ...] = Field(
+        ("none", "dp-sgd", "pate", "gaussian"),
+        description="Privacy mechanisms that a scenario may request instead of the client's "
+        "default.",
+    )
     max_unmasked_epsilon: PositiveFloat | None = Field(
         None,
         description="Limit on a client's total ε if all other clients collude with the server, "
         "which leaves only its own share of distributed noise. In policy.toml it defaults to "
         "`epsilon`, so relying on other clients needs a larger value. A simulation has no default.",
-    )
-    allow_codistillation: bool | None = Field(
-        None,
-        description="Allow training the teacher on the consensus of all clients' predictions "
-        "([rounds]). Defaults to true in a simulation and false in a deployment.",
     )
     allow_pretraining: bool | None = Field(
         None,
@@ -177,11 +187,6 @@ class PrivacyPolicy(BaseConfig):
         None,
         description="Allow evaluating the student on local test data (`clients.evaluate_student`). "
         "Defaults to true in a simulation and false in a deployment.",
-    )
-    allow_exact_statistics: bool | None = Field(
-        None,
-        description="Allow releasing `statistics` without noise. Defaults to true in a simulation "
-        "and false in a deployment.",
     )
     allow_instance_weights: bool = Field(
         True,
@@ -325,12 +330,10 @@ class ClientPolicy(PrivacyPolicy):
     approval: ApprovalPolicy = ApprovalPolicy()
 
 
-class PrivacyOverride(OverrideConfig, BaseConfig):
-    """Privacy settings for specific clients. Unset keys are inherited from [privacy]."""
+class BasePrivacyOverride(OverrideConfig, BaseConfig):
+    """Limits for specific clients. Unset keys are inherited from [privacy]."""
 
-    epsilon: PositiveFloat | None = Field(None, description="Privacy budget ε of these clients.")
     delta: Fraction | None = Field(None, description="The δ of (ε, δ)-DP for these clients.")
-    mechanism: MechanismSpec | None = Field(None, description="Privacy mechanism of these clients.")
     max_queries: PositiveInt | None = Field(
         None, description="Maximum number of public samples that each of these clients predicts."
     )
@@ -341,6 +344,18 @@ class PrivacyOverride(OverrideConfig, BaseConfig):
     allow_codistillation: bool | None = Field(
         None, description="Allow training these clients' teachers on aggregated predictions."
     )
+    allow_exact_statistics: bool | None = Field(
+        None,
+        description="Allow these clients to release statistics without noise. If not, they still "
+        "predict a synthetic transfer set.",
+    )
+
+
+class PrivacyOverride(BasePrivacyOverride):
+    """Privacy settings for specific clients. Unset keys are inherited from [privacy]."""
+
+    epsilon: PositiveFloat | None = Field(None, description="Privacy budget ε of these clients.")
+    mechanism: MechanismSpec | None = Field(None, description="Privacy mechanism of these clients.")
     allow_pretraining: bool | None = Field(
         None, description="Allow pretraining these clients' teachers on the server's labeled data."
     )
@@ -350,19 +365,20 @@ class PrivacyOverride(OverrideConfig, BaseConfig):
     allow_instance_weights: bool | None = Field(
         None, description="Allow these clients to send open-set odds and class frequencies."
     )
-    allow_exact_statistics: bool | None = Field(
-        None,
-        description="Allow these clients to release statistics without noise. If not, they still "
-        "predict a synthetic transfer set.",
-    )
 
 
-class PrivacyConfig(PrivacyPolicy):
-    """A scenario's privacy settings, which become the client policies in a simulation."""
+class BasePrivacyConfig(BasePolicy):
+    """A scenario's privacy settings that need no mechanism."""
 
     secure_aggregation: bool = Field(
         False, description="Reveal only the weighted sum of the clients' predictions to the server."
     )
+    override: tuple[BasePrivacyOverride, ...] = ()
+
+
+class PrivacyConfig(PrivacyPolicy, BasePrivacyConfig):
+    """A scenario's privacy settings, which become the client policies in a simulation."""
+
     spare_clients: Annotated[int, Field(ge=0)] = Field(
         1,
         description="With distributed DP, how many clients a secure sum must still be able to lose "

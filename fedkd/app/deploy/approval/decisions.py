@@ -32,6 +32,7 @@ from fedkd.app.deploy.approval.review import describe_changes, describe_plan
 from fedkd.app.deploy.approval.schema import check_routine_schema, drop_bad_rows, job_schema
 from fedkd.app.deploy.reply_times import coarse_approval_time
 from fedkd.app.deploy.settings import OPEN_JOBS_FILE, STATE_DIR, read_client_settings
+from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import DeployError, Notice, PolicyError, closest
 from fedkd.federation.client_settings import PrivateFile
@@ -211,7 +212,8 @@ def start_new_budget(folder: Path, reason: str) -> str:
             raise DeployError("This client has not received a job yet.", code="no_jobs")
         job = _read_job(folder, jobs[-1])
         scenario = parse_old_job(job, folder)
-        settings = settings if scenario.topics else drop_bad_rows(settings)  # as a job with DP does
+        if isinstance(scenario, Scenario):
+            settings = drop_bad_rows(settings)  # as a job with DP does
         setup = get_task(scenario).client_setup(scenario, settings, job.public[scenario.seeds[0]])
         for key, path in (("data.path", settings.data.path), ("data.test", settings.data.test)):
             if path is not None:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.scenario.config import TopicScenario
 from fedkd.errors import Notice, PolicyError
 from fedkd.federation.protocol.sampling import Template
 from fedkd.methods import parse_methods
@@ -176,7 +177,7 @@ def _attack(plan: JobPlan) -> tuple[Scores, list[str]]:
 
     scenario = plan.scenario
     trials = holdout_trials(plan.private)
-    if scenario.topics:
+    if isinstance(scenario, TopicScenario):
         scores = attack_word_counts(trials, scenario.topics, plan.policy.min_document_frequency)
         return scores, ["the topic model's outputs, apart from the word counts that they reveal"]
     config = plan.seeds[0].config

@@ -41,7 +41,7 @@ from fedkd.app.deploy.approval.schema import (
 from fedkd.app.deploy.layout import check_deployable
 from fedkd.app.deploy.settings import STATE_DIR, check_model_section
 from fedkd.app.experiment.prepare import build_client_config
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.scenario.paths import resolve_paths
 from fedkd.app.tasks.deployment import ClientSetup
@@ -91,7 +91,7 @@ class SeedPlan:
 
     run_dir: Path
     config: ClientConfig
-    setup: ClientSetup
+    setup: ClientSetup[AnyScenario]
 
     @property
     def teacher_dir(self) -> Path:
@@ -188,9 +188,9 @@ class JobPlan:
     def models(self) -> list[str]:
         """Hub IDs, paths and custom sizes of the models that the job makes this client load."""
         student = self.seeds[0].config.student
-        topics = self.scenario.topics
-        if topics:
-            return [] if re.fullmatch(r"lsa:\d+", topics.encoder) else [topics.encoder]
+        if isinstance(self.scenario, TopicScenario):
+            encoder = self.scenario.topics.encoder
+            return [] if re.fullmatch(r"lsa:\d+", encoder) else [encoder]
         values = student.settings if student and self.policy.allow_student_evaluation else {}
         keys = sorted(values.keys() - TrainableModel.model_fields.keys())
         return [", ".join(f"{key} = {values.get(key)}" for key in ("model", *keys))] if keys else []
@@ -225,7 +225,7 @@ class JobPlan:
     def _check_policy(self, *, secure: bool) -> None:
         rules = self.own_policy.approval
         settings = self.settings
-        topics = self.scenario.topics
+        topics = self.scenario.topics if isinstance(self.scenario, TopicScenario) else None
         policies.check_teacher(self.policy, settings.teacher)
         if not secure and (rules.require_secure_aggregation or self.own_policy.min_clients):
             message = "The client's policy requires $key, which the job does not enable."
@@ -256,12 +256,12 @@ class JobPlan:
             message = f"$key is $value, but the client's policy allows {self.policy.delta:g}."
             raise PolicyError(message, key="topics.vocabulary.delta", value=words.delta)
 
-    def _read_data(self, setup: ClientSetup) -> None:
+    def _read_data(self, setup: ClientSetup[AnyScenario]) -> None:
         data = self.settings.data
         size = getattr(data, size_key(self.policy))
         self.private = self.test = Samples.of(Texts())
         if data.path or not is_pretrained(self.settings.teacher.model):
-            check_declarations(data, self.policy, labeled=not self.scenario.topics)
+            check_declarations(data, self.policy, labeled=isinstance(self.scenario, Scenario))
             file = PrivateFile.find(self.folder, "data.path", data.path)
             self.private = self._read_file(setup, file, "private")
             size = size or len(self.private)
@@ -274,7 +274,7 @@ class JobPlan:
                 text = f"Metrics over only {count} test samples can reveal individual predictions."
                 self.notes.append(Notice(text, code="small_test_set", count=count))
 
-    def _read_file(self, setup: ClientSetup, file: PrivateFile, name: str) -> Samples:
+    def _read_file(self, setup: ClientSetup[AnyScenario], file: PrivateFile, name: str) -> Samples:
         samples, notes = setup.read_private(file)
         self.notes += notes
         # Privacy budgets recognize samples by these keys, so a job's schema must not affect them.
@@ -302,7 +302,7 @@ class JobPlan:
             link.with_suffix(part.suffix).unlink(missing_ok=True)
             link.with_suffix(part.suffix).symlink_to(os.path.relpath(part, link.parent))
 
-    def _plan_seed(self, seed: int, setup: ClientSetup) -> SeedPlan:
+    def _plan_seed(self, seed: int, setup: ClientSetup[AnyScenario]) -> SeedPlan:
         settings = self.settings
         public = self.job.public[seed]
         config = build_client_config(
@@ -333,7 +333,7 @@ class JobPlan:
             raise DeployError(message, value=self.job.id, code="outdated_job", hint=hint)
         return SeedPlan(run_dir, replace(config, teacher_dir=teacher_dir), setup)
 
-    def _teacher_id(self, config: ClientConfig, setup: ClientSetup) -> str:
+    def _teacher_id(self, config: ClientConfig, setup: ClientSetup[AnyScenario]) -> str:
         """Name a teacher after its public inputs and the data version, never the data itself."""
         mechanism = get_mechanism(self.policy)
         rounds = config.rounds or RoundsConfig(count=1)
@@ -377,7 +377,7 @@ def _with_lifetime_budget(accepted: PrivacyPolicy, own: PrivacyPolicy) -> Privac
     return accepted.model_copy(update=update)
 
 
-def parse_job(job: Job, folder: Path) -> Scenario:
+def parse_job(job: Job, folder: Path) -> AnyScenario:
     """Validate an untrusted job's scenario. Its model paths are relative to ``folder``."""
     # Validate before resolving paths, so that the outcome cannot depend on which files exist.
     scenario = parse_scenario(deepcopy(job.scenario), "job")
@@ -391,7 +391,8 @@ def parse_job(job: Job, folder: Path) -> Scenario:
         has_unused_samples = any(
             p.transfer or p.test or p.num_augmented for p in job.public.values()
         )
-    relabeled = {client for table in scenario.labels.override for client in table.clients}
+    label_sets = scenario.labels.override if isinstance(scenario, Scenario) else ()
+    relabeled = {client for table in label_sets for client in table.clients}
     forged = any(set(public.label_sets) != relabeled for public in job.public.values())
     if (
         set(job.public) != set(scenario.seeds)
@@ -409,7 +410,7 @@ def parse_job(job: Job, folder: Path) -> Scenario:
     return parse_scenario(resolve_paths(deepcopy(job.scenario), folder, strict=False), "job")
 
 
-def parse_old_job(job: Job, folder: Path) -> Scenario:
+def parse_old_job(job: Job, folder: Path) -> AnyScenario:
     """Parse a stored job without the settings that were removed since, only to read its data."""
     values = deepcopy(job.scenario)
     if isinstance(values.get("method"), list):
@@ -418,7 +419,8 @@ def parse_old_job(job: Job, folder: Path) -> Scenario:
         try:
             return parse_job(job.model_copy(update={"scenario": values}), folder)
         except ScenarioError as error:
-            removed = [str(part.key) for part in error.flatten() if part.code == "removed"]
+            codes = ("removed", "classification_only")  # Topic jobs once ignored the latter.
+            removed = [str(part.key) for part in error.flatten() if part.code in codes]
             # A removed mechanism's settings go with its name.
             keys = [key.replace("mechanism.name", "mechanism") for key in removed]
             if not keys or not _delete_key(values, keys[0]):

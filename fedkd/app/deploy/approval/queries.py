@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.tasks.classification.transfer import draw_augmented
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy.config import QuerySource
 from fedkd.federation.protocol.job import Job
 
 
-def check_query_source(scenario: Scenario, accepted: QuerySource) -> None:
+def check_query_source(scenario: AnyScenario, accepted: QuerySource) -> None:
     """Raise :class:`PolicyError` if the coordinator has more say in the queries than accepted."""
     sampling = scenario.plan.sampling
     if accepted == "any" or (sampling and (accepted == "synthetic" or not sampling.statistic)):
@@ -23,7 +23,7 @@ def check_query_source(scenario: Scenario, accepted: QuerySource) -> None:
     )
 
 
-def check_augmented(scenario: Scenario, job: Job) -> None:
+def check_augmented(scenario: AnyScenario, job: Job) -> None:
     """Regenerate the augmented samples of each seed, and refuse a job that has any others.
 
     Operators review the original samples only, and only those form the open-set background.
@@ -36,7 +36,11 @@ def check_augmented(scenario: Scenario, job: Job) -> None:
             continue
         num_original = len(public.transfer) - public.num_augmented
         original = public.transfer[:num_original]
-        own = None if scenario.topics else draw_augmented(original, public.test, scenario, seed)
+        own = (
+            draw_augmented(original, public.test, scenario, seed)
+            if isinstance(scenario, Scenario)
+            else None
+        )
         if own is None or [*own.content_keys()] != [*public.transfer[num_original:].content_keys()]:
             raise PolicyError(
                 "The job's $value augmented samples differ from those that this client derives "

@@ -11,6 +11,7 @@ from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.app.deploy.approval.privacy_unit import describe_unit
 from fedkd.app.deploy.approval.schema import job_schema, schema_terms
 from fedkd.app.experiment.settings import flatten_keys
+from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.errors import Notice
 from fedkd.federation.privacy.budget import describe_budget, open_budget
 from fedkd.federation.privacy.config import (
@@ -90,7 +91,7 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         text = f"{count} public samples are also private ones, which eases membership inference."
         yield Notice(text, code="public_duplicates", count=count)
     yield from dict.fromkeys(plan.notes)
-    if not plan.scenario.topics:
+    if isinstance(plan.scenario, Scenario):
         yield from _describe_coverage(plan)
 
 
@@ -122,7 +123,8 @@ def _sends_test_metrics(policy: PrivacyPolicy) -> bool:
 
 def _describe_teachers(plan: JobPlan) -> Iterator[str]:
     """Say for each seed whether the client trains its teacher, reuses it or needs none."""
-    model = "topic model" if plan.scenario.topics else f"{plan.settings.teacher.model!r} teacher"
+    has_topics = isinstance(plan.scenario, TopicScenario)
+    model = "topic model" if has_topics else f"{plan.settings.teacher.model!r} teacher"
     for seed in plan.seeds:
         if plan.uses_teacher:
             text = f"{'reuses the' if seed.is_trained else 'uses a new'} {model} from client.toml"

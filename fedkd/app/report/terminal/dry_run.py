@@ -11,7 +11,7 @@ import numpy as np
 from fedkd._utils.text import sanitize
 from fedkd.app.report.formatting import format_bytes, shorten
 from fedkd.app.report.terminal.table import format_table
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import AnyScenario
 from fedkd.data.federation import ClientDataset
 from fedkd.federation.plan import Choice
 from fedkd.federation.privacy.description import describe_disclosure
@@ -80,7 +80,7 @@ class DryRun:
         cached: Lower bound on the stages of each kind that the first unfinished seed reuses.
     """
 
-    scenario: Scenario
+    scenario: AnyScenario
     class_names: tuple[str, ...]
     num_transfer: int
     num_test: int

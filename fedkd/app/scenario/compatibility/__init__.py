@@ -11,15 +11,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from fedkd.app.scenario.compatibility import features
-from fedkd.app.scenario.compatibility.base import Conflict, Feature, Rule, Settings, Tables
+from fedkd.app.scenario.compatibility.base import Conflict, Feature, Rule, Settings
 from fedkd.app.scenario.compatibility.rules import RULES
+from fedkd.app.scenario.tables import BaseScenario
 from fedkd.errors import DeployError, ScenarioError
 
 __all__ = ["RULES", "check_conflicts", "features", "find_conflicts", "keys_ruling_out"]
 
 
 def find_conflicts(
-    scenario: Tables, *, deployed: bool = False, rules: Sequence[Rule] = RULES
+    scenario: BaseScenario, *, deployed: bool = False, rules: Sequence[Rule] = RULES
 ) -> list[Conflict]:
     """Return every violation of ``rules``, in their order.
 
@@ -36,7 +37,7 @@ def find_conflicts(
     return list(conflicts.values())
 
 
-def check_conflicts(scenario: Tables, *, deployed: bool = False) -> None:
+def check_conflicts(scenario: BaseScenario, *, deployed: bool = False) -> None:
     """Report all of a scenario's conflicts at once, each with its key, value, reason and remedy.
 
     Raises:
@@ -50,7 +51,9 @@ def check_conflicts(scenario: Tables, *, deployed: bool = False) -> None:
         raise kind.from_errors(conflict.as_error(kind, scenario) for conflict in conflicts)
 
 
-def keys_ruling_out(feature: Feature, scenario: Tables, *, deployed: bool = False) -> list[str]:
+def keys_ruling_out(
+    feature: Feature, scenario: BaseScenario, *, deployed: bool = False
+) -> list[str]:
     """Return the keys that ``feature`` would conflict with, so that a default can avoid it.
 
     Args:

@@ -4,52 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Protocol, Self
+from typing import Any
 
 from fedkd.aggregation.config import AggregationConfig
-from fedkd.app.scenario.execution import ExecutionConfig
-from fedkd.data.clients_config import ClientsConfig
-from fedkd.data.config import DataConfig, LabelsConfig
-from fedkd.data.server_config import ServerConfig
+from fedkd.app.scenario.tables import BaseScenario, ClassificationTables
 from fedkd.errors import FedkdError
-from fedkd.federation.plan import Plan
 from fedkd.federation.privacy.config import PrivacyConfig
-from fedkd.federation.protocol.config import ReleaseConfig
 from fedkd.federation.releases.base import Declaration
-from fedkd.federation.rounds import RoundsConfig
 from fedkd.methods import parse_methods
-from fedkd.methods.spec import MethodSpec
-from fedkd.models.spec import ModelSpec, TeacherSpec
-from fedkd.topics.config import TopicsConfig
-
-
-class Tables(Protocol):
-    """A ``Scenario``, whose class imports this package to resolve its plan."""
-
-    name: str
-    data: DataConfig
-    labels: LabelsConfig
-    clients: ClientsConfig
-    teacher: TeacherSpec
-    student: ModelSpec
-    server: ServerConfig | None
-    method: tuple[MethodSpec, ...]
-    aggregation: AggregationConfig
-    rounds: RoundsConfig | None
-    privacy: PrivacyConfig | None
-    topics: TopicsConfig | None
-    release: ReleaseConfig
-    run: ExecutionConfig
-
-    @property
-    def plan(self) -> Plan:
-        """The settings with which it will run."""
-
-    def model_dump(self, *, by_alias: bool, exclude_unset: bool = False) -> dict[str, Any]:
-        """Return the settings as nested dictionaries."""
-
-    def model_copy(self, *, update: Mapping[str, Any]) -> Self:
-        """Return a copy with other tables."""
 
 
 @dataclass(frozen=True)
@@ -129,7 +91,7 @@ class Conflict:
     use: Use
     other: Use
 
-    def as_error(self, kind: type[FedkdError], scenario: Tables) -> FedkdError:
+    def as_error(self, kind: type[FedkdError], scenario: BaseScenario) -> FedkdError:
         """Describe the conflict as an error with the code "conflict".
 
         It names only keys that the user wrote, unless both sides are defaults.
@@ -149,7 +111,7 @@ class Conflict:
         return kind(message, key=use.key, value=use.value, hint=hint, code="conflict")
 
 
-def _as_written(use: Use, scenario: Tables) -> Use | None:
+def _as_written(use: Use, scenario: BaseScenario) -> Use | None:
     """Return a use if the user wrote its key, or else the setting that the plan chose it for."""
     written = scenario.model_dump(by_alias=True, exclude_unset=True)
     causes = (choice.cause for choice in scenario.plan.choices if choice.key == use.key)
@@ -167,17 +129,20 @@ class Settings:
         scenario: Its tables, completed by the choices that its plan has made so far.
         deployed: Whether the clients are deployed rather than simulated.
         methods: The classification methods; none for topic models.
+        aggregation: The ``[aggregation]`` table.
         privacy: The ``[privacy]`` table, or its defaults.
         rounds: The ``[rounds]`` table if there are several rounds, else None.
     """
 
-    def __init__(self, scenario: Tables, deployed: bool) -> None:
+    def __init__(self, scenario: BaseScenario, deployed: bool) -> None:
         self.scenario = scenario
         self.deployed = deployed
         self._values = scenario.model_dump(by_alias=True)
         self._uses: dict[Feature, tuple[Use, ...]] = {}
-        self.methods = parse_methods(scenario.method) if self.get("topics") is None else ()
-        self.privacy = scenario.privacy or PrivacyConfig()
+        is_classification = isinstance(scenario, ClassificationTables)
+        self.methods = parse_methods(scenario.method) if is_classification else ()
+        self.aggregation = AggregationConfig.from_base(scenario.aggregation)
+        self.privacy = PrivacyConfig.from_base(scenario.privacy)
         self.rounds = scenario.rounds if scenario.rounds and scenario.rounds.count > 1 else None
 
     def uses(self, feature: Feature) -> tuple[Use, ...]:

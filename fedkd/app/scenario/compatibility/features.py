@@ -8,13 +8,13 @@ from typing import get_args
 from fedkd.app.scenario.compatibility import finders
 from fedkd.app.scenario.compatibility.base import Feature, Settings, Use
 from fedkd.app.scenario.compatibility.finders import aggregation, keys, mechanisms, methods, tables
+from fedkd.app.scenario.tables import TopicTables
 from fedkd.data.config import SAMPLED_ORIGINS, DataConfig
 from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.federation.releases import ARRAY_RELEASES, CLASS_SUMS, TOPIC_STATISTICS
 from fedkd.federation.releases.base import Protection
 from fedkd.federation.releases.predictions import Bias, MaskedPredictions, Probabilities
 from fedkd.federation.releases.replies import CodistillationMetrics, TrainingMetrics
-from fedkd.federation.releases.word_queries import WordAnswers
 from fedkd.methods.subclass.query import FollowUpKind
 from fedkd.models import MODELS, TrainableModel, is_pretrained, is_trainable
 from fedkd.topics.config import TopicUploadConfig
@@ -35,18 +35,8 @@ def _has_rounds(settings: Settings) -> bool:
     return settings.rounds is not None
 
 
-def _has_topics(settings: Settings) -> bool:
-    return settings.scenario.topics is not None
-
-
 def _queries_words(settings: Settings) -> bool:
-    topics = settings.scenario.topics
-    return topics is not None and topics.queries_words
-
-
-def _has_own_statistics(settings: Settings) -> bool:
-    """Return whether there are statistics besides those that word queries add."""
-    return any(spec.name not in TOPIC_STATISTICS for spec in settings.privacy.statistics)
+    return isinstance(settings.scenario, TopicTables) and settings.scenario.topics.queries_words
 
 
 def _has_synthetic_features(settings: Settings) -> bool:
@@ -105,10 +95,7 @@ SECURE_ROUNDS = Feature(
     "secure aggregation over several rounds", keys("privacy.secure_aggregation", given=_has_rounds)
 )
 NO_TEACHERS = Feature("statistics in place of teachers", finders.without_teachers)
-STATISTICS = Feature(
-    "additive statistics",
-    lambda s: tables("privacy.statistics")(s) if _has_own_statistics(s) else (),
-)
+STATISTICS = Feature("additive statistics", tables("privacy.statistics"))
 UNLISTED_MECHANISM = Feature(
     "a mechanism that a statistic does not list", finders.unprotected_statistics
 )
@@ -152,7 +139,6 @@ NO_GROUPS = Feature(  # Deployed clients name their own column.
     "data without a group column",
     lambda s: () if s.deployed or s.get("data.group_column") else [Use("", None)],
 )
-BUDGET = Feature("a privacy budget", keys("privacy.epsilon"))
 UNREACHABLE_THRESHOLD = Feature("too few clients for the threshold", finders.unreachable_threshold)
 
 # Methods
@@ -196,18 +182,8 @@ ORACLE_SPLITTER = Feature(
 )
 
 # Aggregation
-PRIOR_CORRECTION = Feature(
-    "prior correction",
-    lambda settings: (
-        *aggregation("prior_correction", lambda value: value != "none")(settings),
-        *aggregation("prior_strength", lambda value: value == "tuned")(settings),
-    ),
-)
 LOCAL_PRIOR_CORRECTION = Feature(
     "a fixed prior correction before secure aggregation", finders.local_prior_correction
-)
-INSTANCE_WEIGHTS = Feature(
-    "open-set instance weights", aggregation("instance_weights", lambda value: value != "none")
 )
 ROBUST = Feature(
     "robust aggregation",
@@ -310,7 +286,8 @@ PRETRAINING = Feature("teacher pretraining", keys("server.pretrain_teachers"), T
 SAVED_SERVER_MODEL = Feature("a saved server model", keys("server.model_path"))
 SERVER_SPLIT = Feature("server data from the main dataset", finders.missing_server_source)
 NO_SERVER_DATA = Feature(
-    "a server without labeled data", lambda s: () if s.get("server") else [Use("", None)]
+    "a server without labeled data",
+    lambda s: [Use("", None)] if s.methods and not s.get("server") else (),
 )
 
 # Data
@@ -385,23 +362,14 @@ NO_SOURCE = Feature(
 
 # Tasks
 CLASSIFICATION = Feature("classification", lambda s: [Use("", None)] if s.methods else ())
-TOPICS = Feature(
-    "topic models",
-    tables("topics"),
-    release=WordAnswers,
-    remedy="Only `topics.vocabulary.epsilon` applies to topic models.",
-    is_purpose=True,
-)
+TOPICS = Feature("topic models", tables("topics"))
 WORD_QUERIES = Feature(
     "word queries", lambda s: [Use("topics.queries", "words")] if _queries_words(s) else ()
-)
-NO_WORD_QUERIES = Feature(
-    "a scenario without word queries", lambda s: () if _queries_words(s) else [Use("", None)]
 )
 DOCUMENT_QUERIES = Feature(
     "document queries",
     lambda s: (
-        [Use("topics.queries", "documents")] if _has_topics(s) and not _queries_words(s) else ()
+        [Use("topics.queries", "documents")] if s.get("topics") and not _queries_words(s) else ()
     ),
 )
 WORD_STATISTICS = Feature(
@@ -441,18 +409,10 @@ CENTRALIZED_TOPICS = Feature("centralized topic distillation", keys("topics.cent
 DOMAIN_PARTITION = Feature(
     "a partition by domain", keys("clients.partition.by", where=lambda by: by == "domain")
 )
-CLASSIFIER_OPTIONS = Feature(
-    "options for classifiers' data, labels and rounds",
-    lambda settings: (
-        *keys("data.input_type", where=lambda kind: kind != "text")(settings),
-        *keys("data.input_columns", "data.max_samples", "data.transfer.source")(settings),
-        *keys(_FROM, where=lambda origin: origin not in ("train", "synthetic"))(settings),
-        *keys("data.transfer.use_as_teacher", "data.transfer.generator")(settings),
-        *keys("data.group_column", "labels.keep", "labels.rename", "labels.bins")(settings),
-        *keys("labels.pos_label")(settings),
-        *tables("server")(settings),
-        *finders.classifier_round_options(settings),
-    ),
+OTHER_ORIGINS = Feature(
+    "a transfer set from another split or a schema",
+    keys(_FROM, where=lambda origin: origin not in ("train", "synthetic")),
+    remedy="Use 'train' or 'synthetic'.",
 )
 
 # Deployment

@@ -7,6 +7,7 @@ from typing import Any
 
 from fedkd.app.scenario.compatibility.base import Finder, Settings, Use
 from fedkd.app.scenario.generators import input_type
+from fedkd.app.scenario.tables import ClassificationTables
 from fedkd.federation.privacy.config import (
     PrivacyPolicy,
     get_mechanism,
@@ -59,9 +60,7 @@ def aggregation(key: str, where: Callable[[Any], object]) -> Finder:
     """Find an explicitly set ``[aggregation]`` option, once for each method that uses it."""
 
     def find(settings: Settings) -> Iterator[Use]:
-        shared = settings.scenario.aggregation.model_dump(exclude_unset=True)
-        if not settings.methods and key in shared and where(shared[key]):
-            yield Use(f"aggregation.{key}", shared[key])
+        shared = settings.aggregation.model_dump(exclude_unset=True)
         for index, method in enumerate(settings.methods):
             own = method.aggregation.model_dump(exclude_unset=True) if method.aggregation else {}
             table, values = (f"method.{index}.", own) if key in own else ("", shared)
@@ -89,7 +88,7 @@ def mechanisms(where: Callable[[Mechanism], object], *, if_needed: bool = False)
         specs.insert(0, ("privacy", privacy.mechanism, num_default))
         found = [(path, spec, count) for path, spec, count in specs if where(spec.resolve())]
         num_spare = clients.count - (clients.quorum or clients.count)
-        can_spare = if_needed and settings.methods and sum(n for *_, n in found) <= num_spare
+        can_spare = if_needed and sum(n for *_, n in found) <= num_spare
         if not can_spare:
             yield from (Use(f"{path}.mechanism", spec.name) for path, spec, _ in found)
 
@@ -157,11 +156,13 @@ def missing_test_set(settings: Settings) -> Iterator[Use]:
 
 def missing_generator(settings: Settings) -> Iterator[Use]:
     """Find an input type that the requested kind of generator cannot produce."""
+    if not isinstance(settings.scenario, ClassificationTables):
+        return
     data = settings.scenario.data
     is_possible = bool(settings.privacy.generator_statistic)
     if data.transfer.from_ == "schema":
         is_possible = input_type(data, settings.scenario.student) == "table"
-    if settings.methods and not is_possible:
+    if not is_possible:
         yield Use("data.input_type" if data.input_type else "", data.input_type)
 
 
@@ -186,13 +187,6 @@ def swept_privacy(settings: Settings) -> Iterator[Use]:
     axes = settings.get("sweep.grid") or ()
     if swept := [key for key in axes if key.partition(".")[0] == "privacy"]:
         yield Use("sweep", swept)
-
-
-def classifier_round_options(settings: Settings) -> Iterator[Use]:
-    """Find the keys of ``[rounds]`` that only classifiers use."""
-    shared = {"count", "clients_per_round", "client_fraction", "early_stopping"}
-    for key in sorted(settings.rounds.model_fields_set - shared) if settings.rounds else ():
-        yield Use(f"rounds.{key}", settings.get(f"rounds.{key}"))
 
 
 def unreachable_threshold(settings: Settings) -> Iterator[Use]:
@@ -221,7 +215,7 @@ def mixed_weighting(settings: Settings) -> Iterator[Use]:
     for index, method in enumerate(settings.methods):
         if method.weights != settings.methods[0].weights:
             yield Use(f"method.{index}.weights", method.weights)
-    configs = [settings.scenario.aggregation.for_method(m.aggregation) for m in settings.methods]
+    configs = [settings.aggregation.for_method(m.aggregation) for m in settings.methods]
     values: dict[str, set[Any]] = {
         "instance_weights": {config.instance_weights for config in configs},
         "prior_strength": {client_prior_strength(config, settings.privacy) for config in configs},
@@ -235,6 +229,6 @@ def mixed_weighting(settings: Settings) -> Iterator[Use]:
 def local_prior_correction(settings: Settings) -> Iterator[Use]:
     """Find a prior correction that clients apply themselves, before secure aggregation."""
     for method in settings.methods if settings.privacy.secure_aggregation else ():
-        config = settings.scenario.aggregation.for_method(method.aggregation)
+        config = settings.aggregation.for_method(method.aggregation)
         if strength := client_prior_strength(config, settings.privacy):
             yield Use("aggregation.prior_strength", strength)

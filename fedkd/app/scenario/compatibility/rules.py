@@ -169,29 +169,13 @@ _SAMPLED = (
     Rule(f.SERVER_SPLIT, f.NO_SOURCE, "the server needs labels", "Set it to a labeled file."),
 )
 
-_NO_CLASSES = "it only applies to classification"
 _QUERY_WORDS = "Remove it, or set `topics.queries = 'words'`."
 _TOPICS = (
-    *(
-        Rule(feature, f.TOPICS, _NO_CLASSES)
-        for feature in (
-            f.PRIOR_CORRECTION,
-            f.ROBUST,
-            f.ADVERSARIES,
-            f.LABEL_SHIFTS,
-            f.LABEL_SETS,
-            f.STATISTICS,
-            f.AUGMENTATION,
-            f.BASELINES,
-            f.CLIENT_EVALUATION,
-            f.CLASSIFIER_OPTIONS,
-        )
-    ),
-    Rule(f.INSTANCE_WEIGHTS, f.TOPICS, _NO_CLASSES),
-    Rule(f.STOP_BY_SERVER, f.TOPICS, _NO_CLASSES, "Use 'coherence'."),
+    Rule(f.STOP_BY_SERVER, f.TOPICS, "their server has no labeled data", "Use 'coherence'."),
+    Rule(f.OTHER_ORIGINS, f.TOPICS, "their public documents come from the training split"),
     Rule(f.STOP_BY_COHERENCE, f.CENTRALIZED_TOPICS, "it would see the test documents"),
     Rule(f.DOCUMENT_OPTIONS, f.WORD_QUERIES, "clients reply once, and only the sum is kept"),
-    Rule(f.WORD_STATISTICS, f.NO_WORD_QUERIES, "no topic model would be queried"),
+    Rule(f.WORD_STATISTICS, f.CLASSIFICATION, "no topic model would be queried"),
     Rule(f.LDA_MODEL, f.DOCUMENT_QUERIES, "their loss needs neural models", _QUERY_WORDS),
     Rule(f.SYNTHETIC, f.DOCUMENT_QUERIES, "they need public documents", _QUERY_WORDS),
     Rule(
@@ -202,7 +186,6 @@ _TOPICS = (
     ),
     Rule(f.NOISY_VOCABULARY, f.SECURE_AGGREGATION, "a noisy sum of words cannot be decoded"),
     Rule(f.PUBLIC_DOCUMENTS, f.SYNTHETIC, "no document is public then"),
-    Rule(f.BUDGET, f.TOPICS, "no mechanism protects their predictions", f.TOPICS.remedy),
     Rule(f.NO_TEST_SET, f.TOPICS, "they are evaluated on test documents"),
     Rule(
         f.DOMAIN_PARTITION,

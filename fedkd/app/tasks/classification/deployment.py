@@ -79,7 +79,7 @@ def read_labeled_file(
     return read_table(file.path, file.raw_path, columns, declared)
 
 
-class ClassifierClientSetup(ClientSetup):
+class ClassifierClientSetup(ClientSetup[Scenario]):
     """Setup of a deployed client with a classifier as its teacher."""
 
     @cached_property
@@ -218,7 +218,7 @@ class ClassifierClientSetup(ClientSetup):
 
 
 @dataclass(frozen=True)
-class ClassifierServerSetup(ServerSetup):
+class ClassifierServerSetup(ServerSetup[Scenario]):
     """Setup of a deployed classification server, which may have ``labeled`` data of its own."""
 
     labeled: ServerDataset | None = None

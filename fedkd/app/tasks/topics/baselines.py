@@ -20,7 +20,7 @@ from fedkd._utils.seeds import derive_seed
 from fedkd.app.engines.tasks import TOPIC_MODEL, Task, run_tasks
 from fedkd.app.report.results import read_result
 from fedkd.app.report.summary import TEACHER_PREFIX
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import TopicScenario
 from fedkd.app.tasks.topics.scoring import REFERENCE_FILE, TOPICS_FILE, TopicScorer, write_topics
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.determinism import single_thread
@@ -60,11 +60,11 @@ _HAS_TEACHERS = "teachers_evaluated"
 _FROM_TEACHER_FILES = ("npmi_raw", "accuracy", "parameters", "num_parameters")
 
 
-def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
+def add_baselines(scenario: TopicScenario, seed: int, folder: RunDirectory) -> None:
     """Train any missing baselines and add their metrics to the result of a completed seed."""
     if has_baselines(scenario, folder):
         return
-    topics = scenario.topics or TopicsConfig()
+    topics = scenario.topics
     methods = parse_topic_methods(scenario.method)
     method = next((method for method in methods if method.alpha), TopicMethod())
     trainer = _build_trainer(topics, seed, folder)
@@ -96,9 +96,9 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     write_topics(folder, baselines, **entries)
 
 
-def has_baselines(scenario: Scenario, folder: RunDirectory) -> bool:
+def has_baselines(scenario: TopicScenario, folder: RunDirectory) -> bool:
     """Return whether a seed's result includes the teachers and every baseline of the scenario."""
-    names = set((scenario.topics or TopicsConfig()).effective_baselines)
+    names = set(scenario.topics.effective_baselines)
     if not folder.result.is_file() or not names <= set(read_result(folder).baselines):
         return False
     return _HAS_TEACHERS in read_json(folder.root / TOPICS_FILE)

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.files import write_rows
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import TopicScenario
 from fedkd.app.tasks.deployment import ClientSetup, ServerSetup
 from fedkd.app.tasks.topics.advice import MIN_DOCUMENTS, advise
 from fedkd.app.tasks.topics.prepare import (
@@ -41,7 +41,7 @@ from fedkd.federation.requests import RequestKind
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.topics.client_config import topic_client_config
 from fedkd.models.determinism import single_thread
-from fedkd.topics.config import TopicModelConfig, TopicsConfig
+from fedkd.topics.config import TopicModelConfig
 from fedkd.topics.data.corpus import (
     build_corpus,
     build_vectorizer,
@@ -96,12 +96,14 @@ def read_documents(
     return list(table.inputs), table.row_numbers, list(warnings)
 
 
-class TopicClientSetup(ClientSetup):
+class TopicClientSetup(ClientSetup[TopicScenario]):
     """Setup of a deployed client with a topic model as its teacher."""
 
-    def __init__(self, scenario: Scenario, settings: ClientSettings, public: PublicData) -> None:
+    def __init__(
+        self, scenario: TopicScenario, settings: ClientSettings, public: PublicData
+    ) -> None:
         super().__init__(scenario, settings, public)
-        topics = scenario.topics or TopicsConfig()
+        topics = scenario.topics
         self.config = topic_client_config(topics, settings.topics or TopicModelConfig())
         analyzer = build_vectorizer(topics.preprocessing).build_analyzer()
         self.tokenize = str.split if public.pretokenized else analyzer
@@ -135,7 +137,7 @@ class TopicClientSetup(ClientSetup):
         """
         texts, row_numbers, notices = read_documents(file, self.settings.data)
         if row_numbers is not None and not self.public.pretokenized:
-            settings = (self.scenario.topics or TopicsConfig()).preprocessing
+            settings = self.scenario.topics.preprocessing
             notices += check_stop_words(settings, {file.raw_path: texts})
         if row_numbers is not None:
             documents = [" ".join(self.tokenize(text)) for text in texts]
@@ -203,7 +205,7 @@ class TopicClientSetup(ClientSetup):
 
 
 @dataclass(frozen=True)
-class TopicServerSetup(ServerSetup):
+class TopicServerSetup(ServerSetup[TopicScenario]):
     """Setup of a deployed topic modeling server.
 
     Attributes:
@@ -228,7 +230,7 @@ class TopicServerSetup(ServerSetup):
         """Validate the student, precompute embeddings and write the evaluation data."""
         transfer = self.public.transfer
         test = self.public.test
-        topics = self.scenario.topics or TopicsConfig()
+        topics = self.scenario.topics
         student = resolve_student(topics)
         if not topics.queries_words:
             _check_topics(student, transfer.text, "public documents", "topics.student.num_topics")
@@ -246,7 +248,7 @@ def _embed(model: TopicModelSettings, folder: Path, sets: Mapping[str, Sequence[
             load_embeddings(model, folder, name, list(sets[name]), sets["transfer"])
 
 
-def server_setup(scenario: Scenario, seed: int) -> TopicServerSetup:
+def server_setup(scenario: TopicScenario, seed: int) -> TopicServerSetup:
     """Load the public corpus and sample the transfer and test documents."""
     if not scenario.data.has_source:
         empty = Samples.of(Texts(), np.zeros(0, np.int64))

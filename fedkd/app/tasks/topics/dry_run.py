@@ -15,7 +15,7 @@ from fedkd.app.report.terminal.dry_run import (
     PlannedClient,
     describe_client_sampling,
 )
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import TopicScenario
 from fedkd.app.tasks.topics import word_plan
 from fedkd.app.tasks.topics.advice import advise
 from fedkd.app.tasks.topics.prepare import (
@@ -63,11 +63,11 @@ SMALL_CORPUS = 1000  # Below this many documents, the partition of every seed is
 _MAX_NOISE = 10  # In Laplace scales. The noise exceeds this for about one word in 40,000.
 
 
-def dry_run(scenario: Scenario) -> DryRun:
+def dry_run(scenario: TopicScenario) -> DryRun:
     """Validate a topic scenario without training and describe the run for its first random seed."""
     if not scenario.data.has_source:
         return word_plan.plan_without_source(scenario)
-    topics = scenario.topics or TopicsConfig()
+    topics = scenario.topics
     count = scenario.clients.count
     seed, *other_seeds = scenario.seeds
     methods = parse_topic_methods(scenario.method)
@@ -135,7 +135,7 @@ def dry_run(scenario: Scenario) -> DryRun:
 
 
 def _check_seed(
-    scenario: Scenario, corpus: TopicCorpus, seed: int
+    scenario: TopicScenario, corpus: TopicCorpus, seed: int
 ) -> tuple[Federation, list[TopicModelSettings], int, tuple[str, ...]]:
     """Validate one random seed's data partition.
 
@@ -143,7 +143,7 @@ def _check_seed(
         The clients, their teachers' settings, the size of the shared vocabulary (an upper bound if
         it depends on DP noise), and any warnings.
     """
-    topics = scenario.topics or TopicsConfig()
+    topics = scenario.topics
     count = scenario.clients.count
     federation = check_encoders(topics, build_topic_federation(scenario, corpus, seed))
     build_policies(scenario, federation)
@@ -169,11 +169,14 @@ def _check_seed(
 
 
 def _check_bytes(
-    scenario: Scenario, federation: Federation, teachers: list[TopicModelSettings], vocab_size: int
+    scenario: TopicScenario,
+    federation: Federation,
+    teachers: list[TopicModelSettings],
+    vocab_size: int,
 ) -> None:
-    top_k = (scenario.topics or TopicsConfig()).upload.effective_top_k
+    top_k = scenario.topics.upload.effective_top_k
     num_queries = len(distinct_queries(parse_topic_methods(scenario.method)))
-    limit = None if scenario.plan.privacy is None else scenario.plan.privacy.max_bytes
+    limit = scenario.plan.privacy.max_bytes
     row = max(TopicOutputs.of(vocab_size, t.num_topics, top_k).payload_bytes(1) for t in teachers)
     required = num_queries * len(federation.transfer) * row
     if limit is not None and limit < required:
@@ -185,11 +188,11 @@ def _check_bytes(
         )
 
 
-def _load_corpus(scenario: Scenario, seed: int) -> tuple[TopicCorpus, CorpusSplit]:
+def _load_corpus(scenario: TopicScenario, seed: int) -> tuple[TopicCorpus, CorpusSplit]:
     """Load and split the corpus, and check that it is large enough for the student."""
     corpus = read_corpus(scenario, seed)
     split = split_corpus(scenario, corpus, seed)
-    topics = scenario.topics or TopicsConfig()
+    topics = scenario.topics
     public = len(split.public)
     student = resolve_student(topics)
     sizes = {"words": len(corpus.vocabulary), "documents": len(corpus)}
@@ -213,14 +216,14 @@ def _load_corpus(scenario: Scenario, seed: int) -> tuple[TopicCorpus, CorpusSpli
 
 
 def _plan_clients(
-    scenario: Scenario,
+    scenario: TopicScenario,
     vocab_size: int,
     federation: Federation,
     teachers: list[TopicModelSettings],
     query_counts: Sequence[int],
 ) -> Iterator[PlannedClient]:
     """Yield each client's teacher, dataset sizes and estimated upload size for the run plan."""
-    top_k = (scenario.topics or TopicsConfig()).upload.effective_top_k
+    top_k = scenario.topics.upload.effective_top_k
     for client, teacher, queries in zip(federation.clients, teachers, query_counts, strict=True):
         release = TopicOutputs.of(vocab_size, teacher.num_topics, top_k)
         sent_bytes = queries * len(federation.transfer) * release.payload_bytes(1)

@@ -16,10 +16,9 @@ from fedkd._utils.files import (
 )
 from fedkd._utils.seeds import make_rng
 from fedkd._utils.text import normalize_text
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import TopicScenario
 from fedkd.app.tasks.topics.advice import advise
 from fedkd.app.tasks.topics.scoring import REFERENCE_FILE
-from fedkd.data.config import TransferConfig
 from fedkd.data.federation import ClientDataset, Federation, source_names
 from fedkd.data.partition import partition
 from fedkd.data.samples import Samples
@@ -52,9 +51,9 @@ from fedkd.topics.model.text_encoder import check_encoder, embed_documents, pars
 DEFAULT_CLASS_NAME = "document"
 
 
-def read_corpus(scenario: Scenario, seed: int) -> TopicCorpus:
+def read_corpus(scenario: TopicScenario, seed: int) -> TopicCorpus:
     """Load the corpus of a topic modeling scenario."""
-    topics = scenario.topics or TopicsConfig()
+    topics = scenario.topics
     data = scenario.data
     return load_corpus(
         data.source,
@@ -67,9 +66,9 @@ def read_corpus(scenario: Scenario, seed: int) -> TopicCorpus:
     )
 
 
-def input_hashes(scenario: Scenario) -> dict[str, str]:
+def input_hashes(scenario: TopicScenario) -> dict[str, str]:
     """Return the SHA-256 hash of every corpus and text encoder file."""
-    topics = scenario.topics or TopicsConfig()
+    topics = scenario.topics
     models = (topics.student, topics.teacher, *topics.teacher.override)
     encoders = [topics.encoder, *(model.encoder for model in models)]
     files = local_model_files(encoders)
@@ -86,7 +85,7 @@ class CorpusSplit:
     warnings: tuple[str, ...] = ()
 
 
-def split_corpus(scenario: Scenario, corpus: TopicCorpus, seed: int) -> CorpusSplit:
+def split_corpus(scenario: TopicScenario, corpus: TopicCorpus, seed: int) -> CorpusSplit:
     """Split a corpus into public, test and private documents.
 
     If a source has no test split, ``data.test_size`` of it is sampled. ``topics.public_fraction``
@@ -98,7 +97,7 @@ def split_corpus(scenario: Scenario, corpus: TopicCorpus, seed: int) -> CorpusSp
         DataError: If fewer than two training documents remain.
         ScenarioError: If none would be private, or a centralized run has several clients.
     """
-    topics = scenario.topics or TopicsConfig()
+    topics = scenario.topics
     count = len(corpus.texts)
     generator = make_rng(seed, "", 0, "public documents")
     transfer = scenario.plan.data.transfer
@@ -125,7 +124,7 @@ def split_corpus(scenario: Scenario, corpus: TopicCorpus, seed: int) -> CorpusSp
             code="too_few_documents",
             hint="Add more distinct documents or lower `topics.preprocessing.min_df`.",
         )
-    public_size = _num_public(transfer, topics.public_fraction, count)
+    public_size = _num_public(scenario, count)
     if public_size >= len(train):
         max_samples = transfer.max_samples
         raise ScenarioError(
@@ -144,17 +143,19 @@ def split_corpus(scenario: Scenario, corpus: TopicCorpus, seed: int) -> CorpusSp
     return CorpusSplit(public, test, np.setdiff1d(train, public), (warning,) if duplicates else ())
 
 
-def _num_public(transfer: TransferConfig, fraction: float | None, num_documents: int) -> int:
+def _num_public(scenario: TopicScenario, num_documents: int) -> int:
     """Return how many of a corpus's documents the user has declared public.
 
     Raises:
         ScenarioError: If the run needs public documents, and the scenario does not say how many.
     """
+    transfer = scenario.plan.data.transfer
+    fraction = scenario.topics.public_fraction
     if transfer.is_sampled:
         return 0
     if fraction is None:
         # On its own, `max_samples` may have been meant as a number of pseudo-documents.
-        if transfer.max_samples and "from_" in transfer.model_fields_set:
+        if transfer.max_samples and scenario.data.transfer.from_:
             return transfer.max_samples
         raise ScenarioError(
             "This run needs public documents, so $key must say how many may become public.",
@@ -188,7 +189,7 @@ def _test_indices(
     return np.flatnonzero(is_test)
 
 
-def build_topic_federation(scenario: Scenario, corpus: TopicCorpus, seed: int) -> Federation:
+def build_topic_federation(scenario: TopicScenario, corpus: TopicCorpus, seed: int) -> Federation:
     """Sample the public documents and partition the remaining ones across clients.
 
     Raises:
@@ -196,7 +197,7 @@ def build_topic_federation(scenario: Scenario, corpus: TopicCorpus, seed: int) -
     """
     split = split_corpus(scenario, corpus, seed)
     dataset = corpus_to_dataset(corpus)
-    clients = scenario.clients
+    clients = scenario.plan.clients
     warnings = [*corpus.warnings, *split.warnings]
     if clients.partition.by == "source":
         if not corpus.sources:
@@ -204,7 +205,7 @@ def build_topic_federation(scenario: Scenario, corpus: TopicCorpus, seed: int) -
             hint = "Split a preprocessed corpus with `by = 'dirichlet'`."
             raise ScenarioError(message, key="clients.partition.by", value="source", hint=hint)
         dataset = replace(dataset, domain=corpus.sources)
-        names = source_names(scenario.data, dataset.select(split.private))
+        names = source_names(scenario.plan.data, dataset.select(split.private))
         clients = clients.model_copy(update={"names": names})
         if count := len(split.public):
             message = f"{count} documents from the clients' files are treated as public."
@@ -215,7 +216,7 @@ def build_topic_federation(scenario: Scenario, corpus: TopicCorpus, seed: int) -
     scenario.check_clients([shard.name for shard in shards])
     datasets = [ClientDataset(s.name, private.select(s.train), test.select(s.test)) for s in shards]
     texts = {client.name: client.train.text for client in datasets}
-    warnings += advise(scenario.topics or TopicsConfig(), texts)
+    warnings += advise(scenario.topics, texts)
     return Federation(
         class_names=corpus_class_names(corpus),
         values=None,
@@ -238,11 +239,11 @@ def corpus_to_dataset(corpus: TopicCorpus) -> Samples:
     return Samples.of(Texts(corpus.texts), np.maximum(labels, 0))
 
 
-def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
+def prepare(scenario: TopicScenario, seed: int, folder: RunDirectory) -> Federation:
     """Partition the corpus and write client configs, policies, embeddings and evaluation data."""
     corpus = read_corpus(scenario, seed)
     federation = build_topic_federation(scenario, corpus, seed)
-    topics = scenario.topics or TopicsConfig()
+    topics = scenario.topics
     public = federation.transfer.text
     policies = build_policies(scenario, federation)
     teachers = resolve_teachers(topics, federation)
@@ -256,8 +257,7 @@ def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
         client_dir = folder.client(index)
         client_dir.mkdir(parents=True, exist_ok=True)
         topic_client_config(topics, topics.teacher.for_client(index, client.name)).write(client_dir)
-        if client.name in policies:
-            write_policy(client_dir, policies[client.name])
+        write_policy(client_dir, policies[client.name])
         if teacher.inputs != "bow":
             for name, texts in (("private", client.train.text), ("own-test", client.test.text)):
                 file = client_dir / embeddings_filename(name, teacher.encoder)
@@ -270,19 +270,17 @@ def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
     return federation
 
 
-def needed_requests(scenario: Scenario) -> tuple[RequestKind, ...]:
+def needed_requests(scenario: TopicScenario) -> tuple[RequestKind, ...]:
     """Return the kinds of request without which one round cannot finish."""
     if scenario.plan.queries_transfer_set:
         return "describe", "predict_transfer", "train"
-    if scenario.plan.privacy and scenario.plan.privacy.secure_aggregation:
+    if scenario.plan.privacy.secure_aggregation:
         return "describe", "train", "secagg_keys", "secagg_shares", "secagg_masked", "secagg_unmask"
     return "describe", "predict_transfer", "train", "statistic"
 
 
-def build_policies(scenario: Scenario, federation: Federation) -> dict[str, PrivacyPolicy]:
+def build_policies(scenario: TopicScenario, federation: Federation) -> dict[str, PrivacyPolicy]:
     """Resolve each client's privacy policy and check that it permits the run."""
-    if scenario.plan.privacy is None:
-        return {}
     policies = {}
     requests = dict.fromkeys(needed_requests(scenario), "topic models")
     rounds = scenario.plan.rounds.count
@@ -295,9 +293,7 @@ def build_policies(scenario: Scenario, federation: Federation) -> dict[str, Priv
             check_policy(policies[client.name], len(client.train))
             check_requests(policies[client.name], requests)
             check_statistics(policies[client.name], deployed=False)
-            _check_vocabulary_budget(
-                policies[client.name], (scenario.topics or TopicsConfig()).vocabulary
-            )
+            _check_vocabulary_budget(policies[client.name], scenario.topics.vocabulary)
             # A document is charged twice per query: for the topic summary and for its prediction.
             per_round = 2 * queries * len(federation.transfer)
             if not scenario.plan.queries_transfer_set:

@@ -7,13 +7,13 @@ from collections.abc import Collection
 from fedkd._utils.files import read_json
 from fedkd.app.report.metrics import Metric
 from fedkd.app.report.results import read_result
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import TopicScenario
 from fedkd.app.tasks.topics.report.summary import TOPIC_METRIC_SPECS
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.topics.metrics.evaluation import evaluate_topics
 
 
-def selection_metrics(scenario: Scenario) -> dict[str, Metric]:
+def selection_metrics(scenario: TopicScenario) -> dict[str, Metric]:
     """Return the metrics available for model selection, with the recommended one first.
 
     ``transfer/…`` metrics use only public documents. ``test/…`` metrics also use test documents.
@@ -24,7 +24,7 @@ def selection_metrics(scenario: Scenario) -> dict[str, Metric]:
 
 
 def evaluate_students(
-    scenario: Scenario, seed: int, names: Collection[str]
+    scenario: TopicScenario, seed: int, names: Collection[str]
 ) -> dict[str, dict[str, float]]:
     """Compute the named selection metrics for each student of a completed seed."""
     folder = RunDirectory(scenario.folder(seed))

@@ -9,12 +9,11 @@ from fedkd._utils.arrays import AnyArray
 from fedkd.app.report.results import load_results
 from fedkd.app.report.summary import Summary
 from fedkd.app.scenario.compatibility import check_conflicts
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import TopicScenario
 from fedkd.app.tasks.topics import baselines, deployment, selection, word_plan
 from fedkd.app.tasks.topics.dry_run import dry_run
 from fedkd.app.tasks.topics.prepare import input_hashes, prepare
 from fedkd.app.tasks.topics.report.summary import headline, print_topic_table, summarize_topics
-from fedkd.models import check_model_specs
 from fedkd.topics.method import parse_topic_methods
 from fedkd.topics.model import predict
 
@@ -38,10 +37,9 @@ class TopicTask:
     server_setup = staticmethod(deployment.server_setup)
     client_setup = staticmethod(deployment.TopicClientSetup)
 
-    def check(self, scenario: Scenario, *, deployed: bool = False) -> None:
-        """Reject invalid methods and settings that topic models do not support."""
+    def check(self, scenario: TopicScenario, *, deployed: bool = False) -> None:
+        """Reject invalid methods and conflicting settings."""
         parse_topic_methods(scenario.method)
-        check_model_specs(scenario.teacher, scenario.student)  # Unused here, but catch typos.
         check_conflicts(scenario, deployed=deployed)
         if not scenario.plan.queries_transfer_set:
             word_plan.check_student(scenario)

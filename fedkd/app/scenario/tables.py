@@ -1,0 +1,297 @@
+"""The tables of classification and topic scenarios, and what the two have in common.
+
+The plan resolver and the compatibility rules read these classes. :mod:`.config` adds the plan.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Annotated, Any, Self
+
+from pydantic import Field, model_validator
+
+from fedkd._utils.registry import plugin_hash
+from fedkd._utils.validation import FolderName, valid_keys_at
+from fedkd.aggregation.config import AggregationConfig, BaseAggregationConfig
+from fedkd.app.scenario.baselines import BaselineConfig
+from fedkd.app.scenario.config_hash import config_hash
+from fedkd.app.scenario.execution import ExecutionConfig
+from fedkd.app.scenario.paths import unresolve_paths
+from fedkd.app.scenario.sweep import SweepConfig
+from fedkd.config import (
+    BaseConfig,
+    OverrideConfig,
+    unknown_client_error,
+)
+from fedkd.data.clients_config import BaseClientsConfig, ClientsConfig
+from fedkd.data.config import BaseDataConfig, DataConfig, LabelsConfig
+from fedkd.data.server_config import ServerConfig
+from fedkd.data.types import INPUT_TYPES
+from fedkd.errors import ScenarioError
+from fedkd.federation.adversaries import AdversaryConfig
+from fedkd.federation.faults import FaultsConfig
+from fedkd.federation.plan import BasePlan
+from fedkd.federation.privacy.config import BasePrivacyConfig, PrivacyConfig
+from fedkd.federation.protocol.config import ReleaseConfig
+from fedkd.federation.releases import TOPIC_STATISTICS, WORD_ANSWERS
+from fedkd.federation.rounds import BaseRoundsConfig, RoundsConfig
+from fedkd.methods.spec import MethodSpec
+from fedkd.models.spec import ModelSpec, TeacherSpec
+from fedkd.topics.config import TopicsConfig
+
+_ROUNDS = "Multi-round co-distillation. Without this table, distillation is one-shot."
+_TOPIC_DP = "Only the word counts can have DP: set `topics.vocabulary.epsilon`."
+_TOPIC_COUNTERPARTS = {
+    "teacher": "Configure the clients' topic models in [topics.teacher].",
+    "student": "Configure the distilled topic model in [topics.student].",
+    "baseline": "List topic model baselines in `topics.baselines`.",
+    "release": "Configure what topic models send in [topics.upload].",
+    "epsilon": _TOPIC_DP,
+    "mechanism": _TOPIC_DP,
+}
+# Up to 0.3, fedkd itself wrote these values into a topic job and into a run's scenario.toml.
+_ONCE_DERIVED = (
+    ("data", "domain_column", "source"),
+    ("privacy", "statistics", [{"name": WORD_ANSWERS}]),
+    ("privacy", "statistics", [{"name": name} for name in TOPIC_STATISTICS]),
+)
+
+
+def _given_keys(table: object) -> dict[str, Any] | None:
+    """Copy the explicitly set keys of a table, or return None if it is not a table."""
+    if isinstance(table, BaseConfig):
+        return table.model_dump(by_alias=True, exclude_unset=True)
+    return dict(table) if isinstance(table, dict) else None
+
+
+class BaseScenario(BaseConfig):
+    """The validated configuration of a federated distillation experiment, as the user wrote it.
+
+    Its :attr:`plan` has the settings that will run.
+    """
+
+    name: FolderName = Field(description="Name of the scenario and of its results directory.")
+    seeds: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(min_length=1)] = Field(
+        (0,), description="Random seeds. The scenario runs once per seed."
+    )
+    data: BaseDataConfig
+    clients: BaseClientsConfig
+    rounds: BaseRoundsConfig | None = Field(None, description=_ROUNDS)
+    method: Annotated[tuple[MethodSpec, ...], Field(min_length=1)]
+    plugins: tuple[str, ...] = Field(
+        (), description="Python files with custom methods, models or generators (simulation only)."
+    )
+    aggregation: BaseAggregationConfig = BaseAggregationConfig()
+    run: ExecutionConfig = ExecutionConfig()
+    privacy: BasePrivacyConfig | None = None
+    faults: FaultsConfig = FaultsConfig()
+    sweep: SweepConfig | None = Field(None, description="Grid search for `fedkd sweep`.")
+
+    @model_validator(mode="before")
+    @classmethod
+    def _default_to_one_client_per_source(cls, values: Any) -> Any:
+        if not isinstance(values, dict):
+            return values
+        data, clients = _given_keys(values.get("data")), _given_keys(values.get("clients", {}))
+        if data is None or clients is None:
+            return values
+        count = len(data["source"]) if isinstance(data.get("source"), list | tuple) else 1
+        is_private = data.get("labeled") is not False  # Unlabeled sources form the transfer set.
+        if count > 1 and is_private and clients.setdefault("count", count) == count:
+            clients.setdefault("partition", {"by": "source"})
+        if (_given_keys(clients.get("partition")) or {}).get("by") != "source":
+            return values | {"clients": clients} if clients else values
+        hint = "Remove it, or pool the sources with another `clients.partition.by`."
+        if clients.setdefault("count", count) != count:
+            message = f"$key is $value, but one client per source gives {count}."
+            raise ScenarioError(message, key="clients.count", value=clients["count"], hint=hint)
+        if "domain_column" not in valid_keys_at(cls, ["data"]):  # A corpus knows its sources.
+            return values | {"clients": clients}
+        if (column := data.get("domain_column")) not in (None, "source"):
+            message = "$key does not apply with one client per source."
+            raise ScenarioError(message, key="data.domain_column", value=column, hint=hint)
+        return values | {"data": data | {"domain_column": "source"}, "clients": clients}
+
+    @model_validator(mode="after")
+    def _check_seeds(self) -> Self:
+        if len(set(self.seeds)) != len(self.seeds):
+            raise ScenarioError("$key has duplicates: $value.", key="seeds", value=list(self.seeds))
+        return self
+
+    @model_validator(mode="after")
+    def _check_overridden_clients(self) -> Self:
+        for key, client in self._overridden_clients():
+            if isinstance(client, int) and not 0 <= client < self.clients.count:
+                message = f"Client index $value in $key must be 0 to {self.clients.count - 1}."
+                raise ScenarioError(message, key=key, value=client)
+        return self
+
+    @model_validator(mode="after")
+    def _check_faults(self) -> Self:
+        faults, count = self.faults, self.clients.count
+        num_healthy = 0 if faults.clients is None else count - len(set(faults.clients))
+        if faults.always_fails and num_healthy < (self.clients.quorum or count):
+            message = "$key is $value, so too few clients can ever reply to reach `clients.quorum`."
+            raise ScenarioError(message, key="faults.rate", value=faults.rate, hint="Try 0.2.")
+        return self
+
+    @property
+    @abstractmethod
+    def plan(self) -> BasePlan:
+        """The settings with which this scenario will run, including every automatic choice.
+
+        Raises:
+            ScenarioError: If a choice is impossible.
+        """
+
+    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
+        """Return a copy, which gets its own plan."""
+        copy = super().model_copy(update=update, deep=deep)
+        vars(copy).pop("plan", None)
+        return copy
+
+    def check_clients(self, names: Sequence[str]) -> None:
+        """Raise :class:`ScenarioError` if an override or fault names a client not in ``names``.
+
+        Otherwise a typo in a privacy override would silently leave the client unprotected.
+        """
+        for key, client in self._overridden_clients():
+            if isinstance(client, str) and client not in names:
+                raise unknown_client_error(key, client, names)
+
+    def _overrides(self) -> dict[str, Sequence[OverrideConfig]]:
+        """Return the per-client overrides by key path."""
+        return {"privacy.override": self.privacy.override if self.privacy else ()}
+
+    def _overridden_clients(self) -> Iterator[tuple[str, int | str]]:
+        """Yield (key path, client) for each client listed in an override or in ``[faults]``."""
+        for table, entries in self._overrides().items():
+            for index, override in enumerate(entries):
+                yield from ((f"{table}.{index}.clients", client) for client in override.clients)
+        yield from (("faults.clients", client) for client in self.faults.clients or ())
+
+    @property
+    def config_hash(self) -> str:
+        """A 12-digit hex hash of all settings that can affect the results."""
+        return config_hash(self.resolved_config())
+
+    def resolved_config(self) -> dict[str, Any]:
+        """Return every setting that can change a result, defaults included, as JSON values."""
+        resolved = self.model_copy(update=self.plan.tables)
+        config = resolved.model_dump(mode="json", by_alias=True, exclude={"seeds", "run", "sweep"})
+        unresolve_paths(config, self.run.input_dir)
+        config["chunk_size"] = self.run.chunk_size  # DP noise is drawn per chunk
+        config |= self.run.numerics.model_dump(exclude_defaults=True)
+        if self.run.code_version is not None:
+            config["code_version"] = self.run.code_version
+        config["plugins"] = [plugin_hash(file) for file in self.plugins]
+        return config
+
+    def folder(self, seed: int | None = None) -> Path:
+        """Return the results directory of this configuration, or of one of its seeds."""
+        base = Path(self.run.output_dir) / self.name / self.config_hash
+        return base if seed is None else base / str(seed)
+
+
+class ClassificationTables(BaseScenario):
+    """The tables of a classification scenario. The shared ones accept more keys here."""
+
+    data: DataConfig
+    clients: ClientsConfig
+    rounds: RoundsConfig | None = Field(None, description=_ROUNDS)
+    aggregation: AggregationConfig = Field(
+        AggregationConfig(), description="Aggregation of teacher predictions into soft labels."
+    )
+    privacy: PrivacyConfig | None = Field(
+        None,
+        description="Differential privacy, secure aggregation and limits on what clients send.",
+    )
+    labels: LabelsConfig = LabelsConfig()
+    teacher: TeacherSpec = TeacherSpec()
+    student: ModelSpec = Field(ModelSpec(), description="The model distilled from the teachers.")
+    server: ServerConfig | None = Field(
+        None, description="Labeled data on the server, and the server model trained on it."
+    )
+    baseline: tuple[BaselineConfig, ...] = Field(
+        (), description="Baselines to compare with, such as FedAvg (simulation only)."
+    )
+    release: ReleaseConfig = ReleaseConfig()
+    adversary: tuple[AdversaryConfig, ...] = Field(
+        (), description="Byzantine clients that poison their predictions (simulation only)."
+    )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _default_to_models_for_input_type(cls, values: Any) -> Any:
+        data = _given_keys(values.get("data")) if isinstance(values, dict) else None
+        name = (data or {}).get("input_type")
+        if name not in (None, "text") and (kind := INPUT_TYPES.find(str(name))):
+            for role in ("teacher", "student"):
+                if (table := _given_keys(values.get(role, {}))) is not None:
+                    values = values | {role: {"model": kind.default_model} | table}
+        return values
+
+    @model_validator(mode="after")
+    def _check_domain_column(self) -> Self:
+        if self.clients.partition.by == "domain" and self.data.domain_column is None:
+            raise ScenarioError(
+                "A partition by domain requires $key.",
+                key="data.domain_column",
+                code="missing_key",
+                hint="Name the client column, or use `by = 'source'` for one file per client.",
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _check_student(self) -> Self:
+        message = "$key does not apply to students. Configure it in [teacher] or [[method]]."
+        for key in ("num_subclasses", "loss"):
+            if (value := self.student.settings.get(key)) is not None:
+                raise ScenarioError(message, key=f"student.{key}", value=value)
+        return self
+
+    def _overrides(self) -> dict[str, Sequence[OverrideConfig]]:
+        own = {"labels.override": self.labels.override, "teacher.override": self.teacher.override}
+        return {**own, **super()._overrides()}
+
+
+class TopicTables(BaseScenario):
+    """The tables of a topic scenario."""
+
+    topics: TopicsConfig = Field(description="Distill topic models instead of classifiers.")
+
+    @model_validator(mode="before")
+    @classmethod
+    def _reject_classification_keys(cls, values: Any) -> Any:
+        if not isinstance(values, dict):
+            return values
+        for name, key, derived in _ONCE_DERIVED:
+            table = _given_keys(values.get(name)) or {}
+            if table.pop(key, None) == derived:
+                values = values | {name: table}
+        if errors := list(_classification_errors(values, ())):
+            raise ScenarioError.from_errors(errors)
+        return values
+
+    def _overrides(self) -> dict[str, Sequence[OverrideConfig]]:
+        return super()._overrides() | {"topics.teacher.override": self.topics.teacher.override}
+
+
+def _classification_errors(node: object, path: tuple[str, ...]) -> Iterator[ScenarioError]:
+    """Yield an error for each key at or below ``path`` that only classification scenarios have."""
+    table = dict(enumerate(node)) if isinstance(node, list | tuple) else _given_keys(node) or {}
+    foreign = {*valid_keys_at(ClassificationTables, path)} - {*valid_keys_at(TopicTables, path)}
+    for name, value in table.items():
+        location = (*path, str(name))
+        if name not in foreign:
+            yield from _classification_errors(value, location)
+            continue
+        yield ScenarioError(
+            "$key only applies to classification, but this scenario has a [topics] table.",
+            key=".".join(location),
+            value=value,
+            code="classification_only",
+            hint=_TOPIC_COUNTERPARTS.get(str(name), "Remove it."),
+        )
