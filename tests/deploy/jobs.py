@@ -55,5 +55,5 @@ def run_job(root: Path, job: Job, seed: int = 0) -> RunDirectory:
     run = server_run(root, job, seed)
     config = {"seed": seed, "run-folder": str(run.root)}
     grid = InlineGrid(deployed_client_app(root, job.clients), len(job.clients), config)
-    run_seed(grid, read_scenario(run.scenario), seed, run)
+    run_seed(grid, read_scenario(run.scenario).plan, seed, run)
     return run

@@ -40,7 +40,7 @@ def test_resumed_run_matches_uninterrupted_run_without_retraining(tmp_path, roun
 
     config = {"seed": 0, "run-folder": str(folder.root)}
     with pytest.raises(Killed):
-        run_seed(InlineGrid(app, 3, config, kill), scenario, 0, folder)
+        run_seed(InlineGrid(app, 3, config, kill), scenario.plan, 0, folder)
     assert folder.topics_checkpoint(0).is_file() == (rounds == 2)
     trained = list(folder.clients.rglob("metrics.json"))
     mtimes = [file.stat().st_mtime_ns for file in trained]

@@ -68,12 +68,10 @@ def write_federation(
     """
     names = [client.name for client in federation.clients]
     # Topic clients have a model in another file, and leave these settings at their defaults.
-    teachers, labels, attacks, people = TeacherSpec(), LabelsConfig(), {}, {}
-    if isinstance(scenario, Scenario):
-        teachers = scenario.teacher
-        labels = scenario.labels
-        attacks = attacks_by_client(scenario.adversary, names)
-        people = count_people(scenario, federation)
+    teachers = scenario.teacher if isinstance(scenario, Scenario) else TeacherSpec()
+    labels = scenario.labels if isinstance(scenario, Scenario) else LabelsConfig()
+    attacks = attacks_by_client(scenario.adversary, names) if isinstance(scenario, Scenario) else {}
+    people = count_people(scenario, federation) if isinstance(scenario, Scenario) else {}
     label_sets = resolve_label_sets(labels, federation, names)
     for index, client in enumerate(federation.clients):
         client_dir = folder.client(index)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from html import escape
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from fedkd._utils.cache.keys import code_hash
 from fedkd._utils.cache.stages import read_stamps
@@ -107,7 +107,7 @@ def find_student_dir(run: Path, method: str | None) -> Path:
 
 
 @contextmanager
-def open_results(run: Path) -> Iterator[tuple[TaskType, Path]]:
+def open_results(run: Path) -> Iterator[tuple[TaskType[Any], Path]]:
     """Yield the task and configuration directory of the newest run, reporting corrupt files."""
     with report_corruption(run):
         folder = completed_seeds(run)[0].root.parent
