@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 
 import numpy as np
+import pandas as pd
 import pytest
 
 import fedkd
@@ -17,7 +18,6 @@ from clients.classification.client import ClassifierClient
 from clients.classification.open_set import open_set_odds
 from clients.client import load_client
 from fedkd.app.scenario.load import parse_scenario
-from fedkd.data.types import to_inputs
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.flower import (
     DistillationStrategy,
@@ -87,12 +87,8 @@ def test_secure_aggregation_leaves_the_student_nearly_unchanged(reference, tmp_p
 def test_cap_that_binds_no_client_changes_nothing(reference, tmp_path):
     sizes = np.array([client.num_samples for client in reference.clients])
     cap = sizes.max() / sizes.sum() + 0.01
-    assert (
-        reference.distance(
-            student_with(reference, tmp_path, aggregation={"max_client_weight": cap})
-        )
-        == 0
-    )
+    student = student_with(reference, tmp_path, aggregation={"max_client_weight": cap})
+    assert reference.distance(student) == 0
 
 
 def test_cap_that_binds_changes_the_student(reference, tmp_path):
@@ -122,7 +118,8 @@ def test_distill_gives_the_servers_student(reference):
 def test_flower_strategy_gives_the_servers_student(reference):
     kind = reference.generator.kind
     names = reference.class_names
-    expected = reference.folder.public_inputs("transfer")
+    samples = reference.folder.public_inputs("transfer")
+    expected = pd.DataFrame(samples.to_python())
 
     def describe(client, message):
         data = client.load_private_data("private")
@@ -131,7 +128,7 @@ def test_flower_strategy_gives_the_servers_student(reference):
         return reply_with_statistics(message, kind, data["inputs"].to_python(), labels, **options)
 
     def predict(client, message):
-        samples = to_inputs(sample_transfer_set(message, kind)).conform(expected.schema, "samples")
+        assert pd.DataFrame(sample_transfer_set(message, kind)).equals(expected)
         labels = client.load_private_data("private")["label"]
         return reply_with_predictions(
             message,
