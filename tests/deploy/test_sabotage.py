@@ -90,7 +90,7 @@ def test_crashed_job_resumes_without_an_absent_client(tmp_path, monkeypatch, ste
     run = server_run(root, job)
     config = {"seed": 0, "run-folder": str(run.root)}
     grid = InlineGrid(deployed_client_app(root, "abcd"), 4, config)
-    run_seed(grid, read_scenario(run.scenario), 0, run)
+    run_seed(grid, read_scenario(run.scenario).plan, 0, run)
     assert run.done and summed(run) == expected
     assert noise_levels(client) == [pytest.approx(SIGMA, rel=1e-3)]
 
@@ -180,7 +180,7 @@ def run_without(root, job, absent, seed):
     run = server_run(root, job, seed)
     config = {"seed": seed, "run-folder": str(run.root)}
     grid = InlineGrid(deployed_client_app(root, names), len(names), config)
-    run_seed(grid, read_scenario(run.scenario), seed, run)
+    run_seed(grid, read_scenario(run.scenario).plan, seed, run)
     return run
 
 

@@ -189,19 +189,26 @@ def _choose_teachers(draft: _Draft[ClassificationTables]) -> None:
 
 
 def _choose_instance_weights(draft: _Draft[ClassificationTables]) -> None:
-    """Turn off what needs more than the clients send, and say so."""
+    """Sites choose rows from the schema to send no statistics, so also omit class counts."""
     tables = draft.tables
-    privacy = draft.privacy
     is_default = "instance_weights" not in tables.aggregation.model_fields_set
-    if sends_only_statistics(privacy):
-        return
     if tables.data.transfer.from_ == "schema" and is_default:
         reason = "they include class counts, and rows from the schema need no statistics"
         draft.choose("aggregation.instance_weights", "none", reason, "data.transfer.from")
-    is_weighted = draft.tables.aggregation.instance_weights != "none"
-    if privacy.secure_aggregation and is_weighted and privacy.permits_instance_weights:
-        reason = "comparing clients needs their own predictions, which secure aggregation hides"
-        draft.choices.append(Choice("defenses against false instance weights", "are off", reason))
+
+
+def _explain_defenses(draft: _Draft[ClassificationTables]) -> None:
+    """Say what secure aggregation and limits on clients change beyond what they were asked for."""
+    privacy = draft.privacy
+    aggregation = draft.tables.aggregation
+    if privacy.secure_aggregation:
+        reason = "they need each client's own replies, which secure aggregation hides"
+        draft.choices.append(Choice("defenses against dishonest clients", "are off", reason))
+    is_limited = aggregation.robust != "none" or aggregation.max_client_weight < 1
+    if is_limited and privacy.generator and not sends_only_statistics(privacy):
+        condition = " if the cap binds" if aggregation.robust == "none" else ""
+        effect = f"ignores the statistics{condition}"
+        draft.choices.append(Choice("calibration", effect, "they count every client in full"))
 
 
 def _choose_client_evaluation(draft: _Draft[ClassificationTables]) -> None:
@@ -258,6 +265,7 @@ _CLASSIFICATION_STEPS: tuple[Callable[[_Draft[ClassificationTables]], None], ...
     _choose_mechanism,
     _choose_teachers,
     _choose_instance_weights,
+    _explain_defenses,
     _choose_client_evaluation,
     _choose_cell_repair,
 )
