@@ -49,6 +49,8 @@ class SyntheticSet:
         kind = expected.kind if isinstance(expected, Generator) else expected
         if (generator.kind.name, generator.kind.to_dict()) != (kind.name, kind.to_dict()):
             raise ReleaseError("The server's generator is not of the kind in $key.", key="transfer")
+        if isinstance(expected, Generator):  # Other parameters would let the server aim queries.
+            generator = expected
         return cls(generator, fields.get("num-samples", -1), fields.get("seed", -1))
 
     def to_record(self) -> ConfigRecord:

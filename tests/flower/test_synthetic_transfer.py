@@ -183,3 +183,10 @@ def test_statistics_count_people():
 def test_invalid_arguments_are_refused_before_any_request(transfer, options, key):
     with raises(ArgumentError, key=key):
         DistillationStrategy(transfer, class_names=CLASSES, **options)
+
+
+def test_client_with_its_own_generator_refuses_the_servers():
+    own = schema_generator(SCHEMA, 2)
+    aimed = own.kind.build(own.parameters | {"probs": own.parameters["probs"] ** 8})
+    with raises(QuorumError):
+        run(federation(own), aimed)

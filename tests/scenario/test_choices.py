@@ -115,3 +115,11 @@ def test_refusals_name_only_keys_that_the_user_wrote(tables, written):
         assert error.key in written
         for chosen in ("data.transfer.from", "privacy.mechanism", "privacy.statistics"):
             assert chosen not in error.message
+
+
+@pytest.mark.parametrize("other", ["embedding_statistics", "words", "hashed_words"])
+@pytest.mark.parametrize("origin", ["synthetic", "train"])
+def test_job_cannot_add_the_statistics_of_another_generator(tmp_path, other, origin):
+    changes = {"privacy.statistics": [{"name": other}], "data.transfer.from": origin}
+    with raises(ScenarioError, key="privacy.statistics", value=other):
+        hospitals(tmp_path, **changes)

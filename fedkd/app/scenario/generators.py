@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import fields
 from pathlib import PurePath
 from typing import Any
 
@@ -81,6 +82,8 @@ def _obstacle(
         return "it draws no samples"
     if kind.input_types and inputs not in kind.input_types:
         return f"it does not describe {inputs!r} inputs"
+    if inputs == "table" and "schema" not in {field.name for field in fields(kind)}:
+        return "a generator of table rows needs a field `schema`"
     if kind.needs_vocabulary and is_noisy:
         return "its vocabulary cannot be released under DP"
     if kind.needs_dp and not is_noisy:

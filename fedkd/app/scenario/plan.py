@@ -20,6 +20,7 @@ from fedkd.federation.privacy.config import MechanismSpec, PrivacyConfig, sends_
 from fedkd.federation.protocol.client_config import Sampling
 from fedkd.federation.releases import CLASS_SUMS, TOPIC_STATISTICS, WORD_ANSWERS, WORDS
 from fedkd.federation.rounds import RoundsConfig
+from fedkd.generators import GENERATORS
 from fedkd.methods import parse_methods
 from fedkd.pipeline.settings import choose_generator_teacher
 
@@ -133,6 +134,23 @@ def _choose_transfer_set(draft: _Draft[ClassificationTables]) -> None:
             "`data.transfer.max_samples` training samples as public. Text pairs need real samples, "
             "as do images without a frozen backbone and fine-tuning under DP.",
         )
+
+
+def _check_listed_statistics(draft: _Draft[ClassificationTables]) -> None:
+    """Refuse the statistics of another generator, which would describe the same data again."""
+    transfer = draft.tables.data.transfer
+    kind = GENERATORS.find(transfer.generator or "") if transfer.from_ == "synthetic" else None
+    for spec in draft.privacy.statistics:
+        owner = spec.resolve().generator
+        is_foreign = owner is not None and owner.has_sampler and owner is not kind
+        if is_foreign or (spec.name == WORDS and not (kind and kind.needs_vocabulary)):
+            raise ScenarioError(
+                "$key lists $value, but the transfer set is not generated from it.",
+                key="privacy.statistics",
+                value=spec.name,
+                code="conflict",
+                hint="Remove it. A generator adds its own statistics.",
+            )
 
 
 def _choose_mechanism(draft: _Draft[ClassificationTables]) -> None:
@@ -262,6 +280,7 @@ def _sampling(draft: _Draft[ClassificationTables]) -> Sampling | None:
 # Each step may depend on the choices of those before it.
 _CLASSIFICATION_STEPS: tuple[Callable[[_Draft[ClassificationTables]], None], ...] = (
     _choose_transfer_set,
+    _check_listed_statistics,
     _choose_mechanism,
     _choose_teachers,
     _choose_instance_weights,

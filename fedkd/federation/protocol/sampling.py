@@ -92,7 +92,7 @@ class Template:
     def check(self, generator: Generator, statistic: str, num_classes: int) -> None:
         """Raise ``ReleaseError`` unless a generator is for the job's inputs and classes."""
         kind = generator.kind
-        found = kind.statistic, getattr(kind, "schema", self.schema), kind.num_classes
+        found = kind.statistic, getattr(kind, "schema", None), kind.num_classes
         if found != (statistic, self.schema, num_classes):
             message = "The $key does not match the inputs and classes of the approved job."
             raise ReleaseError(message, key=GENERATOR_FIELD, code="wrong_generator")

@@ -340,7 +340,9 @@ TRANSFER_SOURCE = Feature("a separate transfer set", keys("data.transfer.source"
 GENERATOR_TEACHER = Feature(
     "the generator's classifier as a teacher", keys("data.transfer.use_as_teacher")
 )
-GENERATOR_OPTIONS = Feature("options for a generator", finders.generator_options)
+GENERATOR_OPTIONS = Feature(
+    "options for a generator", keys("data.transfer.use_as_teacher", "data.transfer.generator")
+)
 CLASS_SUM_STATISTIC = Feature(
     "class sums", keys("privacy.statistics.*.name", where=lambda name: name == CLASS_SUMS)
 )

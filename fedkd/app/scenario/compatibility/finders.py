@@ -20,7 +20,7 @@ from fedkd.federation.privacy.secure_aggregation.terms import (
     max_spare_clients,
     plan_tolerance,
 )
-from fedkd.federation.releases import CLASS_SUMS, WORDS
+from fedkd.federation.releases import CLASS_SUMS
 from fedkd.federation.requests import REQUESTS
 from fedkd.methods import Method
 
@@ -164,16 +164,6 @@ def missing_generator(settings: Settings) -> Iterator[Use]:
         is_possible = input_type(data, settings.scenario.student) == "table"
     if not is_possible:
         yield Use("data.input_type" if data.input_type else "", data.input_type)
-
-
-def generator_options(settings: Settings) -> Iterator[Use]:
-    """Find the settings that only apply to a synthetic transfer set."""
-    yield from keys("data.transfer.use_as_teacher", "data.transfer.generator")(settings)
-    privacy = settings.privacy
-    if names := [
-        s.name for s in privacy.statistics if s.name in (privacy.generator_statistic, WORDS)
-    ]:
-        yield Use("privacy.statistics", names)
 
 
 def missing_server_source(settings: Settings) -> Iterator[Use]:
