@@ -13,7 +13,7 @@ from fedkd._utils import registry
 from fedkd._utils.files import read_arrays, read_json
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.scenario.load import load_scenario, read_scenario
-from fedkd.app.tasks.task_type import get_task
+from fedkd.app.tasks.task_type import get_task, make_plan
 from fedkd.errors import ArgumentError, ScenarioError
 from fedkd.methods import METHODS
 from fedkd.models.teachers.callable import CallableTeacher
@@ -50,17 +50,41 @@ def test_documented_plugins_run_alongside_builtin_methods(tmp_path: Path) -> Non
     assert released.min() >= 0.5 / released.shape[1] * 0.99
 
 
-@pytest.mark.parametrize("privacy", [{}, {"epsilon": 8, "secure_aggregation": True}])
-def test_documented_generator_runs_from_one_file(tmp_path: Path, privacy) -> None:
+def with_generator(folder: Path, old: str = "", new: str = "", **changes):
+    """Return a scenario with the guide's generator, in whose code ``old`` is replaced."""
     (code,) = (example for example in EXAMPLES if "GeneratorKind" in example)
-    (tmp_path / "plugin.py").write_text(code, encoding="utf-8")
-    changes = {
-        "plugins": list(registry.load_plugins([tmp_path / "plugin.py"])),
+    assert old in code
+    (folder / "plugin.py").write_text(code.replace(old, new), encoding="utf-8")
+    settings = {
+        "plugins": list(registry.load_plugins([folder / "plugin.py"])),
         "data.input_columns": ["age", "glucose"],
         "data.transfer.generator": "class_means",
-        "privacy": privacy,
     }
-    folder = run(hospitals(tmp_path, **changes))
+    return hospitals(folder, **settings, **changes)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("standard_normal(rng,", "standard_normal(np.random.default_rng(),"),
+        ("int(SENSITIVITY / self.width**0.5)", "int(SENSITIVITY)"),
+        ("np.rint(self.unit * values)", "np.rint(self.unit * values[:, 1:])"),
+        ('"signal": (), ', ""),
+        ('"means": means}\n\n    def build', '"means": means.T[:1]}\n\n    def build'),
+        ("/ (2 * STDDEV**2)", "/ (2 * STDDEV**2)[0]"),
+        ('    class_array = "sums"\n', ""),
+        ("@dataclass(frozen=True)\n", ""),
+    ],
+    ids=["seed", "sensitivity", "compute", "signal", "fit", "logits", "attribute", "dataclass"],
+)
+def test_check_refuses_a_broken_generator(tmp_path: Path, old: str, new: str) -> None:
+    with raises(ScenarioError, key="data.transfer.generator"):
+        make_plan(with_generator(tmp_path, old, new))
+
+
+@pytest.mark.parametrize("privacy", [{}, {"epsilon": 8, "secure_aggregation": True}])
+def test_documented_generator_runs_from_one_file(tmp_path: Path, privacy) -> None:
+    folder = run(with_generator(tmp_path, privacy=privacy))
     result = read_json(folder.result)
     assert result["baselines"]["generator-classifier"]["accuracy"] > 0.65  # The classes are even.
     assert result["methods"]["cross-entropy"]["accuracy"] > 0.65

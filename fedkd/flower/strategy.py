@@ -19,6 +19,7 @@ from torch import nn
 
 from fedkd._utils.array_checks import as_array
 from fedkd._utils.arrays import AnyArray
+from fedkd.data.config import DEFAULT_NUM_SAMPLED
 from fedkd.data.types.base import Inputs
 from fedkd.distillation.api import DistillResult, distill
 from fedkd.distillation.augmentation import AugmentedSet, unwrap
@@ -41,7 +42,7 @@ from fedkd.flower.statistics import (
     describe_statistics,
     read_statistics,
 )
-from fedkd.flower.synthetic import DEFAULT_NUM_SAMPLES, RECORD, SyntheticSet
+from fedkd.flower.synthetic import RECORD, SyntheticSet
 from fedkd.generators import Generator, GeneratorKind
 from fedkd.methods import Method
 from fedkd.methods.subclass.query import FollowUpQuery
@@ -280,7 +281,7 @@ class DistillationStrategy(Strategy):
 
     def _plan_synthetic(self, source: GeneratorKind | Generator, size: int | None) -> list[str]:
         """Use a fitted generator, or placeholders until there is one. Return the input columns."""
-        size = DEFAULT_NUM_SAMPLES if size is None else check_count("num_samples", size)
+        size = DEFAULT_NUM_SAMPLED if size is None else check_count("num_samples", size)
         if isinstance(source, Generator):
             synthetic = SyntheticSet(source, size, self._seed)
         else:

@@ -13,7 +13,6 @@ from fedkd.data.types.base import Inputs
 from fedkd.errors import ReleaseError
 from fedkd.generators import SENSITIVITY, Generator, GeneratorKind, load_generator
 
-DEFAULT_NUM_SAMPLES = 8000
 RECORD = "transfer"  # name of the record in a request
 
 

@@ -81,7 +81,7 @@ class ClassificationServer:
         outcome = run_pipeline(queries, self.pipeline, collector, trainer)
 
         test = collector.received.test
-        if not self.held_out:
+        if test.clients and not self.held_out:
             queries = replace(queries, samples=settings.test.inputs)
             test = add_teachers(collector.as_replies(test, "test"), queries, self.pipeline)
         ensembles = method_ensembles(self.methods, test, outcome.views, self.pipeline.spaces)

@@ -253,7 +253,7 @@ def test_deployed_clients_match_columns_by_name(scenario, tmp_path):
 
 @pytest.mark.parametrize(("kind", "model"), [("table", "mlp"), ("image", "cnn"), ("pair", "bow")])
 def test_default_model_follows_the_input_type(kind, model):
-    data = {"source": "a.csv", "input_type": kind}
+    data = {"source": "a.csv", "input_type": kind, "transfer": {"source": "public.csv"}}
     config = {"name": "a", "data": data, "clients": {"count": 2}, "method": [{"name": "knot"}]}
     scenario = parse_scenario(config | {"student": {"epochs": 2}})
     assert scenario.teacher.model == model

@@ -298,7 +298,7 @@ def _plan_draft(draft: str, target: Path) -> DryRun:
     except DataError as error:
         if (error.key or "").startswith("clients"):
             error.add_hint("To use fewer clients, pass `--clients N`.")
-        elif error.key == "data.transfer.from":
+        elif error.key == "data.transfer.from" or error.code == "empty_vocabulary":
             error.add_hint("Or pass `--public PATH`, `--public-samples N` or fewer `--clients`.")
         raise
 

@@ -78,21 +78,23 @@ def _obstacle(
 ) -> str:
     """Say why a kind cannot generate a scenario's transfer set, or return ""."""
     is_noisy = privacy.needs_selection or get_mechanism(privacy).protection == "noisy-sums"
-    if not kind.has_sampler:
-        return "it draws no samples"
-    if kind.input_types and inputs not in kind.input_types:
-        return f"it does not describe {inputs!r} inputs"
-    if inputs == "table" and "schema" not in {field.name for field in fields(kind)}:
-        return "a generator of table rows needs a field `schema`"
-    if kind.needs_vocabulary and is_noisy:
-        return "its vocabulary cannot be released under DP"
-    if kind.needs_dp and not is_noisy:
-        return "only DP noise protects its statistics"
+    has_schema = "schema" in {field.name for field in fields(kind)}
     teachers = [teacher.for_client(-1, "")]
     for client in (client for table in teacher.override for client in table.clients):
         index, name = (client, "") if isinstance(client, int) else (-1, client)
         teachers.append(teacher.for_client(index, name))
     readers = [student] if is_noisy or privacy.statistics_only else teachers
-    if kind.reads_features and not all(shares_encoder(model, student) for model in readers):
-        return "teachers and student must be heads on one frozen encoder"
-    return kind.check_student(student.settings)
+    shares_features = all(shares_encoder(model, student) for model in readers)
+    missing = [name for name in ("reveals", "class_array") if not hasattr(kind, name)]
+    obstacles = {
+        f"its class must set {' and '.join(missing)}": missing,
+        "it draws no samples": not kind.has_sampler,
+        f"it does not describe {inputs!r} inputs": inputs not in (kind.input_types or [inputs]),
+        "for tables, it must be a dataclass with a `schema`": inputs == "table" and not has_schema,
+        "its vocabulary cannot be released under DP": kind.needs_vocabulary and is_noisy,
+        "only DP noise protects its statistics": kind.needs_dp and not is_noisy,
+        "teachers and student must share a frozen encoder": kind.reads_features
+        and not shares_features,
+    }
+    found = [text for text, applies in obstacles.items() if applies]
+    return found[0] if found else kind.check_student(student.settings)

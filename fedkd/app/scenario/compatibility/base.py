@@ -108,6 +108,8 @@ class Conflict:
         use = use or self.use
         where = f" (`{other.key}`)" if other else ""
         message = f"$key = $value cannot be combined with {rival}{where}: {rule.reason}."
+        chosen = (c for c in scenario.plan.choices if (c.key, c.cause) == (self.use.key, use.key))
+        message += "".join(f" It selects {c.value!r}, because {c.reason}." for c in chosen)
         return kind(message, key=use.key, value=use.value, hint=hint, code="conflict")
 
 

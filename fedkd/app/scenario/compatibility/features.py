@@ -113,7 +113,7 @@ TRAINING_MECHANISM = Feature(
 GRADIENT_MECHANISM = Feature(
     "a mechanism that needs the teacher's gradients",
     mechanisms(lambda m: m.trains_teacher and not m.fits_estimators, if_needed=True),
-    remedy="Use 'gaussian' or 'pate', or an 'mlp' teacher.",
+    remedy="Use an 'mlp' teacher. In one round, 'pate' also trains estimators.",
 )
 ENSEMBLE_MECHANISM = Feature(
     "a mechanism that trains an ensemble",

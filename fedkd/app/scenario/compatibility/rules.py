@@ -62,13 +62,13 @@ _PRIVACY = (
     Rule(f.DECLINED_CODISTILLATION, f.SECURE_ROUNDS, _CANCELS),
     Rule(f.UNTRAINABLE_TEACHER, f.SECURE_ROUNDS, _CANCELS),
     Rule(f.TRAINING_MECHANISM, f.PRETRAINED_TEACHERS, "it has no training to make private"),
-    Rule(f.GRADIENT_MECHANISM, f.ESTIMATOR_TEACHERS, "an estimator has none"),
+    Rule(f.GRADIENT_MECHANISM, f.ESTIMATOR_TEACHERS, "an estimator has no gradients"),
     Rule(
         f.UNLISTED_MECHANISM,
         f.STATISTICS,
         "one of them may not be released under this mechanism",
-        "Use 'gaussian'. To do without statistics, remove them, or replace a synthetic transfer "
-        "set by public data or by `data.transfer.from = 'schema'`.",
+        "Use 'gaussian'. The others need public data or `data.transfer.from = 'schema'`, since a "
+        "synthetic transfer set comes from statistics.",
     ),
     Rule(f.CLIENT_TEACHERS, f.NO_TEACHERS, _ALL_OR_NONE),
     Rule(f.CLIENT_STATISTICS, f.TEACHERS, _ALL_OR_NONE),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import pairwise
@@ -24,7 +25,7 @@ from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import Texts
-from fedkd.errors import DataError, Notice
+from fedkd.errors import ArgumentError, DataError, Notice, ScenarioError
 from fedkd.federation.plan import Plan
 from fedkd.federation.privacy.config import (
     PrivacyPolicy,
@@ -32,14 +33,17 @@ from fedkd.federation.privacy.config import (
 )
 from fedkd.federation.privacy.policy import calibrate_policy
 from fedkd.federation.protocol.sampling import Template, encode_generator
-from fedkd.federation.public_facts import public_facts, take_census
+from fedkd.federation.public_facts import generator_features, public_facts, take_census
 from fedkd.federation.releases import WORDS
 from fedkd.federation.releases.generators import GeneratorStatistic, Words
 from fedkd.federation.releases.statistic import PrivateData, Query
 from fedkd.generators import (
+    GENERATORS,
     GeneratorKind,
+    PublicFacts,
     WordSketch,
 )
+from fedkd.generators.checks import NUM_TRIAL_SAMPLES, check_kind
 from fedkd.methods.base import Method
 from fedkd.methods.knot import KNOT
 
@@ -130,11 +134,34 @@ def forecast_generator(
     facts = public_facts(
         plan, data.transfer.inputs, num_classes, census, vocabulary=vocabulary, is_forecast=True
     )
-    kind = plan.generator.from_facts(facts)
+    is_built_in = plan.generator.name in GENERATORS.builtin_paths
+    kind = plan.generator.from_facts(facts) if is_built_in else _try_plugin(plan, data, facts)
     statistic = plan.privacy.released_statistics[kind.statistic]
     assert isinstance(statistic, GeneratorStatistic)
     queries[kind.statistic] = replace(base, parameters=statistic.parameters(kind))
     return kind, queries
+
+
+def _try_plugin(plan: Plan, data: Federation, facts: PublicFacts) -> GeneratorKind:
+    """Plan a custom generator, and raise ``ScenarioError`` unless it works on placeholders."""
+    assert plan.generator is not None
+    template = Template.of(data.transfer.inputs)
+    samples = template.placeholders(NUM_TRIAL_SAMPLES)
+    try:
+        kind = plan.generator.from_facts(facts)
+        inputs = generator_features(plan, samples, samples) if kind.reads_features else samples
+        check_kind(kind, inputs, template.wrap)
+    except Exception as error:
+        frame = traceback.extract_tb(error.__traceback__)[-1]
+        problem = error if isinstance(error, ArgumentError) else f"{error!r} in `{frame.name}`."
+        raise ScenarioError(
+            f"The generator $value in $key failed on made-up samples: {problem}",
+            key="data.transfer.generator",
+            value=plan.generator.name,
+            code="invalid_generator",
+            hint="Compare it with the example in docs/extending.md.",
+        ) from error
+    return kind
 
 
 def statistic_bytes(scenario: Scenario, data: Federation) -> int:
@@ -210,7 +237,7 @@ def describe_sampling(
         if declining:
             note = f"{format_truncated(declining)}: predictions, but no statistics"
             yield "declined", Notice(note, code="statistics_declined", clients=declining)
-    is_simulated = scenario.run.backend != "remote"
+    is_simulated = scenario.run.backend != "remote" and scenario.run.baselines
     if is_simulated and scenario.data.has_test_set and scenario.plan.has_teachers:
         text += "; only in a simulation, teachers also read the test set, for the baselines"
     yield "receives", Notice(text, code="download", bytes=size)
