@@ -10,6 +10,7 @@ import pytest
 from sklearn.datasets import load_wine
 
 from clients import app
+from fedkd._utils.files import read_arrays
 from fedkd.app.audit.run import audit_seed
 from fedkd.app.tasks.classification.dry_run import dry_run
 from fedkd.app.tasks.task_type import get_task
@@ -134,7 +135,7 @@ def test_sums_are_not_released_to_a_job_that_does_not_declare_them(tmp_path):
 def test_second_student_spends_no_budget(tmp_path):
     server = Coordinator(root := tmp_path / "d")
     runs = [run_job(root, submit(root, *JOB, f"student.epochs={n}")) for n in (1, 2)]
-    assert len({(run.transfer_predictions / "sum/head.npy").read_bytes() for run in runs}) == 1
+    assert len({read_arrays(run.statistic("class_sums"))["sums"].tobytes() for run in runs}) == 1
     assert server.num_charges == 1
 
 

@@ -50,7 +50,7 @@ def test_only_training_samples_are_augmented(test_size, stop):
     config = scenario(test_size=test_size)
     texts = augment(config).transfer.text
     teachers = ArrayEnsemble(500, 2, np.ones(1), probs=np.full((500, 1, 2), 0.5))
-    train, val = student_samples(config, 500, 400).split(teachers)
+    train, val = student_samples(config.data, 500, 400).split(teachers)
     assert val.tolist() == list(range(8))
     assert {int(w.split("_")[0]) for i in train for w in texts[i].split()} == set(range(8, stop))
     assert augment(config, test=texts[-1:]).transfer.text == texts[:-1]

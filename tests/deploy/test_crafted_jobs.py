@@ -39,7 +39,8 @@ def test_automatic_approval_does_not_reveal_whether_a_file_exists(tmp_path, fold
     assert receive_job(client, job.to_bytes())
     name = str(next(client.glob("state/data/*")).relative_to(client / folder))
     students = ({"model": "encoder", "name": guess} for guess in (name, f"{name}x"))
-    jobs = [forge(job, student=student, run={"input_dir": folder}) for student in students]
+    run = {"backend": "remote", "input_dir": folder}
+    jobs = [forge(job, student=student, run=run) for student in students]
     assert [receive_job(client, job.to_bytes()) for job in jobs] == [False, False]
 
 

@@ -168,7 +168,7 @@ def test_zero_noise_changes_the_plan_only_if_the_job_allows_it(exact_clients, ex
     privacy = PrivacyConfig(epsilon=1, mechanism={"name": "gaussian"}, override=overrides)
     reported = {"a": 0.0, "b": 2.0, "c": 3.0, "d": 9.0}
     context = SimpleNamespace(
-        scenario=SimpleNamespace(privacy=privacy),
+        plan=SimpleNamespace(privacy=privacy),
         clients=list(reported),
         dispatcher=SimpleNamespace(noise_multipliers=reported),
     )

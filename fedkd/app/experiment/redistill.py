@@ -102,13 +102,15 @@ def _check_request(
     old: AnyScenario, new: AnyScenario, excluded: list[str], names: list[str]
 ) -> None:
     hint = "Use `fedkd run`, which queries the clients again."
-    before, after = (dict(flatten_keys(s.model_dump(by_alias=True))) for s in (old, new))
-    for key in before | after:
+    resolved = (s.model_copy(update=s.plan.tables).model_dump(by_alias=True) for s in (old, new))
+    before, after = (dict(flatten_keys(values)) for values in resolved)
+    written = (s.model_dump(by_alias=True, exclude_unset=True) for s in (old, new))
+    for key in (key for values in written for key, _ in flatten_keys(values)):
         values = before.get(key), after.get(key)
         if values[0] != values[1] and not (_SERVER_SIDE.match(key) or isinstance(values[0], dict)):
             message = "$key cannot be changed, because the stored releases depend on it."
             raise ScenarioError(message, key=key, value=values[0], hint=hint)
-    if new.plan.privacy != old.plan.privacy:
+    if (new.plan.privacy, new.plan.sampling) != (old.plan.privacy, old.plan.sampling):
         message = "These changes would need other statistics or another privacy mechanism."
         raise ScenarioError(message, key="student", hint=hint)
     for name in excluded:

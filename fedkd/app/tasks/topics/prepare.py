@@ -155,7 +155,8 @@ def _num_public(scenario: TopicScenario, num_documents: int) -> int:
         return 0
     if fraction is None:
         # On its own, `max_samples` may have been meant as a number of pseudo-documents.
-        if transfer.max_samples and scenario.data.transfer.from_:
+        is_chosen = any(choice.key == "data.transfer.from" for choice in scenario.plan.choices)
+        if transfer.max_samples and not is_chosen:
             return transfer.max_samples
         raise ScenarioError(
             "This run needs public documents, so $key must say how many may become public.",
