@@ -152,7 +152,7 @@ def build_scenario(case: Case, seed: int, folder: Path, *, public: bool) -> Scen
 
 def pooled_risks(scenario: Scenario, seed: int) -> tuple[Int64Array, Float64Array]:
     """Return the test labels and pooled logistic regression's risks, each (num_samples,)."""
-    clients = split_federation(scenario.data, scenario.labels, scenario.clients, seed).clients
+    clients = split_federation(scenario.plan.data, scenario.labels, scenario.clients, seed).clients
     splits = []
     for parts in ([c.train for c in clients], [c.test for c in clients]):
         rows = concat_inputs(part.inputs for part in parts)

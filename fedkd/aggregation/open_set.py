@@ -226,7 +226,7 @@ def _credibility(predictions: Ensemble, shares: Float64Array) -> Float64Array:
     typical = np.median(supported.sum(axis=1) / np.maximum(own.sum(axis=1), _TINY))
     expected = MIN_RELATIVE_SUPPORT * typical * own
     relative = np.divide(supported, expected, out=np.ones_like(own), where=expected > 0)
-    return relative.clip(0, 1) ** 2
+    return np.asarray(relative.clip(0, 1) ** 2)
 
 
 def limit_mean_weights(weights: Float32Array) -> Float32Array:

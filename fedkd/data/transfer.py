@@ -46,7 +46,8 @@ def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferS
     """
     train = corpus.splits["train"]
     config = data.transfer
-    if config.is_sampled:
+    # Only an explicit request makes private samples public, even in settings without a plan.
+    if config.is_sampled or (config.from_ is None and config.source is None):
         return TransferSplit(train.select([]), train, ())
     if config.source is not None:
         candidates, load_warnings = load_unlabeled(config.source, data, InputSpec.of(train.inputs))

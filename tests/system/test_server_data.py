@@ -159,7 +159,7 @@ def test_best_validation_loss_is_at_most_initial_loss(pretrained):
         (
             {"method": [{"name": "lelp"}], "teacher": {"hidden_size": 8}},
             ScenarioError,
-            "server.warm_start",
+            "method.0.name",
         ),
         ({"server": {"max_samples": 3}}, DataError, "server.max_samples"),
         ({"server": {}}, DataError, "server.max_samples"),

@@ -48,7 +48,7 @@ class PooledData:
     def of(cls, scenario: Scenario) -> PooledData:
         """Partition the data as a run of the scenario's only seed does."""
         (seed,) = scenario.seeds
-        federation = split_federation(scenario.data, scenario.labels, scenario.clients, seed)
+        federation = split_federation(scenario.plan.data, scenario.labels, scenario.clients, seed)
         clients = federation.clients
         is_natural = scenario.clients.partition.by in NATURAL_PARTITIONS
         return cls(
