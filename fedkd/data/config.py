@@ -203,10 +203,10 @@ class DataConfig(ReaderConfig, BaseDataConfig):
 
     @model_validator(mode="after")
     def _check_context(self) -> Self:
-        if self.context_turns and self.discloses_samples:
-            message = (
-                "$key would leak private dialogue turns into a transfer set drawn from 'train'."
-            )
+        # By default, a word of one turn would also pass as common in a generator's vocabulary.
+        is_default = self.labeled and self.transfer.from_ is None and self.transfer.source is None
+        if self.context_turns and (self.discloses_samples or is_default):
+            message = "$key would leak private dialogue turns into a transfer set from 'train'."
             hint = "Set `data.transfer.from = 'validation'`, or use `data.transfer.source`."
             raise ScenarioError(message, key="context_turns", value=self.context_turns, hint=hint)
         return self

@@ -27,6 +27,7 @@ def split_transfer(
     train: Samples, test: Samples, seed: int = 0, **transfer: object
 ) -> TransferSplit:
     corpus = Corpus(("x", "y", "z"), {"train": train, "test": test}, None, None, ())
+    transfer = {"from": "train"} | transfer
     return split_transfer_set(corpus, DataConfig(source="given", transfer=transfer), seed)  # type: ignore[arg-type]
 
 

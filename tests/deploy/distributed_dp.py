@@ -8,6 +8,7 @@ from tests.deploy.reviews import configure, deploy_reviews
 PRIVACY = {"epsilon": 3, "mechanism": {"name": "gaussian"}, "secure_aggregation": True}
 TRUSTING = "epsilon = 3\nmax_unmasked_epsilon = 10"
 JOB = "teacher.num_features=64", "privacy={epsilon=8, mechanism.name='gaussian'}"
+JOB += ("privacy.secure_aggregation=true", "privacy.spare_clients=0")
 
 
 def deploy(root, policy):

@@ -28,8 +28,6 @@ from tests.errors import assert_refused, events, raises
 from tests.system.small import run as run_simulation
 from tests.system.small import write_scenario
 
-JOB += ("privacy.secure_aggregation=true", "privacy.spare_clients=0")
-
 
 def total(run):
     return np.load(next(run.root.glob("secure/*/sum.npy"))).view(np.int32)

@@ -76,6 +76,7 @@ def test_deployed_clients_read_their_own_columns(tmp_path):
 def test_wrong_columns_are_refused(tmp_path, columns):
     pairs(200).to_csv(source := tmp_path / "pairs.csv")
     data = DATA | {"source": str(source), "input_columns": columns}
+    data["transfer"] = {"from": "train", "max_samples": 50}
     with raises(DataError, key="data.input_columns"):
         fedkd.plan({"name": "pairs", "data": data, "clients": {"count": 2}})
 
