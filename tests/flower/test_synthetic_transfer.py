@@ -127,7 +127,7 @@ def test_clients_regenerate_the_samples_for_follow_ups():
     strategy = run(grid, kind, method="lelp", num_subclasses=2, seed=3)
     assert not strategy.failures
     # Each of the two clients gets one query per splitter.
-    np.testing.assert_array_equal(seen, [strategy.generator.sample(200, seed=3)] * 4)
+    np.testing.assert_array_equal(seen, [strategy.generator.draw(200, seed=3)[0]] * 4)
 
 
 def tamper(change):
