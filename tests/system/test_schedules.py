@@ -20,7 +20,7 @@ from fedkd.errors import QuorumError
 from fedkd.federation.faults import FaultKind, FaultsConfig
 from fedkd.federation.misbehavior import Misbehavior
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.methods import parse_methods
+from fedkd.pipeline.queries import Queries
 from server.classification.protocol import ClientReplies, run_protocol
 from server.classification.run import protocol_settings
 from server.requests import RequestDispatcher
@@ -47,7 +47,8 @@ def collect_replies(
 ) -> ClientReplies:
     """Collect the clients' predictions without training students."""
     grid = InlineGrid(app, 4, {"seed": 0, "run-folder": str(folder.root.resolve())})
-    settings = protocol_settings(RunContext(grid, plan, 0, folder), parse_methods(plan.method))
+    context = RunContext(grid, plan.plan, 0, folder)
+    settings = protocol_settings(context, Queries(context.transfer.inputs))
     return run_protocol(RequestDispatcher(grid, folder, retries, timeout), settings)
 
 
