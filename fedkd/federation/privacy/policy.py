@@ -64,7 +64,8 @@ def _upgrade_client_gaussian(values: dict[str, Any]) -> dict[str, Any]:
     The old name becomes 'gaussian' only together with the client as the unit. Otherwise it would
     allow record-level releases, so it is dropped from the allowed mechanisms.
     """
-    if MECHANISMS.find(_CLIENT_GAUSSIAN):  # A plugin has taken the name.
+    # Looking for a plugin of that name scans all installed packages, too slow for every request.
+    if _CLIENT_GAUSSIAN not in repr(values) or MECHANISMS.find(_CLIENT_GAUSSIAN):
         return values
     mechanism = values.get("mechanism")
     is_required = isinstance(mechanism, dict) and mechanism.get("name") == _CLIENT_GAUSSIAN
