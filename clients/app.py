@@ -39,6 +39,8 @@ from fedkd.federation.protocol.sampling import GENERATOR_FIELD
 from fedkd.federation.requests import REQUESTS, request_kind
 from fedkd.models.training.checkpoints import checkpointing
 
+from .anchoring import RoundState
+from .classification.anchored import AnchoredClient
 from .classification.client import ClassifierClient
 from .classification.follow_up import store_consensus
 from .classification.secure_aggregation import release_masked
@@ -176,6 +178,28 @@ def learn_from_consensus(client: Client, fields: Fields) -> RecordDict:
         return description_content(
             {name: " ".join(text.split()) for name, text in refusal.items() if text}
         )
+
+
+@app.train("round_student")
+@gated
+def receive_round_student(client: Client, fields: Fields) -> RecordDict:
+    """Store a chunk of the student that an anchored round starts from."""
+    state = RoundState.from_request(client, fields)
+    return metrics_content(AnchoredClient(state).receive_student(fields))
+
+
+@app.train("anchored")
+@gated
+def train_anchored(client: Client, fields: Fields) -> RecordDict:
+    """Train a teacher on what the round's student gets wrong on the private data."""
+    return metrics_content(AnchoredClient(RoundState.from_request(client, fields)).train(fields))
+
+
+@app.query("anchored")
+@gated
+def predict_anchored(client: Client, fields: Fields) -> Release:
+    """Release an anchored teacher's probabilities for a chunk of its round's queries."""
+    return AnchoredClient(RoundState.from_request(client, fields)).release_predictions(fields)
 
 
 @app.query("predict")

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import GenericArray
+from fedkd._utils.arrays import GenericArray, Int64Array
 from fedkd._utils.cache.stages import StageCache
 from fedkd._utils.files import (
     count_rows,
@@ -22,6 +22,7 @@ from fedkd._utils.files import (
     write_arrays,
 )
 from fedkd._utils.seeds import derive_seed, seed_material, teacher_seed
+from fedkd.calibration.validation import VALIDATION_FRACTION
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import StoredDataset, fingerprint, load_dataset
 from fedkd.errors import DataError, ReleaseError
@@ -33,15 +34,16 @@ from fedkd.federation.privacy.keystream import (
     load_noise_secret,
 )
 from fedkd.federation.privacy.mechanisms.base import TeacherSetup
-from fedkd.federation.privacy.policy import check_accepts, read_policy
+from fedkd.federation.privacy.policy import accepts_anchored_rounds, check_accepts, read_policy
 from fedkd.federation.protocol.client_config import ClientConfig, read_client_config
 from fedkd.federation.protocol.fields import Scalar
 from fedkd.federation.protocol.receipts import EntrySigner, receipt_signer
 from fedkd.federation.protocol.release import RowRange
 from fedkd.federation.run_directory import ROUNDS_DIR, RunDirectory, run_name
 from fedkd.generators.perturbation import Perturbation
-from fedkd.models import is_pretrained, is_trainable
+from fedkd.models import is_pretrained, is_trainable, parse_model
 from fedkd.models.base import ModelConfig
+from fedkd.models.training.anchored import has_same_architecture
 from fedkd.models.training.rare_features import drop_rare_features
 
 from .public_sets import PUBLIC_SETS, public_fingerprint, public_inputs
@@ -273,13 +275,32 @@ class Client:
             and "num_subclasses" not in config.teacher.settings
         )
 
+    @property
+    def anchors(self) -> bool:
+        """Whether the client takes part in anchored rounds, and thus holds out samples for them."""
+        if self.config.anchored is None:
+            return False
+        policy = self.policy
+        return accepts_anchored_rounds(policy, self.config.teacher, deployed=self.config.deployed)
+
+    @property
+    def starts_from_student(self) -> bool:
+        """Whether an anchored teacher continues the student, rather than learning a correction."""
+        assert self.config.anchored is not None
+        student = parse_model(self.config.anchored.student, "student")
+        return has_same_architecture(parse_model(self.config.teacher, "teacher"), student)
+
     def describe(self) -> dict[str, Scalar]:
         """Return the client's metadata for the server. An unknown sample count is sent as 0."""
         policy = self.policy
         mechanism = get_mechanism(policy)
         sampling = self.config.sampling
         declines = sampling is not None and sampling.statistic != policy.generator_statistic
+        anchoring: dict[str, Scalar] = {}
+        if self.anchors:
+            anchoring["anchoring"] = "student" if self.starts_from_student else "correction"
         return {
+            **anchoring,
             **({"sends_statistics": 0} if declines else {}),
             **(mechanism.parameters if mechanism.protection == "noisy-sums" else {}),
             "client": self.config.name,
@@ -290,7 +311,22 @@ class Client:
         }
 
     def load_private_data(self, name: str) -> StoredDataset:
-        """Load the columns of the "private" training set or of the optional local "test" set."""
+        """Load the columns of the "private" training set or of the optional local "test" set.
+
+        The training set lacks any samples that are held out for anchored rounds.
+        """
+        data = self._load(name)
+        return self._split(data)[0] if name == "private" and self.anchors else data
+
+    def training_data(self, model: ModelConfig) -> StoredDataset:
+        """Load the private training set for a model, without the features of too few people."""
+        return self._drop_rare_features(model, self.load_private_data("private"))
+
+    def anchored_data(self, model: ModelConfig) -> tuple[StoredDataset, StoredDataset]:
+        """Load the training and the held-out samples, without the features of too few people."""
+        return self._split(self._drop_rare_features(model, self._load("private")))
+
+    def _load(self, name: str) -> StoredDataset:
         file = self.folder / "test.jsonl" if name == "test" else self._private_file(name)
         columns = load_dataset(file, missing_ok=name == "test")
         own = self.config.label_set
@@ -298,13 +334,18 @@ class Client:
             return columns | {"label": [own.groups[label] for label in columns["label"]]}
         return columns
 
-    def training_data(self, model: ModelConfig) -> StoredDataset:
-        """Load the private training set for a model, without the features of too few people."""
-        data = self.load_private_data("private")
+    def _drop_rare_features(self, model: ModelConfig, data: StoredDataset) -> StoredDataset:
         groups = data.get("group", ())
         minimum = self.min_document_frequency
-        data["inputs"] = drop_rare_features(model, data["inputs"], minimum, groups)
-        return data
+        return data | {"inputs": drop_rare_features(model, data["inputs"], minimum, groups)}
+
+    def _split(self, data: StoredDataset) -> tuple[StoredDataset, StoredDataset]:
+        perturbation = self.perturbation
+        assert perturbation is not None, "a client with DP declines anchored rounds"
+        labels = np.array(data["label"], np.int64)
+        is_held_out = perturbation.held_out(labels, index_people(data), VALIDATION_FRACTION)
+        train, held_out = (np.flatnonzero(mask) for mask in (~is_held_out, is_held_out))
+        return _select(data, train), _select(data, held_out)
 
     def public_inputs(self, name: str) -> Inputs:
         """Return the samples of a public set, "transfer" or "test"."""
@@ -348,6 +389,21 @@ class Client:
                 value=path.name,
             )
         return path
+
+
+def index_people(data: StoredDataset) -> Int64Array:
+    """Return the index of each sample's person, shape (num_samples,)."""
+    return np.unique(data.get("group") or range(len(data["label"])), return_inverse=True)[1]
+
+
+def _select(data: StoredDataset, rows: Int64Array) -> StoredDataset:
+    subset: StoredDataset = {
+        "inputs": data["inputs"][rows],
+        "label": [data["label"][row] for row in rows],
+    }
+    if data.get("group"):
+        subset["group"] = [data["group"][row] for row in rows]
+    return subset
 
 
 def load_latest_client(folder: Path) -> Client:

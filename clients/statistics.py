@@ -10,6 +10,7 @@ import numpy as np
 
 from fedkd._utils.arrays import GenericArray, Int64Array
 from fedkd._utils.files import read_json, write_json
+from fedkd.calibration.validation import ValidationSums
 from fedkd.errors import DataError, PolicyError, ReleaseError
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
@@ -19,7 +20,7 @@ from fedkd.federation.privacy.policy import check_statistics
 from fedkd.federation.protocol.client_config import TOPIC_CONFIG_FILE
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.release import PrivacyCost, Release, check_field
-from fedkd.federation.releases import EVALUATION
+from fedkd.federation.releases import EVALUATION, VALIDATION
 from fedkd.federation.releases.statistic import (
     STATISTIC_ROWS,
     PrivateData,
@@ -28,6 +29,7 @@ from fedkd.federation.releases.statistic import (
     TopicTeacher,
 )
 
+from .anchoring import RoundState
 from .client import Client
 from .declarations import check_layout
 from .evaluation import bind_test_set, check_evaluation, load_test_data
@@ -46,6 +48,7 @@ class StatisticRequest:
     statistic: Statistic
     query: Query
     public_id: str
+    validation: ValidationSums | None = None
 
     @classmethod
     def parse(cls, client: Client, fields: Fields) -> StatisticRequest:
@@ -60,6 +63,9 @@ class StatisticRequest:
         parameters = {key: fields[key] for key in statistic.parameter_names if key in fields}
         if name == EVALUATION:
             check_evaluation(client, parameters.get("sha256"))
+        validation = None
+        if name == VALIDATION:
+            validation = RoundState.from_request(client, fields).validation(fields["sha256"])
         public_id = str(fields["transfer_id"])
         num_classes = len(client.config.class_names)
         sampling = client.config.sampling
@@ -70,7 +76,7 @@ class StatisticRequest:
         else:
             query = Query(num_classes, client.check_public_set("transfer", public_id), parameters)
         # A statistic does not depend on the round, so naming another must not draw new noise.
-        return cls(client.at_round(0), statistic, query, public_id)
+        return cls(client.at_round(0), statistic, query, public_id, validation)
 
     @property
     def header(self) -> Release:
@@ -92,7 +98,7 @@ class StatisticRequest:
         self.statistic.declare(self.query)
         if not mechanism.unit:
             self.statistic.check_exact(self.query)
-        if client.config.deployed:
+        if client.config.deployed and self.validation is None:  # Each round pins its own student.
             if not (mechanism.unit or self.statistic.allows_query_per_seed):
                 self._pin_query(client.folder.parent)
             self._pin_query(client.folder)
@@ -140,6 +146,9 @@ class StatisticRequest:
         client = self.client
         if self.statistic.name == EVALUATION:
             return load_test_data(client)
+        if self.validation is not None:
+            no_labels = np.empty(0, np.int64)
+            return PrivateData((), no_labels, client.config.teacher, validation=self.validation)
         sampling = client.config.sampling
         columns = client.load_private_data("private")
         return PrivateData(
@@ -220,7 +229,8 @@ def contribute_statistic(
         exact = request.compute()
         return {"values": share.add_to(exact, stream) if share.noise_multiplier else exact}
 
-    purpose = (request.statistic.name, client.run_name, terms.members, terms.tolerance, share)
+    subject = request.statistic.name if request.validation is None else terms.session
+    purpose = (subject, client.run_name, terms.members, terms.tolerance, share)
     arrays, origin = client.release_once(repr(purpose), "noise share", draw)
     session.pin("noise", origin)  # New noise under the same masks would reveal the difference.
     name = get_mechanism(client.policy).name

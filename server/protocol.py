@@ -61,6 +61,8 @@ def discover_clients(
             dispatcher.folder.warn(Notice(text, code="pretraining_skipped", clients=[name]))
         if fields.get("sends_statistics") == 0:
             dispatcher.without_statistics.add(name)
+        if "anchoring" in fields:
+            dispatcher.anchoring[name] = str(fields["anchoring"])
         dispatcher.nodes[name] = nodes[request.client]
         dispatcher.folder.log("wire", {"alias": request.client, "client": name})
 

@@ -114,6 +114,8 @@ class RequestDispatcher:
         out_of_budget: Clients that have exhausted their privacy budget.
         without_statistics: Clients that decline the statistics of a synthetic transfer set.
         without_size: Clients that report no training set size, since their teacher is pretrained.
+        anchoring: For each client that accepts anchored rounds, whether its teacher starts from the
+            "student" or learns a "correction".
     """
 
     grid: Grid
@@ -127,6 +129,7 @@ class RequestDispatcher:
     out_of_budget: set[str] = field(default_factory=set)
     without_statistics: set[str] = field(default_factory=set, init=False)
     without_size: set[str] = field(default_factory=set, init=False)
+    anchoring: dict[str, str] = field(default_factory=dict, init=False)
 
     def __post_init__(self) -> None:
         self.registry = read_client_registry(self.folder)

@@ -24,23 +24,30 @@ from fedkd.federation.privacy.secure_aggregation.sizes import verify_sizes
 from fedkd.federation.privacy.secure_aggregation.terms import Terms, session_name
 from fedkd.federation.protocol.encoding import decode
 from fedkd.federation.protocol.fields import Fields
+from fedkd.federation.protocol.messages import ROUND
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.protocol.request_fields import TERM_SETTINGS, CheckedFields
 from fedkd.federation.protocol.roster import read_roster
+from fedkd.federation.releases import VALIDATION
 from fedkd.federation.releases.predictions import MaskedPredictions
 
+from ..anchoring import RoundState
 from ..client import Client
 from ..gate import get_gate
 from ..public_sets import PUBLIC_SETS, public_fingerprint
 from ..secure_aggregation import SecureAggregationClient
 from ..statistics import contribute_statistic
+from .anchored import AnchoredClient
 from .client import ClassifierClient
 from .codistillation import consensus_history
 from .open_set import fit_class_scales, has_open_set, weigh_locally
 
 
 def release_masked(
-    client: Client, fields: Fields, teacher_type: type[ClassifierClient] = ClassifierClient
+    client: Client,
+    fields: Fields,
+    teacher_type: type[ClassifierClient] = ClassifierClient,
+    anchored_type: type[AnchoredClient] = AnchoredClient,
 ) -> Release:
     """Release the client's masked contribution to a chunk of a masked sum.
 
@@ -48,6 +55,7 @@ def release_masked(
         client: The client.
         fields: The request, which names a statistic or a chunk of a public set.
         teacher_type: The class that provides the client's predictions.
+        anchored_type: The same in anchored rounds.
 
     Raises:
         PolicyError: If the client has no teacher.
@@ -55,21 +63,40 @@ def release_masked(
     """
     session = SecureAggregationClient.from_request(client, fields)
     public_id = str(fields["transfer_id"])
-    if "statistic" in fields:
-        expected = session_name(str(fields["statistic"]), public_id, 0)
+    subject = str(fields["statistic"] if "statistic" in fields else fields["set"])
+    is_anchored = client.config.anchored is not None and bool(fields.get(ROUND))
+    if is_anchored and subject in ("transfer", VALIDATION):
+        index = RoundState.from_request(client, fields).index
     else:  # A client that has not co-distilled is still at an earlier round, and must not stand in.
-        expected = session_name(str(fields["set"]), public_id, client.round)
-    if session.terms.session != expected:
+        index = 0 if "statistic" in fields else client.round
+    if session.terms.session != session_name(subject, public_id, index):
         message = "This secure aggregation is for another dataset or round."
         raise ReleaseError(message, key="session")
     if "statistic" in fields:
         return session.mask(*contribute_statistic(session, fields))
+    if is_anchored and index:
+        return _mask_anchored(session, anchored_type(RoundState(client, index)), fields)
     policy = client.policy
     has_no_teacher = policy.generator_statistic and "train" not in policy.effective_requests
     if has_no_teacher or sends_only_statistics(policy):
         raise PolicyError("This client releases statistics and no predictions.", key="request")
     chunk, values = _weighted_predictions(session, teacher_type(session.client), fields)
     return session.mask(replace(chunk, kind=MaskedPredictions.kind), values)
+
+
+def _mask_anchored(
+    session: SecureAggregationClient, teacher: AnchoredClient, fields: Fields
+) -> Release:
+    """Mask an anchored teacher's probabilities, if all peers agree on its student and queries."""
+    chunk = teacher.release_predictions(fields)
+    expected = {"consensus": teacher.digest, "transfer_id": chunk.transfer_id}
+    if session.terms.settings != expected:
+        raise ReleaseError("This client has another $key than its peers.", key="student")
+    probs = np.asarray(chunk.arrays["probs"], np.float64)
+    weighted = np.column_stack([probs, np.ones(len(probs))])
+    values = quantize(weighted, len(session.terms.members), "uniform")
+    name = get_mechanism(session.client.policy).name
+    return session.mask(replace(chunk, kind=MaskedPredictions.kind, applied_mechanism=name), values)
 
 
 def _weighted_predictions(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 
@@ -46,6 +47,15 @@ def cached_teacher(client: Client, fit: Callable[[], Metrics], *inputs: object) 
     else:
         files += sorted(client.public_folder.glob("transfer.*"))
     return client.cache.run("teachers", [key, inputs], client.round_dir, ["teacher"], fit)
+
+
+def cached_anchored_teacher(
+    client: Client, folder: Path, output: str, teach: Callable[[], None], *inputs: object
+) -> None:
+    """Restore an anchored teacher's predictions, or call ``teach`` to write ``folder / output``."""
+    public_id = public_fingerprint(client.folder, client.config, "transfer")
+    key = [_settings(client, *_AFTER_TRAINING), client.folder / "private.jsonl", public_id, inputs]
+    client.cache.run("teachers", key, folder, [output], teach)
 
 
 def cached_outputs(client: Client, name: str, compute: Callable[[], GenericArray]) -> GenericArray:

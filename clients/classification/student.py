@@ -9,7 +9,9 @@ from __future__ import annotations
 import base64
 import hashlib
 import shutil
+from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -46,6 +48,25 @@ def store_student_chunk(client: Client, fields: Fields) -> Metrics:
         ReleaseError: If the data are not valid weights for the student in the accepted scenario.
     """
     model = _student_config(client)
+    return receive_student(client, fields, client.folder, model, partial(_evaluate, client))
+
+
+def receive_student(
+    client: Client,
+    fields: Fields,
+    folder: Path,
+    model: TrainableModel,
+    evaluate: Callable[[], Mapping[str, object]],
+) -> Metrics:
+    """Store a chunk of the only student that ``folder`` accepts; see :func:`store_student_chunk`.
+
+    Args:
+        client: The client.
+        fields: The request.
+        folder: The directory that receives the student and its ``student.json``.
+        model: The student's settings in the approved job.
+        evaluate: Called once the student is complete. Its result is stored with the student's hash.
+    """
     sha256 = str(fields["sha256"])
     size = int(fields["size"])
     try:
@@ -53,21 +74,21 @@ def store_student_chunk(client: Client, fields: Fields) -> Metrics:
     except ValueError as error:
         raise ReleaseError("The student weights are not valid base64.", key="block") from error
     stop = int(fields["start"]) + len(chunk)
-    metrics_file = client.folder / STUDENT_METRICS_FILE
+    metrics_file = folder / STUDENT_METRICS_FILE
     existing = read_json_or_none(metrics_file)
     if existing is None:
-        file = client.folder / f"{STUDENT_DIR}.part"
+        folder.mkdir(parents=True, exist_ok=True)
+        file = folder / f"{STUDENT_DIR}.part"
         _write_chunk(file, chunk, stop - len(chunk), size)
         if stop == size:
             try:
-                _build_student(client, model, file.read_bytes(), fields)
-                write_json(metrics_file, {"sha256": sha256} | _evaluate(client))
+                _build_student(client, model, file, fields)
+                write_json(metrics_file, {"sha256": sha256, **evaluate()})
             finally:  # Delete last, because only the final chunk is resent after a crash.
                 file.unlink()
     elif existing["sha256"] != sha256:
-        raise PolicyError(
-            "This client evaluates only one student per seed and configuration.", key="student"
-        )
+        message = "This client accepts only one student per seed, configuration and round."
+        raise PolicyError(message, key="student")
     return {"bytes": stop}
 
 
@@ -96,11 +117,12 @@ def _write_chunk(file: Path, chunk: bytes, start: int, size: int) -> None:
         part.write(chunk)
 
 
-def _build_student(client: Client, model: TrainableModel, data: bytes, fields: Fields) -> None:
-    """Build the student from the local configuration, load the received weights and save it."""
+def _build_student(client: Client, model: TrainableModel, file: Path, fields: Fields) -> None:
+    """Build the student from the local settings, and save it with the weights beside ``file``."""
+    data = file.read_bytes()
     if hashlib.sha256(data).hexdigest() != fields["sha256"]:
         raise ReleaseError("The student weights do not match the announced hash.", key="sha256")
-    staging = client.folder / f".{STUDENT_DIR}.new"
+    staging = file.with_name(f".{STUDENT_DIR}.new")
     try:
         with single_thread():
             _build_untrained(client, model).save(staging, client.config.class_names)
@@ -110,8 +132,8 @@ def _build_student(client: Client, model: TrainableModel, data: bytes, fields: F
                 )
             load_untrusted_weights(staging, data, model.vocab_weight_names)
         InputSpec.of(client.public_inputs("transfer")).save(staging)
-        shutil.rmtree(client.folder / STUDENT_DIR, ignore_errors=True)
-        staging.rename(client.folder / STUDENT_DIR)
+        shutil.rmtree(file.with_name(STUDENT_DIR), ignore_errors=True)
+        staging.rename(file.with_name(STUDENT_DIR))
     finally:
         shutil.rmtree(staging, ignore_errors=True)
 

@@ -20,7 +20,9 @@ from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.release import Release
 from fedkd.methods.subclass.query import FollowUpQuery
 
+from ..anchoring import RoundState
 from ..app import gated
+from ..classification.anchored import AnchoredClient
 from ..classification.client import ClassifierClient
 from ..classification.secure_aggregation import release_masked
 from ..client import Client
@@ -71,6 +73,19 @@ class Adversary(ClassifierClient):
         return self._cached(f"{name}-{digest(self.attack)}", compute)
 
 
+class AnchoredAdversary(AnchoredClient):
+    """The same client in an anchored round. It validates students honestly."""
+
+    def _probabilities(self) -> GenericArray:
+        honest = np.asarray(super()._probabilities(), np.float64)
+        attack = Adversary(self.state.client).attack
+        return attack.poison_probabilities(honest, f"round {self.state.index}", self._queries)
+
+
+def _predict_anchored(client: Client, fields: Fields) -> Release:
+    return AnchoredAdversary(RoundState.from_request(client, fields)).release_predictions(fields)
+
+
 def _predict(client: Client, fields: Fields) -> Release:
     row_range = (int(fields["start"]), int(fields["stop"]))
     public_id = str(fields["transfer_id"])
@@ -87,12 +102,13 @@ def _follow_up(client: Client, fields: Fields) -> Release:
 
 
 def _predict_masked(client: Client, fields: Fields) -> Release:
-    return release_masked(client, fields, Adversary)
+    return release_masked(client, fields, Adversary, AnchoredAdversary)
 
 
 # They replace the handlers of these message types in `clients.app`.
 ADVERSARY_HANDLERS = {
     "query.predict": gated(_predict),
+    "query.anchored": gated(_predict_anchored),
     "query.bias": gated(_release_bias),
     "query.follow_up": gated(_follow_up),
     "query.secagg_masked": gated(_predict_masked),

@@ -22,6 +22,7 @@ FAULT_STAGES: Mapping[RequestKind, FaultStage] = {
     "describe": "describe",
     "train": "train",
     "codistill": "train",
+    "anchor": "train",
     "predict_transfer": "predict",
     "predict_test": "predict",
     "statistic": "predict",

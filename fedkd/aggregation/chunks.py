@@ -46,6 +46,8 @@ def read_teachers(predictions: Ensemble, rows: slice) -> Iterator[Float32Array]:
 
 def read_teacher(predictions: Ensemble, teacher_index: int, rows: slice) -> Float32Array:
     """Read a teacher's smoothed, prior-corrected probabilities, shape (chunk_size, num_classes)."""
+    if predictions.soft_labels is not None:  # A floor would outweigh them at a high temperature.
+        return predictions.soft_labels[rows].copy()
     probs = predictions.read(teacher_index, rows)
     if predictions.groups is not None:
         probs = split_groups(probs, predictions.groups[teacher_index])

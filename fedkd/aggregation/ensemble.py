@@ -102,6 +102,8 @@ class Ensemble(ABC):
             students are to be sharpened toward them.
         statistics: The totals of the statistics in the method's ``Requirements``, by name. Each has
             its declared arrays, and the standard deviation of their DP noise as "_stddev".
+        soft_labels: The result of anchored rounds, shape (num_samples, num_classes), if any. Every
+            teacher is then read as predicting these, so that any method can distill them.
     """
 
     num_samples: int
@@ -126,6 +128,7 @@ class Ensemble(ABC):
     is_synthetic: bool = False
     reference_probs: Float64Array | None = None
     statistics: dict[str, dict[str, Float64Array]] = field(default_factory=dict)
+    soft_labels: Float32Array | None = None
 
     @property
     def num_teachers(self) -> int:
@@ -180,6 +183,11 @@ class Ensemble(ABC):
             prior_factors=insert(self.prior_factors, teacher.prior_factors),
             **changes,
         )
+
+    def with_soft_labels(self, probs: Float32Array) -> Self:
+        """Return a copy with ``soft_labels``, shape (num_samples, num_classes), on every sample."""
+        positive = probs.clip(min=np.finfo(np.float32).tiny)
+        return replace(self, soft_labels=positive, mask=None, instance_weights=None, robust="none")
 
     @abstractmethod
     def _store(self, teacher: Teacher) -> tuple[int, dict[str, Any]]:

@@ -17,8 +17,8 @@ from fedkd._utils.files import read_json, write_json
 from fedkd.calibration.intercepts import INTERCEPT_STD
 from fedkd.errors import ModelError
 
-PriorSource = Literal["class-counts", "estimated", "labels", "none"]
-TemperatureSource = Literal["logit-spread", "ensemble", "labels", "none"]
+PriorSource = Literal["class-counts", "estimated", "labels", "validation", "none"]
+TemperatureSource = Literal["logit-spread", "ensemble", "labels", "validation", "none"]
 
 CALIBRATION_FILE = "calibration.json"
 MIN_TEMPERATURE = 0.05  # with many classes, correct predictions can have a confidence of 0.1
@@ -31,6 +31,7 @@ PRIOR_DESCRIPTIONS: dict[PriorSource, str] = {
     "estimated": "Probabilities are calibrated to class frequencies estimated from the teachers' "
     "predictions, so they share any bias of the teachers.",
     "labels": "Probabilities are calibrated on labeled data.",
+    "validation": "Probabilities follow the model that the clients' held-out loss selected.",
     "none": "Probabilities are not calibrated to the class frequencies.",
 }
 TEMPERATURE_DESCRIPTIONS: dict[TemperatureSource, str] = {
@@ -38,6 +39,7 @@ TEMPERATURE_DESCRIPTIONS: dict[TemperatureSource, str] = {
     "ensemble": "The teachers' mean is underconfident. This was corrected without labels, so the "
     "confidence is approximate.",
     "labels": "",
+    "validation": "",
     "none": "Confidence is that of the soft labels, and was not checked against true labels.",
 }
 
@@ -52,9 +54,9 @@ class Calibration:
         temperature: Divisor of the logits.
         intercepts: One offset per class, or () for none.
         prior_source: What the intercepts were fitted to: released "class-counts", frequencies
-            "estimated" from the teachers, "labels", or "none".
+            "estimated" from the teachers, "labels", the clients' "validation", or "none".
         temperature_source: Likewise: the student's "logit-spread", the confidence of the teachers
-            in the "ensemble", "labels", or "none".
+            in the "ensemble", "labels", "validation", or "none".
 
     Example:
         >>> Calibration(1.0, (np.log(3), 0.0)).apply(np.array([[0.5, 0.5]])).round(2)
@@ -122,15 +124,16 @@ class Calibration:
         return np.array(self.intercepts or 0.0)
 
 
-def fit_to_labels(probs: FloatArray, labels: Int64Array) -> Calibration:
+def fit_to_labels(probs: FloatArray, labels: Int64Array | FloatArray) -> Calibration:
     """Fit a temperature and intercepts by maximum likelihood, regularized toward no change.
 
     This is bias-corrected temperature scaling (Alexandari et al., ICML 2020).
 
     Args:
         probs: Predictions on held-out samples, shape (num_samples, num_classes).
-        labels: Their class indices, shape (num_samples,). The class frequencies must be those of
-            the population that the model is for, since the intercepts follow them.
+        labels: Their class indices, shape (num_samples,), or soft labels shaped like ``probs``. The
+            class frequencies must be those of the population that the model is for, since the
+            intercepts follow them.
 
     Example:
         >>> probs, labels = np.full((1000, 2), 0.5), np.repeat([0, 1], [900, 100])
@@ -139,16 +142,15 @@ def fit_to_labels(probs: FloatArray, labels: Int64Array) -> Calibration:
     """
     num_classes = probs.shape[1]
     logits = np.log(np.maximum(probs, TINY, dtype=np.float64))
-    rows = np.arange(len(labels))
+    targets = labels if labels.ndim == 2 else np.equal.outer(labels, np.arange(num_classes))
     precision = np.append(LOG_TEMPERATURE_STD, np.full(num_classes, INTERCEPT_STD)) ** -2
 
     def loss(parameters: Float64Array) -> tuple[float, Float64Array]:
         scaled = logits / np.exp(parameters[0])
         log_probs = scipy.special.log_softmax(scaled + parameters[1:], axis=1)
-        errors = np.exp(log_probs)
-        errors[rows, labels] -= 1
+        errors = np.exp(log_probs) - targets
         gradient = np.append(-np.vdot(errors, scaled), errors.sum(axis=0))
-        value = precision @ np.square(parameters) / 2 - log_probs[rows, labels].sum()
+        value = precision @ np.square(parameters) / 2 - np.vdot(targets, log_probs)
         return float(value), gradient + precision * parameters
 
     bounds = [(np.log(MIN_TEMPERATURE), np.log(MAX_TEMPERATURE)), *[(None, None)] * num_classes]

@@ -28,7 +28,7 @@ from fedkd.generators.base import GeneratorKind
 from fedkd.methods import Method, parse_methods
 from fedkd.methods.spec import MethodSpec
 from fedkd.models.spec import ModelSpec, TeacherSpec
-from fedkd.pipeline.settings import PipelineSettings
+from fedkd.pipeline.settings import PipelineSettings, RoundSettings
 from fedkd.topics.config import TopicsConfig
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -74,7 +74,7 @@ class BasePlan:
 
     Attributes:
         name: The scenario's name.
-        rounds: The ``[rounds]`` table if there are several, or else a single round.
+        rounds: The ``[rounds]`` table of several consensus rounds, or else a single round.
         sampling: How the transfer set is drawn from a generator, or None if it has real samples.
         choices: The automatic choices, with their reasons.
     """
@@ -128,6 +128,7 @@ class Plan(BasePlan):
     """The plan of a classification ``Scenario``.
 
     Attributes:
+        anchored: The ``[rounds]`` table if there are anchored rounds.
         code_version: The user's version of custom code, for cache keys.
 
     Example:
@@ -142,7 +143,20 @@ class Plan(BasePlan):
     student: ModelSpec
     server: ServerConfig | None
     release: ReleaseConfig
+    anchored: RoundsConfig | None
     code_version: str | None
+
+    @property
+    def tables(self) -> dict[str, BaseConfig]:
+        """The tables that can differ from the scenario's, by name."""
+        return super().tables | {"rounds": self.anchored or self.rounds}
+
+    @property
+    def starts_from_statistics(self) -> bool:
+        """Whether anchored rounds skip the independent teachers, if all clients accept them."""
+        needs = (method.requirements for method in parse_methods(self.method))
+        needs_teachers = any(r.follow_ups or r.predictions == "individual" for r in needs)
+        return self.anchored is not None and self.generator is not None and not needs_teachers
 
     @cached_property
     def instance_weights(self) -> bool:
@@ -174,14 +188,24 @@ class Plan(BasePlan):
             return methods
         return adapt_to_secure_aggregation(methods, self.aggregation, self.secure_sum)
 
-    def pipeline(self, spaces: Mapping[str, LabelSpace], positive: int | None) -> PipelineSettings:
+    def pipeline(
+        self, spaces: Mapping[str, LabelSpace], positive: int | None, seed: int
+    ) -> PipelineSettings:
         """Return the settings of :func:`fedkd.pipeline.run.run_pipeline`.
 
         Args:
             spaces: The classes and ground cost for each geometry.
             positive: Index of ``labels.pos_label``, if it is set.
+            seed: The run's seed, for sampling clients.
         """
         methods = self.methods
+        rounds = self.anchored and RoundSettings(
+            self.anchored.count,
+            bounded=bool(self.anchored.bounded),
+            starts_from_statistics=self.starts_from_statistics,
+            num_sampled=self.anchored.num_sampled(self.clients.count),
+            seed=seed,
+        )
         overrides = self.privacy.override
         protection: str | None = get_mechanism(self.privacy).protection
         if any(table.mechanism or (table.epsilon and not protection) for table in overrides):
@@ -194,4 +218,5 @@ class Plan(BasePlan):
             generator_teacher=self.has_teachers and bool(self.data.transfer.use_as_teacher),
             protection=protection,
             positive=positive,
+            rounds=rounds,
         )

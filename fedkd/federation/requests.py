@@ -27,6 +27,7 @@ RequestKind = Literal[
     "describe",
     "train",
     "codistill",
+    "anchor",
     "predict_transfer",
     "statistic",
     "predict_test",
@@ -90,8 +91,13 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         releases=(replies.CodistillationMetrics,),
         protected_by=replies.CodistillationMetrics.protected_by,
     ),
+    "anchor": RequestSpec(
+        ("train.round_student", "train.anchored"),
+        releases=(replies.AnchoredReceipt,),
+        protected_by=replies.AnchoredReceipt.protected_by,
+    ),
     "predict_transfer": RequestSpec(
-        ("query.predict", "query.topics", "query.vocabulary"),
+        ("query.predict", "query.anchored", "query.topics", "query.vocabulary"),
         releases=(Probabilities, TopicOutputs, TopicSummary, WordCounts),
         protected_by=Probabilities.protected_by,
         public_set="transfer",

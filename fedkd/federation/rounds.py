@@ -1,4 +1,4 @@
-"""The ``[rounds]`` table: multi-round co-distillation."""
+"""The ``[rounds]`` table: anchored rounds, and co-distillation on a consensus."""
 
 from __future__ import annotations
 
@@ -77,17 +77,33 @@ class BaseRoundsConfig(BaseConfig):
 
 
 class RoundsConfig(BaseRoundsConfig):
-    """Co-distillation of classifiers, which train on soft labels and on their private data."""
+    """Several rounds of classifiers. Without this table, the plan chooses them if it can.
 
+    Anchored teachers start from the student and learn what it gets wrong on their data. The rounds
+    stop when the clients' held-out loss stops falling. With a consensus, independent teachers train
+    on each other's soft labels between rounds, as in FedMD, FedDF and DS-FL.
+    """
+
+    count: PositiveInt = Field(5, description="Largest number of rounds; 1 is one-shot.")
+    protocol: Literal["anchored", "consensus"] | None = Field(
+        None,
+        description="How teachers learn between rounds. The default is `anchored`, unless the "
+        "first method is FedMD, FedDF or DS-FL, or another setting rules it out.",
+    )
+    bounded: bool | None = Field(
+        None,
+        description="Strictly limit each client's influence on anchored rounds, which stops "
+        "backdoors but slows learning. By default, only in deployments without secure aggregation.",
+    )
     samples_per_round: PositiveInt | None = Field(
         None,
-        description="Number of new transfer samples queried in each round, as in DS-FL. By "
-        "default, every round uses the whole transfer set.",
+        description="Number of new transfer samples queried in each consensus round, as in DS-FL. "
+        "By default, every round uses the whole transfer set.",
     )
     private_training: Literal["every-round", "first-round"] = Field(
         "every-round",
-        description="Rounds in which teachers train on private data. With first-round and DP "
-        "training, later rounds consume no additional privacy budget.",
+        description="Consensus rounds in which teachers train on private data. With first-round "
+        "and DP training, later rounds consume no additional privacy budget.",
     )
     digest_epochs: PositiveInt = Field(
         5,

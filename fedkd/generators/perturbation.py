@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import scipy
 
-from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
+from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
 
 COUNT_NOISE = 1.5  # standard deviation, in people, of the noise in a released count
 MAX_PERSON_SHARE = 2 / 3  # of a class, beyond which the class's sum is one person's record
@@ -96,6 +96,46 @@ class Perturbation:
         bits = np.frombuffer(hashlib.shake_256(seed).digest(4 * values.size), "<u4")
         return np.asarray(scipy.special.ndtri((bits + 0.5) / 2**32)).reshape(np.shape(exact))
 
+    def class_sizes(self, labels: Int64Array, people: Int64Array, num_classes: int) -> Float64Array:
+        """Return the noisy class sizes in people, shape (num_classes,), the same in every release.
+
+        Args:
+            labels: Class indices, shape (num_samples,).
+            people: Index of each sample's person, shape (num_samples,).
+            num_classes: Number of classes.
+        """
+        sizes = _weights_by_person(labels, people, num_classes).sum(axis=1)
+        return np.asarray(sizes + COUNT_NOISE * self.normal("class sizes", sizes))
+
+    def held_out(self, labels: Int64Array, people: Int64Array, fraction: float) -> BoolArray:
+        """Choose whole people for validation, stratified by the class of their first sample.
+
+        The choice follows from the key, since statistics of different subsets could be averaged.
+
+        Args:
+            labels: Class indices, shape (num_samples,).
+            people: Index of each sample's person, shape (num_samples,).
+            fraction: Each person's probability of being held out, unless nobody else would remain.
+
+        Returns:
+            Which samples are held out, shape (num_samples,).
+
+        Example:
+            >>> labels = np.repeat([0, 1], [80, 20])
+            >>> np.bincount(labels[Perturbation().held_out(labels, np.arange(100), 0.1)])
+            array([8, 2])
+        """
+        firsts = np.sort(np.unique(people, return_index=True)[1])
+        seed = int.from_bytes(hashlib.sha256(self.key + b"held out").digest())
+        priorities, offsets = np.random.default_rng(seed).random((len(firsts), 2)).T
+        chosen = [np.empty(0, np.int64)]
+        for label in np.unique(labels[firsts]):
+            members = np.flatnonzero(labels[firsts] == label)
+            count = int(fraction * len(members) + offsets[members[0]])  # unbiased rounding
+            chosen.append(firsts[members[np.argsort(priorities[members])[:count]]])
+        is_held_out = np.isin(people, people[np.concatenate(chosen)])
+        return is_held_out & ~is_held_out.all()
+
     def weights(self, labels: Int64Array, people: Int64Array, num_classes: int) -> SampleWeights:
         """Weight the samples such that no sum gives a class size or describes one person.
 
@@ -114,14 +154,11 @@ class Perturbation:
             people: Index of each sample's person, shape (num_samples,).
             num_classes: Number of classes.
         """
-        rows = np.bincount(people)
-        weights = np.full(len(people), len(people) / max(int(rows @ rows), 1))  # Kish (1965)
-        by_person = scipy.sparse.coo_array(
-            (weights, (labels, people)), (num_classes, len(rows) + 1)
-        ).tocsr()
+        weights = np.full(len(people), sample_weight(people))
+        by_person = _weights_by_person(labels, people, num_classes)
         sizes = by_person.sum(axis=1)
         is_crowd = by_person.max(axis=1).toarray().ravel() < MAX_PERSON_SHARE * sizes
-        noisy = sizes + COUNT_NOISE * self.normal("class sizes", sizes)
+        noisy = self.class_sizes(labels, people, num_classes)
         weights = weights * is_crowd[labels]
         return SampleWeights(
             labels,
@@ -129,3 +166,24 @@ class Perturbation:
             shares=weights / (weights.sum() or 1),
             imputed=noisy * ~is_crowd,
         )
+
+
+def sample_weight(people: Int64Array) -> float:
+    """Return the weight of a sample at which a typical person counts once (Kish, 1965).
+
+    Args:
+        people: Index of each sample's person, shape (num_samples,).
+
+    Example:
+        >>> sample_weight(np.array([0, 0, 1, 1]))
+        0.5
+    """
+    rows = np.bincount(people)
+    return len(people) / max(int(rows @ rows), 1)
+
+
+def _weights_by_person(labels: Int64Array, people: Int64Array, num_classes: int) -> Any:
+    """Return each person's weight in each class, sparse and with an empty last column."""
+    weights = np.full(len(people), sample_weight(people))
+    shape = num_classes, len(np.bincount(people)) + 1
+    return scipy.sparse.coo_array((weights, (labels, people)), shape).tocsr()

@@ -308,6 +308,10 @@ class TrainableModel(ModelConfig):
         epochs = max(MIN_OPEN_SET_EPOCHS, self.epochs // 4)
         return epochs * math.ceil(num_samples / self.batch_size)
 
+    def with_steps(self, num_steps: int) -> Self:
+        """Return settings for a fixed schedule as long as ``num_steps`` minibatch steps."""
+        return self.model_copy(update={"max_steps": num_steps})
+
     def without_validation(self, num_samples: int) -> Self:
         """Return settings that train on all ``num_samples`` samples with a fixed schedule."""
         return self.model_copy(update={"max_steps": self.fixed_steps(num_samples)})

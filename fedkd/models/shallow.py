@@ -28,6 +28,7 @@ L2Strength = Annotated[
 SGD_KEYS = ("epochs", "patience", "learning_rate", "weight_decay", "batch_size")
 MAX_LBFGS_ITERATIONS = 100
 OPEN_SET_ITERATIONS = 12
+STEPS_PER_ITERATION = 8  # minibatch steps that achieve about as much as one of L-BFGS
 
 
 class ShallowModel(TrainableModel):
@@ -78,6 +79,11 @@ class ShallowModel(TrainableModel):
     def fixed_steps(self, num_samples: int) -> int:
         """Return the length of a fixed schedule. L-BFGS stops earlier once it has converged."""
         return MAX_LBFGS_ITERATIONS if self.uses_lbfgs else super().fixed_steps(num_samples)
+
+    def with_steps(self, num_steps: int) -> Self:
+        """Return settings for a fixed schedule as long as ``num_steps`` minibatch steps."""
+        divisor = STEPS_PER_ITERATION if self.uses_lbfgs else 1
+        return super().with_steps(max(1, num_steps // divisor))
 
     def open_set_steps(self, num_samples: int, num_classes: int) -> int:
         """Return the length of an open-set model's schedule."""

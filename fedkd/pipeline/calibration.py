@@ -18,7 +18,13 @@ from fedkd.aggregation.open_set import class_credibility, fit_instance_weights, 
 from fedkd.aggregation.priors import mean_predictions
 from fedkd.calibration.decisions import is_uniform_cost
 from fedkd.calibration.intercepts import MAX_DEVIATION, match_prior
-from fedkd.calibration.scaling import TINY, Calibration, PriorSource, TemperatureSource
+from fedkd.calibration.scaling import (
+    TINY,
+    Calibration,
+    PriorSource,
+    TemperatureSource,
+    fit_to_labels,
+)
 from fedkd.calibration.temperature import (
     LOGIT_STD,
     SYNTHETIC_LOGIT_STD,
@@ -207,6 +213,9 @@ def fit_calibration(
         keep_temperature: Whether to fit only intercepts, whatever ``method`` asks for.
     """
     predictions = population.predictions
+    if predictions.soft_labels is not None and not keep_temperature:
+        fitted = fit_to_labels(probs, predictions.soft_labels[population.rows])
+        return replace(fitted, prior_source="validation", temperature_source="validation")
     scaling = (
         Calibration() if keep_temperature else _fit_temperature(probs, population, method, space)
     )

@@ -5,13 +5,17 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
 from typing import Generic, Protocol, TypeVar
 
+from fedkd._utils.arrays import Int64Array
 from fedkd.aggregation.ensemble import Ensemble, EnsembleT
 from fedkd.methods.base import Method, follow_up_queries
 from fedkd.methods.subclass.query import FollowUpQuery
 from fedkd.models import Classifier
 from fedkd.pipeline.queries import Queries, QuerySource, StatisticsCollector, draw_queries
+from fedkd.pipeline.rounds import Anchoring, RoundsResult, RoundStudent, run_rounds
 from fedkd.pipeline.settings import PipelineSettings
 from fedkd.pipeline.student import (
     StudentSetup,
@@ -56,7 +60,7 @@ class Trainer(Protocol[EnsembleT_contra, StudentT_co]):
         spaces: Mapping[str, LabelSpace],
         *,
         positive: int,
-        start: Classifier | None,
+        start: Classifier | Path | None,
     ) -> Mapping[str, StudentT_co]:
         """Train one student per method.
 
@@ -65,7 +69,7 @@ class Trainer(Protocol[EnsembleT_contra, StudentT_co]):
             views: Each one's ensemble, by its key.
             spaces: Each one's classes and ground cost.
             positive: Index of the positive class.
-            start: A classifier to continue training, if any.
+            start: A classifier to continue training, or its directory, if any.
         """
 
 
@@ -82,7 +86,7 @@ class LocalTrainer:
         spaces: Mapping[str, LabelSpace],
         *,
         positive: int,
-        start: Classifier | None,
+        start: Classifier | Path | None,
     ) -> dict[str, TrainedStudent]:
         """Train the students one after the other.
 
@@ -98,6 +102,30 @@ class LocalTrainer:
         return {m.key: train_student(m, views[m.key], spaces[m.key], setup) for m in methods}
 
 
+class RoundTrainer(Protocol):
+    """Decides where :func:`~fedkd.pipeline.student.refit_student` runs, and saves its student."""
+
+    def refit(  # noqa: PLR0917
+        self,
+        method: Method,
+        space: LabelSpace,
+        index: int,
+        view: Ensemble,
+        rows: Int64Array | None,
+        start: RoundStudent | None,
+    ) -> RoundStudent:
+        """Train the student of one anchored round.
+
+        Args:
+            method: The main distillation method.
+            space: Its classes and ground cost.
+            index: The round, or 0 for student 0.
+            view: The round's soft labels, or the ensemble that student 0 learns from.
+            rows: The queries of the round, shape (count,), or None for all.
+            start: The student of the previous round, if any.
+        """
+
+
 @dataclass(frozen=True)
 class Outcome(Generic[EnsembleT, StudentT]):
     """The result of :func:`run_pipeline`.
@@ -107,12 +135,14 @@ class Outcome(Generic[EnsembleT, StudentT]):
         replies: The predictions for them.
         views: The ensemble that each method distilled, by its key.
         students: What the trainer returned for each.
+        rounds: The anchored rounds, if any. Students then learn their soft labels, not ``views``.
     """
 
     queries: Queries
     replies: Replies[EnsembleT]
     views: Mapping[str, EnsembleT]
     students: Mapping[str, StudentT]
+    rounds: RoundsResult | None = None
 
 
 def run_pipeline(
@@ -120,17 +150,20 @@ def run_pipeline(
     settings: PipelineSettings,
     collector: Collector[EnsembleT],
     trainer: Trainer[EnsembleT, StudentT],
+    anchored: tuple[Anchoring, RoundTrainer] | None = None,
 ) -> Outcome[EnsembleT, StudentT]:
-    """Run one round: statistics, generator, queries, predictions, targets, student, calibration.
+    """Run statistics, generator, queries, predictions, targets, rounds, student and calibration.
 
     The server, ``fedkd.distill`` and through it the Flower strategy all call this function.
 
     Args:
-        source: Where the queries come from. Statistics are released only once, so with several
+        source: Where the queries come from. Statistics are released only once, so for consensus
             rounds, pass the result of :func:`~fedkd.pipeline.queries.draw_queries` to each.
         settings: The methods and their aggregation settings.
         collector: The connection to the clients.
         trainer: Where the students are trained.
+        anchored: The clients and the trainer of ``settings.rounds``, if there are any. See
+            :func:`~fedkd.pipeline.rounds.choose_first_round`.
 
     Raises:
         FedkdError: If the collector gets too few valid replies, or a student cannot be trained.
@@ -146,12 +179,23 @@ def run_pipeline(
     for view in (replies.predictions, *trusting):
         for notice in check_untaught_classes(view, spaces[methods[0].key].names):
             collector.warn(notice)
-    follow_ups = [q for m in methods for q in follow_up_queries(m, views[m.key], spaces[m.key])]
-    views = collector.follow_up(views, follow_ups)
-
+    main = methods[0]
     positive = settings.positive
     if positive is None:  # All students share it, so that their metrics are comparable.
-        positive = default_positive(views[methods[0].key], setup.samples)
-    start = start_from_prototypes(setup, queries)
-    students = trainer.train(methods, views, spaces, positive=positive, start=start)
-    return Outcome(queries, replies, views, students)
+        positive = default_positive(views[main.key], setup.samples)
+
+    rounds = None
+    targets = views
+    start: Classifier | Path | None = start_from_prototypes(setup, queries)
+    if settings.rounds is not None:
+        assert anchored is not None, "anchored rounds need clients that train"
+        anchoring, round_trainer = anchored
+        refit = partial(round_trainer.refit, main, spaces[main.key])
+        rounds = run_rounds(views[main.key], settings.rounds, anchoring, refit)
+        targets = {key: view.with_soft_labels(rounds.soft_labels) for key, view in views.items()}
+        start = rounds.history[rounds.best].student.folder
+
+    follow_ups = [q for m in methods for q in follow_up_queries(m, targets[m.key], spaces[m.key])]
+    targets = collector.follow_up(targets, follow_ups)
+    students = trainer.train(methods, targets, spaces, positive=positive, start=start)
+    return Outcome(queries, replies, views if rounds else targets, students, rounds)

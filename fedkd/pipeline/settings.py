@@ -2,13 +2,53 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.generators.base import GeneratorKind
 from fedkd.methods.base import Method
 from fedkd.transport.ground_cost import LabelSpace
+
+MAX_ROUND_QUERIES = 4000
+
+
+@dataclass(frozen=True)
+class RoundSettings:
+    """How anchored rounds are run; see :mod:`fedkd.pipeline.rounds`.
+
+    Attributes:
+        count: The largest number of rounds in which teachers predict.
+        bounded: Whether each client's influence on the targets and on validation is limited.
+        starts_from_statistics: Whether the methods can do without independent teachers.
+        num_sampled: The number of clients that teach in each round, or None for all.
+        seed: Seed for sampling these.
+    """
+
+    count: int
+    bounded: bool = False
+    starts_from_statistics: bool = True
+    num_sampled: int | None = None
+    seed: int = 0
+
+    def sample(self, sizes: Mapping[str, int], index: int) -> dict[str, int]:
+        """Return the sizes of the clients that teach in a round."""
+        names = sorted(sizes)
+        order = make_rng(self.seed, "", index, "participants").permutation(len(names))
+        return {names[k]: sizes[names[k]] for k in sorted(order[: self.num_sampled])}
+
+
+def query_range(index: int, num_samples: int) -> range:
+    """Return the queries of an anchored round, counted from 1. Rounds take turns on a large set.
+
+    >>> [query_range(index, 8000) for index in (1, 2, 3)]
+    [range(0, 4000), range(4000, 8000), range(0, 4000)]
+    """
+    num_parts = math.ceil(num_samples / MAX_ROUND_QUERIES)
+    part = (index - 1) % num_parts
+    return range(part * num_samples // num_parts, (part + 1) * num_samples // num_parts)
 
 
 @dataclass(frozen=True)
@@ -23,6 +63,7 @@ class PipelineSettings:
         generator_teacher: Whether the generator's classifier joins the teachers.
         protection: The type of all clients' privacy mechanism, "mixed", or None without any.
         positive: Index of the positive class, or None to derive it from the class frequencies.
+        rounds: The anchored rounds that follow, if any.
     """
 
     methods: Sequence[Method]
@@ -32,6 +73,7 @@ class PipelineSettings:
     generator_teacher: bool = False
     protection: str | None = None
     positive: int | None = None
+    rounds: RoundSettings | None = None
 
 
 def choose_generator_teacher(

@@ -15,8 +15,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedkd._utils.arrays import Int64Array
+from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.seeds import derive_seed, make_rng
+from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.calibration.decisions import DecisionRule
 from fedkd.calibration.scaling import Calibration, fit_to_labels
@@ -26,10 +27,12 @@ from fedkd.errors import ModelError, Notice, ScenarioError
 from fedkd.generators.prototypes import ClassPrototypes
 from fedkd.methods.base import Method, Targets, TunableMixin, checked_targets
 from fedkd.methods.feature_distillation import FeatureMethod
+from fedkd.methods.kd import KD
 from fedkd.methods.transfer import StudentSamples
 from fedkd.metrics.calibration import negative_log_likelihood
 from fedkd.metrics.risk import positive_class
 from fedkd.models import Classifier, TrainableModel, classifier
+from fedkd.models.base import SCHEDULE_KEYS
 from fedkd.models.determinism import fork_rng, single_thread
 from fedkd.models.head import output_layer
 from fedkd.models.inputs import ModelInputs, Subset
@@ -50,6 +53,7 @@ from fedkd.models.training.trainer import (
     as_inputs,
     fit,
     mean_loss,
+    predict_logits,
     predict_proba,
     reindex,
     train_val_split,
@@ -67,6 +71,7 @@ MAX_PROBE_SAMPLES = 20  # per class
 MAX_VERIFIED_SAMPLES = 256  # on which a calibrated student is compared with the intended one
 NUM_COMPARED_SAMPLES = 4  # on which a student must equal the classifier that it starts from
 MIN_STEPS = 120  # on a few hundred samples, the default epochs and patience are too few steps
+ROUND_STEPS = 200  # of a student in an anchored round, and twice as many for student 0
 
 
 @dataclass(frozen=True)
@@ -118,6 +123,13 @@ class StudentSetup:
         if isinstance(self.transfer, Embedded):
             return self.transfer.source_type == "text"
         return isinstance(self.transfer[0], str)
+
+    def for_round(self) -> StudentSetup:
+        """Return a copy with the short, fixed schedule of anchored rounds, unless one is set."""
+        if self.model.changed_keys(SCHEDULE_KEYS):
+            return self
+        num_steps = ROUND_STEPS if self.init_from else 2 * ROUND_STEPS
+        return replace(self, model=self.model.with_steps(num_steps))
 
     def build(self, layout: OutputLayout = DEFAULT_LAYOUT) -> Classifier:
         """Initialize a student with the output heads in ``layout``, or load a warm start."""
@@ -236,6 +248,58 @@ def start_from_prototypes(setup: StudentSetup, queries: Queries) -> Classifier |
     return student if is_same else None
 
 
+def _continues_rounds(method: Method) -> bool:
+    """Return whether a method's loss can train the student that anchored teachers start from."""
+    requirements = method.requirements
+    return requirements.one_output_per_class and not requirements.follow_ups
+
+
+def round_method(method: Method) -> Method:
+    """Return the loss that stands for a method in anchored rounds, without tuning.
+
+    A method that needs the teachers' layers only applies to the final student. The rounds before
+    it use standard distillation.
+
+    >>> from fedkd.methods.lelp import LELP
+    >>> round_method(KD()).key, round_method(LELP()).key
+    ('kd/2', 'kd/2')
+    """
+    if not _continues_rounds(method):
+        return KD(temperature=ANCHOR_TEMPERATURE)
+    candidates = method.tuning_candidates if isinstance(method, TunableMixin) else (method,)
+    matching = (c for c in candidates if dict(c).get("temperature") == ANCHOR_TEMPERATURE)
+    return next(matching, candidates[0])
+
+
+@single_thread()
+def refit_student(
+    method: Method,
+    predictions: Ensemble,
+    space: LabelSpace,
+    setup: StudentSetup,
+    rows: Int64Array | None,
+) -> tuple[Classifier, Float64Array]:
+    """Train the student of an anchored round, continuing from any ``setup.init_from``.
+
+    Args:
+        method: The main distillation method.
+        predictions: The round's soft labels, or the ensemble that student 0 learns from.
+        space: Class names and the ground cost.
+        setup: The student's model and data.
+        rows: The queries of the round, shape (count,), or None for all.
+
+    Returns:
+        The student, and its logits on the transfer set, shape (num_samples, num_classes).
+    """
+    method = round_method(method)
+    subset = np.sort(np.concatenate(setup.samples.split(predictions)))
+    if rows is not None and np.isin(rows, subset).any():
+        subset = np.intersect1d(subset, rows)
+    targets = checked_targets(method, predictions, space)
+    student, _ = fit_student(method, targets, predictions, space, setup.for_round(), subset=subset)
+    return student, predict_logits(student, setup.featurize(student, "transfer", setup.transfer))
+
+
 def train_student(
     method: Method, predictions: Ensemble, space: LabelSpace, setup: StudentSetup
 ) -> TrainedStudent:
@@ -252,6 +316,9 @@ def train_student(
         ScenarioError: If the method returns invalid targets, or a loss that is not a scalar.
         ModelError: If the student cannot be built or trained.
     """
+    if predictions.soft_labels is not None and _continues_rounds(method):
+        method = round_method(method)
+        setup = setup.for_round()
     candidates = method.tuning_candidates if isinstance(method, TunableMixin) else (method,)
     can_tune = setup.model.uses_gradients  # Otherwise the loss has no effect.
     scores = _tuning_scores(method, predictions, space, setup) if can_tune else ()
@@ -346,7 +413,9 @@ def _score(
     """
     trial = replace(setup, model=deepcopy(setup.model))  # a user's module is trained in place
     targets = checked_targets(method, predictions, space)
-    student, _ = fit_student(method, targets, predictions, space, trial, subset=train)
+    student, _ = fit_student(
+        method, targets, predictions, space, trial, subset=train, stage="tuning"
+    )
     labeled_loss = setup.labeled_loss(student)
     if labeled_loss:
         return labeled_loss()
@@ -417,6 +486,7 @@ def fit_student(
     setup: StudentSetup,
     *,
     subset: Int64Array | None = None,
+    stage: str = "student",
 ) -> tuple[Classifier, History]:
     """Train a new student with a method's loss and fixed hyperparameters.
 
@@ -426,12 +496,13 @@ def fit_student(
         predictions: The ensemble that the targets were built from.
         space: Class names and the ground cost.
         setup: The student's model and data.
-        subset: For tuning, the only transfer samples to train and stop early on, shape (count,).
+        subset: For a trial or a round, the only samples to train and stop early on, shape (count,).
+        stage: The start of the progress bar's title.
 
     Returns:
         The student, with any subclass outputs marginalized, and its training history.
     """
-    title = f"{'student' if subset is None else 'tuning'} {method.key}"
+    title = f"{stage} {method.key}"
     student = setup.build(targets.layout)
     if setup.device is not None:
         student.module.to(setup.device)

@@ -24,6 +24,7 @@ from ..task import RunContext
 from .client_evaluation import ClientEvaluation
 from .result import (
     client_metrics,
+    describe_anchored_rounds,
     describe_calibration,
     epsilon_by_round,
     result_hashes,
@@ -42,7 +43,7 @@ def evaluate_agreement(
     """Compare the students with the clients' size-weighted mean on held-out transfer samples.
 
     The mean ignores the aggregation settings and any server teacher, so all models are scored
-    against the same targets.
+    against the same targets. After anchored rounds, their soft labels take its place.
 
     Args:
         context: The run's settings and public data.
@@ -60,7 +61,8 @@ def evaluate_agreement(
     if not len(held_out):
         message = "No held-out sample has a teacher prediction. Predict more of the transfer set."
         raise DataError(message, code="no_held_out_predictions")
-    ensemble = mixture(outcome.replies.transfer)
+    anchored = outcome.anchored
+    ensemble = anchored.soft_labels if anchored else mixture(outcome.replies.transfer)
     targets = ensemble[held_out]
     classes = targets.argmax(axis=1)
     offset, _ = context.rounds.get_row_range(len(history) - 1, len(context.transfer.inputs))
@@ -116,7 +118,7 @@ def _compare(probs: FloatArray, targets: FloatArray) -> dict[str, float]:
 def _describe_rounds(context: RunContext, history: Sequence[RoundOutcome]) -> list[dict[str, Any]]:
     """Score each round's students against that round's teachers; empty for a single round."""
     if len(history) == 1:
-        return []
+        return describe_anchored_rounds(history[0])
     spent = epsilon_by_round(history[-1].folder, len(history))
     records = []
     for outcome, epsilon in zip(history, spent, strict=True):

@@ -88,7 +88,7 @@ def evaluate_on_clients(
             message = f"No client is available to evaluate the student. {error}"
             dispatcher.folder.warn(Notice(message, code="client_evaluation_skipped"))
     connected = [client for client in context.clients if client in dispatcher.nodes]
-    received = _send_student(dispatcher, student, connected, generator or {})
+    received = send_student(dispatcher, student, connected, generator or {}, "query.send_student")
     absent = tuple(client for client in context.clients if client not in received)
     total = _collect_sums(context, student, _covered_clients(context, received))
     if total is None:
@@ -124,17 +124,24 @@ def _covered_clients(context: RunContext, clients: Sequence[str]) -> list[str]:
     return [name for name in clients if name not in uncovered]
 
 
+def optional_statistic_context(context: RunContext) -> RunContext:
+    """Return a copy for collecting a statistic about a student from whichever clients reply."""
+    context = copy(context)
+    context.quorum = 1  # Secure aggregation has its own minimum.
+    sampling = context.plan.sampling
+    if sampling and sampling.statistic:  # as for the generator's statistics
+        template = Template.read(context.folder.public)
+        context.transfer = PublicSet("transfer", template.inputs, 1, None, template.id)
+    return context
+
+
 def _collect_sums(context: RunContext, student: Path, clients: Sequence[str]) -> Total | None:
     """Sum the evaluation statistic over some clients, or warn and return None if that fails."""
     if not clients:
         return None
     plan = context.plan
     secure = plan.privacy.secure_aggregation
-    context = copy(context)
-    context.quorum = 1  # Secure aggregation has its own minimum.
-    if plan.sampling and plan.sampling.statistic:  # as for the generator's statistics
-        template = Template.read(context.folder.public)
-        context.transfer = PublicSet("transfer", template.inputs, 1, None, template.id)
+    context = optional_statistic_context(context)
     parameters = {"sha256": hash_file(student / WEIGHTS_FILE)}
     query = Query(len(context.manifest.class_names), (), parameters)
     sizes = dict.fromkeys(clients, MAX_TEST_SAMPLES)
@@ -176,10 +183,23 @@ def iter_student_chunks(student: Path, size: int) -> Iterator[dict[str, Scalar]]
         yield {**metadata, "start": start, "block": chunk}
 
 
-def _send_student(
-    dispatcher: RequestDispatcher, student: Path, clients: Sequence[str], first_fields: Fields
+def send_student(
+    dispatcher: RequestDispatcher,
+    student: Path,
+    clients: Sequence[str],
+    first_fields: Fields,
+    message_type: str,
 ) -> list[str]:
-    """Send the student's weights in chunks; return the clients that received all of them."""
+    """Send the student's weights in chunks; return the clients that received all of them.
+
+    Args:
+        dispatcher: Sends the requests.
+        student: Directory of the saved student.
+        clients: Names of the recipients.
+        first_fields: Further fields of the first request.
+        message_type: Selects the clients' handler.
+    """
+    name = message_type.partition(".")[2].replace("_", "-")
     active = list(clients)
     step = min(MAX_CHUNK_BYTES, MAX_BYTES_IN_FLIGHT // max(len(clients), 1))
 
@@ -191,9 +211,6 @@ def _send_student(
         start = fields["start"]
         if not start:
             fields.update(first_fields)
-        requests = [
-            Request(client, "query.send_student", f"send-student/{client}/{start}", fields)
-            for client in active
-        ]
+        requests = [Request(c, message_type, f"{name}/{c}/{start}", fields) for c in active]
         active = dispatcher.send(requests, accept, "sending the student to clients")
     return active

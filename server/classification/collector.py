@@ -105,7 +105,7 @@ class RoundCollector(StatisticStore, Collector[TeacherPredictions]):
         plan = self.context.plan
         is_transfer = name == "transfer"
         secure_sum = None
-        if plan.secure_sum is not None:
+        if plan.secure_sum is not None and self.settings.has_teachers:
             weighting = plan.secure_sum.weighting
             scheme = weighting.weights if is_transfer else "uniform"
             secure_sum = read_secure_sum(predictions, scheme, weighting.prior_strength)
@@ -119,7 +119,7 @@ class RoundCollector(StatisticStore, Collector[TeacherPredictions]):
         plan = self.context.plan
         dispatcher = self.context.dispatcher
         self.collect_remaining()
-        if not plan.has_teachers:
+        if not self.settings.has_teachers:
             return self._store_classifier(queries)
         if plan.secure_sum is None:
             return run_protocol(dispatcher, self.settings)

@@ -10,9 +10,10 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array
+from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.cache.keys import digest, fields_except
 from fedkd._utils.files import read_arrays, write_arrays, write_json
+from fedkd.aggregation.ensemble import Ensemble
 from fedkd.app.engines.tasks import Task, run_tasks
 from fedkd.data.bins import Bins
 from fedkd.data.labels import LabelSpec
@@ -34,11 +35,13 @@ from fedkd.models.training.trainer import (
     History,
     predict_proba,
 )
-from fedkd.pipeline.student import StudentSetup, student_seed, train_student
+from fedkd.pipeline.rounds import RoundStudent
+from fedkd.pipeline.student import StudentSetup, refit_student, student_seed, train_student
 from fedkd.transport.ground_cost import LabelSpace
 
 from .subclass_view import write_subclasses
 
+ROUND_OUTPUTS_FILE = "outputs.npz"  # a round's logits on the queries and test probabilities
 Record = tuple[str, Mapping[str, Any]]
 
 
@@ -132,7 +135,7 @@ class StudentTrainer:
         spaces: Mapping[str, LabelSpace],
         *,
         positive: int,
-        start: Classifier | None,
+        start: Classifier | Path | None,
     ) -> dict[str, Float64Array]:
         """Train and save all students, and return their test probabilities by method key.
 
@@ -143,10 +146,12 @@ class StudentTrainer:
             views: Each one's ensemble, by its key.
             spaces: Each one's classes and ground cost.
             positive: Index of the positive class.
-            start: A classifier to continue training, if any.
+            start: A classifier to continue training, or its directory, if any.
         """
         trainer = replace(self, positive=positive)
-        if start is not None:
+        if isinstance(start, Path):
+            trainer = replace(trainer, init_from=start)
+        elif start is not None:
             trainer = replace(trainer, init_from=self.folder.root / "prototypes")
             start.save(self.folder.root / "prototypes", self.class_names)
         files = {m.key: self.folder.student(m.key) / "predictions.npz" for m in methods}
@@ -166,6 +171,40 @@ class StudentTrainer:
                     self.folder.log(name, record)
                 self.folder.end_stage(f"distill {method.key}", seconds)
         return {key: read_arrays(file)["test"].astype(np.float64) for key, file in files.items()}
+
+    def refit(  # noqa: PLR0917
+        self,
+        method: Method,
+        space: LabelSpace,
+        index: int,
+        view: Ensemble,
+        rows: Int64Array | None,
+        start: RoundStudent | None,
+    ) -> RoundStudent:
+        """Train and save the student of an anchored round, unless it is cached.
+
+        Args:
+            method: The main distillation method.
+            space: Its classes and ground cost.
+            index: The round, or 0 for student 0.
+            view: The round's soft labels, or the ensemble that student 0 learns from.
+            rows: The queries of the round, shape (count,), or None for all.
+            start: The student of the previous round, if any.
+        """
+        assert isinstance(view, TeacherPredictions)
+        folder = self.folder.at_round(index)
+        trainer = replace(self, folder=folder, init_from=start.folder if start else self.init_from)
+        with folder.stage("round students"):
+            task = Task(
+                _refit_student,
+                (trainer, method, view, space, rows),
+                name=f"seed {self.seed}, round {index}",
+                model=dict(self.model),
+                reads=[view.folder],
+            )
+            list(run_tasks([task]))
+        logits = read_arrays(folder.round_dir / ROUND_OUTPUTS_FILE)["transfer"]
+        return RoundStudent(folder.student(method.key), logits.astype(np.float64))
 
     def distill(
         self, method: Method, predictions: TeacherPredictions, space: LabelSpace
@@ -218,6 +257,33 @@ class StudentTrainer:
         write_json(folder / HISTORY_FILE, {"val_loss": losses, "best_epoch": history.best_epoch})
         for epoch, loss in enumerate(losses):
             self.folder.log("metrics", {"student": method.key, "epoch": epoch, "val_loss": loss})
+
+
+def _refit_student(
+    trainer: StudentTrainer,
+    method: Method,
+    predictions: TeacherPredictions,
+    space: LabelSpace,
+    rows: Int64Array | None,
+) -> None:
+    """Train or restore a round's student in a worker, with its outputs on both public sets."""
+    folder = trainer.folder
+    student_dir = folder.student(method.key)
+    file = folder.round_dir / ROUND_OUTPUTS_FILE
+
+    @single_thread()
+    @checkpointing(folder.root, lambda: digest(key))
+    @rescope_error_key("model", "student")
+    def refit() -> None:
+        student, logits = refit_student(method, predictions, space, trainer.setup, rows)
+        student.save(student_dir, trainer.class_names)
+        test = predict_proba(student, trainer.test)
+        write_arrays(file, {"transfer": logits.astype(np.float32), "test": test})
+
+    key = [trainer.cache_inputs, method, space, rows]
+    key += [fields_except(predictions, "folder", "headers"), *predictions.files(follow_ups=False)]
+    outputs = [str(path.relative_to(folder.root)) for path in (student_dir, file)]
+    folder.cache.run("students", key, folder.root, outputs, refit)
 
 
 def distill_student(

@@ -50,6 +50,8 @@ class ProtocolSettings:
         consensus: The previous round's consensus, which teachers train on before they predict.
         generator: Request fields with the generator of a synthetic transfer set.
         shares_test_set: Whether the clients have the test set.
+        has_teachers: Whether to ask independent teachers. If not, the generator's classifier
+            stands in for them.
     """
 
     clients: tuple[str, ...]
@@ -64,6 +66,7 @@ class ProtocolSettings:
     consensus: Consensus | None = None
     generator: dict[str, Scalar] = field(default_factory=dict)
     shares_test_set: bool = True
+    has_teachers: bool = True
 
     def stores(self, folder: RunDirectory) -> tuple[PredictionStore, PredictionStore]:
         """Open a round's prediction stores for the transfer set and the test set."""

@@ -38,6 +38,7 @@ from ..result import student_hash
 from ..task import RunContext
 from .advice import advise
 from .client_evaluation import ClientEvaluation
+from .distill import ROUND_OUTPUTS_FILE
 from .round import RoundOutcome
 
 MAX_PAIRWISE_CLIENTS = 32  # with more, teachers are not scored on each other client's test set
@@ -182,28 +183,50 @@ def describe_rounds(history: Sequence[RoundOutcome], folder: RunDirectory) -> li
     Each entry has the students' test metrics, the clients' local metrics, and the largest
     cumulative epsilon of any client (None without differential privacy).
     """
-    if len(history) == 1:
-        return []
-    spent = epsilon_by_round(folder, len(history))
     y_true = read_arrays(folder.test_labels)["test"].astype(np.int64)
-    metrics = []
-    for index, outcome in enumerate(history):
-        cost = 1.0 - np.eye(outcome.replies.transfer.num_classes)
-        scores = {
-            key: compute_scores(probs, y_true, cost, None)
-            for key, probs in outcome.students.items()
+
+    def score(probs: Float64Array) -> dict[str, float]:
+        scores = compute_scores(probs, y_true, 1.0 - np.eye(probs.shape[1]), None)
+        return {"accuracy": scores.accuracy, "macro_f1": scores.macro_f1, "nll": scores.nll}
+
+    if len(history) == 1:
+        return describe_anchored_rounds(history[0], score)
+    return [
+        {
+            "students": {key: score(probs) for key, probs in outcome.students.items()},
+            "clients": outcome.replies.teacher_metrics,
+            "epsilon": epsilon,
         }
-        metrics.append(
+        for outcome, epsilon in zip(history, epsilon_by_round(folder, len(history)), strict=True)
+    ]
+
+
+def describe_anchored_rounds(
+    outcome: RoundOutcome, score: Callable[[Float64Array], dict[str, float]] | None = None
+) -> list[dict[str, Any]]:
+    """Return a record for student 0 and each anchored round, or none if there were no rounds.
+
+    Args:
+        outcome: The run's only outcome.
+        score: Computes metrics from a student's test probabilities, if there is a test set.
+    """
+    if outcome.anchored is None:
+        return []
+    records = []
+    for index, entry in enumerate(outcome.anchored.history):
+        outputs = read_arrays(outcome.folder.at_round(index).round_dir / ROUND_OUTPUTS_FILE)
+        probs = outputs["test"].astype(np.float64)
+        records.append(
             {
-                "students": {
-                    key: {"accuracy": s.accuracy, "macro_f1": s.macro_f1, "nll": s.nll}
-                    for key, s in scores.items()
-                },
-                "clients": outcome.replies.teacher_metrics,
-                "epsilon": spent[index],
+                "round": index,
+                "students": {outcome.methods[0].key: score(probs)} if score else {},
+                "clients": {},
+                "num_teachers": entry.num_teachers,
+                "held_out_loss": entry.loss,
+                "kept": index == outcome.anchored.best,
             }
         )
-    return metrics
+    return records
 
 
 def epsilon_by_round(folder: RunDirectory, num_rounds: int) -> list[float | None]:

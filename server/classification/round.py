@@ -11,6 +11,7 @@ from fedkd.aggregation.robust import AgreementScores
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.base import Method
+from fedkd.pipeline.rounds import RoundsResult
 from fedkd.transport.ground_cost import LabelSpace
 
 from .protocol import ClientReplies
@@ -28,6 +29,7 @@ class RoundOutcome:
         agreement_scores: Agreement of each teacher with the others.
         students: Test probabilities by method key, shape (num_samples, num_classes).
         ensembles: Test probabilities of each method's teacher ensemble, if available.
+        anchored: The anchored rounds that followed these replies, if any.
     """
 
     folder: RunDirectory
@@ -37,6 +39,7 @@ class RoundOutcome:
     agreement_scores: AgreementScores
     students: Mapping[str, Float64Array]
     ensembles: Mapping[str, Float32Array]
+    anchored: RoundsResult | None = None
 
 
 def apply_same_aggregation(

@@ -21,12 +21,14 @@ from fedkd.methods import needs_bias
 from fedkd.models import parse_model
 from fedkd.models.standalone import make_standalone
 from fedkd.pipeline.queries import Queries, QuerySource, draw_queries
+from fedkd.pipeline.rounds import Anchoring, check_roster, choose_first_round
 from fedkd.pipeline.run import run_pipeline
 from fedkd.pipeline.targets import add_teachers
 from fedkd.transport.ground_cost import LabelSpace
 
 from ..task import ClientSample, RunContext
 from .agreement import evaluate_agreement
+from .anchored import RoundsCollector, read_roster
 from .client_evaluation import evaluate_on_clients
 from .collector import RoundCollector
 from .consensus import Consensus
@@ -50,7 +52,9 @@ class ClassificationServer:
 
         spaces = build_label_spaces(plan.labels, plan.methods, manifest, context.folder.cache.root)
         self.space = spaces[plan.labels.geometry]
-        self.pipeline = plan.pipeline(spaces, declared_positive(plan.labels, manifest.class_names))
+        positive = declared_positive(plan.labels, manifest.class_names)
+        self.pipeline = plan.pipeline(spaces, positive, context.seed)
+        self.anchoring = self._ask_for_rounds() if plan.anchored else None
         self.methods = tuple(self.pipeline.methods)
         own = resolve_label_sets(plan.labels, manifest, context.clients)
         self.label_sets = {client: label_set.groups for client, label_set in own.items()}
@@ -78,7 +82,8 @@ class ClassificationServer:
                 trainer = replace(trainer, test=to_inputs(trainer.transfer)[self.held_out])
         queries = replace(self.queries, samples=trainer.transfer)
         collector = RoundCollector(self.context, settings, folder, self.label_sets, self.teacher)
-        outcome = run_pipeline(queries, self.pipeline, collector, trainer)
+        anchored = self.anchoring and (self.anchoring, trainer)
+        outcome = run_pipeline(queries, self.pipeline, collector, trainer, anchored)
 
         test = collector.received.test
         if test.clients and not self.held_out:
@@ -95,6 +100,7 @@ class ClassificationServer:
             agreement,
             outcome.students,
             ensembles,
+            outcome.rounds,
         )
 
     def score(self, outcome: RoundOutcome) -> float:
@@ -111,7 +117,7 @@ class ClassificationServer:
         evaluation = None
         if plan.clients.evaluate_student:
             student = history[-1].folder.student(self.methods[0].key)
-            all_were_trained = plan.has_teachers and len(history) == 1
+            all_were_trained = self.settings.has_teachers and len(history) == 1
             with context.folder.stage("client evaluation"):
                 generator = None if all_were_trained else self.settings.generator
                 evaluation = evaluate_on_clients(context, student, generator)
@@ -123,6 +129,16 @@ class ClassificationServer:
         if not has_test_set:
             return evaluate_agreement(context, history, self.space, baselines, evaluation)
         return evaluate_classifiers(context, history, self.space, baselines, evaluation)
+
+    def _ask_for_rounds(self) -> Anchoring:
+        """Find the clients that accept anchored rounds, and adapt the first round to them."""
+        roster = read_roster(self.context)
+        for notice in check_roster(roster):
+            self.context.folder.warn(notice)
+        self.pipeline = choose_first_round(self.pipeline, self.queries, roster)
+        if not self.pipeline.has_teachers:
+            self.settings = replace(self.settings, has_teachers=False, evaluate=False)
+        return Anchoring(roster, RoundsCollector(self.context, self.settings, roster))
 
     def _round_settings(
         self, sample: ClientSample, history: Sequence[RoundOutcome]
@@ -212,4 +228,5 @@ def protocol_settings(context: RunContext, queries: Queries) -> ProtocolSettings
         evaluate=plan.requests.baselines and plan.data.has_test_set,
         generator=encode_generator(generator.to_bytes()) if generator else {},
         shares_test_set=not (plan.sampling and context.folder.deployment.is_file()),
+        has_teachers=plan.has_teachers,
     )

@@ -106,7 +106,7 @@ def client_task_options(
     role = "teacher"
     if isinstance(scenario, TopicScenario):
         model = TOPIC_MODEL
-    elif message_type == "query.send_student":
+    elif message_type in ("query.send_student", "train.round_student"):
         role = "student"
         model = scenario.student.settings
     else:

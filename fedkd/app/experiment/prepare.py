@@ -30,9 +30,8 @@ from fedkd.data.types.storage import write_dataset
 from fedkd.federation.adversaries import attacks_by_client
 from fedkd.federation.misbehavior import Misbehavior
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
-from fedkd.federation.protocol.client_config import ClientConfig
+from fedkd.federation.protocol.client_config import AnchoredRounds, ClientConfig
 from fedkd.federation.protocol.config import ReleaseConfig
-from fedkd.federation.rounds import RoundsConfig
 from fedkd.federation.run_directory import TEMPLATE_FILE, Manifest, RunDirectory
 from fedkd.models import is_pretrained
 from fedkd.models.runtime import describe_device, num_threads
@@ -210,14 +209,16 @@ def build_client_config(
         code_version=scenario.run.code_version,
         deployed=deployed,
         plugins=plugins,
-        rounds=RoundsConfig.from_base(scenario.rounds) if scenario.rounds else None,
+        rounds=scenario.plan.rounds if scenario.plan.rounds.count > 1 else None,
         sampling=sampling,
     )
     if isinstance(scenario, TopicScenario):
         return config
     secure_plan = scenario.plan.secure_sum
+    anchored = scenario.plan.anchored
     return replace(
         config,
+        anchored=anchored and AnchoredRounds(anchored.count, scenario.student),
         sum_weighting=secure_plan.weighting if secure_plan else SumWeighting(),
         instance_weights=scenario.plan.instance_weights,
         pretrain_teacher=scenario.server is not None and scenario.server.pretrain_teachers,

@@ -35,7 +35,8 @@ class SeedResult:
         bytes: Traffic of each client, "up" and "down".
         seconds: Duration of each stage.
         hashes: Hashes of the stored predictions and, under "student", of each student.
-        rounds: Metrics of each round. Empty for a single round.
+        rounds: Metrics of each round. Empty for a single round. Anchored rounds start with student
+            0, and have the clients' "held_out_loss" and whether the student was "kept".
         per_class: Per-class precision, recall, F1 and support of each classifier.
         client_evaluation: The student that clients evaluated, its metrics over their test sets,
             and the clients that reported nothing.
@@ -81,6 +82,11 @@ class SeedResult:
     def write(self) -> None:
         """Write ``result.json``."""
         write_json(self.folder.result, {name: getattr(self, name) for name in _STORED_FIELDS})
+
+    @property
+    def num_rounds(self) -> int:
+        """The number of rounds in which teachers predicted, or 1 if there are no teachers."""
+        return max(1, sum(record.get("num_teachers") != 0 for record in self.rounds))
 
     @property
     def train_sizes(self) -> dict[str, int]:

@@ -191,7 +191,7 @@ def overview_rows(results: Sequence[SeedResult], summary: Summary) -> list[list[
     # On other sites' samples, a site's teacher says nothing about what that site gains.
     local = summary.row("local-only") if summary.sites else local_baseline(summary)
     rows = []
-    shared = np.mean([(len(r.rounds) or 1, *r.training_bytes) for r in results], axis=0)
+    shared = np.mean([(r.num_rounds, *r.training_bytes) for r in results], axis=0)
     for row in filter(None, (local, *summary.students, *map(summary.row, _REFERENCES))):
         cost = None  # rounds, uploaded bytes and downloaded bytes
         if seeds := baseline_histories(results, row.name):

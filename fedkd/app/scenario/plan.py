@@ -22,8 +22,10 @@ from fedkd.federation.releases import CLASS_SUMS, TOPIC_STATISTICS, WORD_ANSWERS
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.generators import GENERATORS
 from fedkd.methods import parse_methods
+from fedkd.models import is_trainable
 from fedkd.pipeline.settings import choose_generator_teacher
 
+CONSENSUS_METHODS = ("fedmd", "feddf", "ds-fl")
 TablesT = TypeVar("TablesT", bound=BaseScenario)
 
 
@@ -38,6 +40,14 @@ class _Draft(Generic[TablesT]):
     @property
     def privacy(self) -> PrivacyConfig:
         return PrivacyConfig.from_base(self.tables.privacy)
+
+    @property
+    def is_anchored(self) -> bool:
+        """Whether anchored rounds have been asked for or chosen."""
+        rounds = self.tables.rounds
+        return (
+            isinstance(rounds, RoundsConfig) and rounds.protocol == "anchored" and rounds.count > 1
+        )
 
     def set(self, key: str, value: object) -> None:
         """Set a dotted key, given by the names of its attributes."""
@@ -61,7 +71,10 @@ class _Draft(Generic[TablesT]):
         """Return the attributes that the plans of both tasks take from the finished draft."""
         tables = self.tables
         run = tables.run
-        has_rounds = tables.rounds is not None and tables.rounds.count > 1
+        rounds = RoundsConfig(count=1)  # One round uses every client and the whole transfer set.
+        if tables.rounds is not None and tables.rounds.count > 1 and not self.is_anchored:
+            count = {"count": tables.rounds.count}  # Topics have their own default.
+            rounds = RoundsConfig.from_base(tables.rounds).model_copy(update=count)
         return {
             "name": tables.name,
             "data": DataConfig.from_base(tables.data),
@@ -69,10 +82,7 @@ class _Draft(Generic[TablesT]):
             "method": tables.method,
             "aggregation": AggregationConfig.from_base(tables.aggregation),
             "privacy": self.privacy,
-            # A single round always uses every client and the whole transfer set.
-            "rounds": RoundsConfig.from_base(tables.rounds)
-            if has_rounds
-            else RoundsConfig(count=1),
+            "rounds": rounds,
             "requests": RequestSettings(
                 run.chunk_size, run.max_retries, run.timeout, run.backoff, run.baselines
             ),
@@ -97,6 +107,7 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
         server=scenario.server,
         release=scenario.release,
         sampling=_sampling(draft),
+        anchored=draft.tables.rounds if draft.is_anchored else None,
         code_version=scenario.run.code_version,
     )
 
@@ -203,7 +214,10 @@ def _choose_teachers(draft: _Draft[ClassificationTables]) -> None:
     elif transfer.use_as_teacher is None and kind.joins_teachers:
         methods = parse_methods(draft.tables.method)
         joins, reason = choose_generator_teacher(kind, methods, draft.tables.aggregation)
-        draft.choose("data.transfer.use_as_teacher", joins, reason)
+        if draft.is_anchored:  # It only matters if a client declines the rounds.
+            draft.set("data.transfer.use_as_teacher", joins)
+        else:
+            draft.choose("data.transfer.use_as_teacher", joins, reason)
 
 
 def _choose_instance_weights(draft: _Draft[ClassificationTables]) -> None:
@@ -213,6 +227,75 @@ def _choose_instance_weights(draft: _Draft[ClassificationTables]) -> None:
     if tables.data.transfer.from_ == "schema" and is_default:
         reason = "they include class counts, and rows from the schema need no statistics"
         draft.choose("aggregation.instance_weights", "none", reason, "data.transfer.from")
+
+
+def _choose_rounds(draft: _Draft[ClassificationTables]) -> None:
+    """Run anchored rounds if nothing rules them out, and else one round or those on a consensus."""
+    tables = draft.tables
+    rounds = tables.rounds
+    if rounds is not None and (rounds.count == 1 or rounds.protocol):
+        return
+    if sends_only_statistics(draft.privacy) and rounds is None:
+        return
+    obstacle = _obstacle_to_anchoring(tables)
+    if rounds is None:
+        obstacle = obstacle or _reason_for_one_round(tables)
+        if obstacle:
+            draft.choices.append(Choice("teachers", "answer one round", obstacle))
+            return
+        draft.set("rounds", RoundsConfig())
+    if obstacle:
+        draft.choose("rounds.protocol", "consensus", obstacle, "rounds.count")
+    else:
+        count = (rounds or RoundsConfig()).count
+        reason = f"up to {count} rounds can correct the student's errors"
+        draft.choose("rounds.protocol", "anchored", reason, "rounds.count")
+
+
+def _obstacle_to_anchoring(tables: ClassificationTables) -> str:
+    """Return why anchored rounds are impossible or unwanted, or ""."""
+    method = tables.method[0].name
+    if method in CONSENSUS_METHODS:
+        return f"{method!r} is published with independent teachers"
+    ruling_out = keys_ruling_out(features.ANCHORED, tables)
+    return f"`{ruling_out[0]}` rules out anchored rounds" if ruling_out else ""
+
+
+def _reason_for_one_round(tables: ClassificationTables) -> str:
+    """Return why a scenario that does not ask for rounds is better off with one, or ""."""
+    if tables.data.transfer.from_ != "synthetic":
+        return "the transfer set is not synthetic; set `rounds.count` for anchored rounds"
+    teacher = tables.teacher
+    models = {teacher.model, *(override.model for override in teacher.override if override.model)}
+    if tables.run.backend != "remote" and not any(map(is_trainable, models)):
+        return "none of them learns by gradient descent"
+    written = [f"aggregation.{key}" for key in sorted(tables.aggregation.model_fields_set)]
+    if "use_as_teacher" in tables.data.transfer.model_fields_set:
+        written.append("data.transfer.use_as_teacher")
+    written += [f"teacher.{key}" for key in ("loss", "num_subclasses") if key in teacher.settings]
+    for index, method in enumerate(parse_methods(tables.method)):
+        combines = method.requirements.predictions != "mean" and not method.requirements.follow_ups
+        if combines or method.weights != "size" or method.aggregation:
+            written.append(f"method.{index}")
+    return f"`{written[0]}` configures independent teachers" if written else ""
+
+
+def _choose_bound(draft: _Draft[ClassificationTables]) -> None:
+    """Bound anchored rounds where clients are strangers, or the user has asked for limits."""
+    tables = draft.tables
+    rounds = tables.rounds
+    if rounds is None or not draft.is_anchored:
+        return
+    if rounds.bounded is not None or draft.privacy.secure_aggregation:
+        return
+    aggregation = tables.aggregation
+    if aggregation.robust != "none" or aggregation.max_client_weight < 1:
+        draft.choose("rounds.bounded", True, "the rounds would bypass the limits in [aggregation]")
+    elif tables.run.backend == "remote":
+        draft.choose("rounds.bounded", True, "a deployed client could plant a backdoor")
+    else:
+        reason = "simulated clients are trusted; without the bound, one can plant a backdoor"
+        draft.choose("rounds.bounded", False, reason)
 
 
 def _explain_defenses(draft: _Draft[ClassificationTables]) -> None:
@@ -282,6 +365,8 @@ _CLASSIFICATION_STEPS: tuple[Callable[[_Draft[ClassificationTables]], None], ...
     _choose_transfer_set,
     _check_listed_statistics,
     _choose_mechanism,
+    _choose_rounds,
+    _choose_bound,
     _choose_teachers,
     _choose_instance_weights,
     _explain_defenses,

@@ -200,7 +200,9 @@ class ClassificationTables(BaseScenario):
 
     data: DataConfig
     clients: ClientsConfig
-    rounds: RoundsConfig | None = Field(None, description=_ROUNDS)
+    rounds: RoundsConfig | None = Field(
+        None, description="Several rounds. Without public data or DP, the default is up to five."
+    )
     aggregation: AggregationConfig = Field(
         AggregationConfig(), description="Aggregation of teacher predictions into soft labels."
     )

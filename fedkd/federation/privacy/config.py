@@ -24,6 +24,7 @@ from fedkd.federation.releases import (
     CLASS_SUMS,
     EVALUATION,
     STATISTICS,
+    VALIDATION,
     Statistic,
 )
 from fedkd.federation.releases.predictions import Probabilities
@@ -31,6 +32,7 @@ from fedkd.federation.requests import REQUESTS, RequestKind
 from fedkd.generators.base import GeneratorKind
 
 ConsentKey = Literal[
+    "allow_anchored_rounds",
     "allow_codistillation",
     "allow_pretraining",
     "allow_student_evaluation",
@@ -76,7 +78,7 @@ class StatisticSpec(ExtensibleConfig):
 
     @model_validator(mode="after")
     def _check_settings(self) -> Self:
-        if self.name in _RESERVED_NAMES:
+        if self.name in (*_RESERVED_NAMES, VALIDATION):  # Only anchored rounds can ask for that.
             raise ScenarioError("A statistic cannot be named $value.", key="name", value=self.name)
         self.resolve()
         return self
@@ -178,6 +180,12 @@ class PrivacyPolicy(BasePolicy):
         "which leaves only its own share of distributed noise. In policy.toml it defaults to "
         "`epsilon`, so relying on other clients needs a larger value. A simulation has no default.",
     )
+    allow_anchored_rounds: bool | None = Field(
+        None,
+        description="Allow training teachers from each round's student, and reporting its held-out "
+        "loss. These replies can reveal as much as model updates. Defaults to true in a simulation "
+        "and false in a deployment, where the client then answers one round.",
+    )
     allow_pretraining: bool | None = Field(
         None,
         description="Allow pretraining the teacher on the server's data "
@@ -262,11 +270,12 @@ class PrivacyPolicy(BasePolicy):
     def served_statistics(self) -> dict[str, Statistic]:
         """The statistics that a request may name.
 
-        Without a mechanism, they include the student's evaluation, which has its own opt-in. Under
-        DP it must be listed, since it takes a share of the budget.
+        Without a mechanism, they include the student's evaluation and validation, which have their
+        own opt-ins. Under DP the former must be listed, since it takes a share of the budget.
         """
         is_exact = self.mechanism.resolve().protection is None
-        implied = {EVALUATION: StatisticSpec(name=EVALUATION).resolve()} if is_exact else {}
+        names = (EVALUATION, VALIDATION) if is_exact else ()
+        implied = {name: STATISTICS.parse({"name": name}, "statistics") for name in names}
         return implied | self.released_statistics
 
     @property
@@ -356,6 +365,9 @@ class PrivacyOverride(BasePrivacyOverride):
 
     epsilon: PositiveFloat | None = Field(None, description="Privacy budget ε of these clients.")
     mechanism: MechanismSpec | None = Field(None, description="Privacy mechanism of these clients.")
+    allow_anchored_rounds: bool | None = Field(
+        None, description="Allow anchored rounds on these clients. If not, they answer one round."
+    )
     allow_pretraining: bool | None = Field(
         None, description="Allow pretraining these clients' teachers on the server's labeled data."
     )

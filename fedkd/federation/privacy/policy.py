@@ -310,6 +310,19 @@ def check_accepts(policy: PrivacyPolicy, key: ConsentKey, *, deployed: bool) -> 
         raise PolicyError("This client declines because $key is off.", key=key, value=allowed)
 
 
+def accepts_anchored_rounds(policy: PrivacyPolicy, teacher: ModelSpec, *, deployed: bool) -> bool:
+    """Return whether a client takes part in a job's anchored rounds. If not, it answers one round.
+
+    Args:
+        policy: The client's policy for the job.
+        teacher: Its model, which must learn by gradient descent.
+        deployed: Whether it is deployed, and thus has to opt in.
+    """
+    allowed = policy.allow_anchored_rounds
+    has_consent = not deployed if allowed is None else allowed
+    return has_consent and "anchor" in policy.effective_requests and is_trainable(teacher.model)
+
+
 def check_dp_consent(own: ClientPolicy, policy: PrivacyPolicy) -> None:
     """Raise :class:`PolicyError` unless a deployed client has DP, or consents to go without it.
 

@@ -47,6 +47,19 @@ class Sampling:
 
 
 @dataclass(frozen=True)
+class AnchoredRounds:
+    """The anchored rounds of a job, which a client may decline.
+
+    Attributes:
+        count: The largest number of rounds.
+        student: Model settings of the student that the server sends in each.
+    """
+
+    count: int
+    student: ModelSpec
+
+
+@dataclass(frozen=True)
 class ClientConfig:
     """Settings of one client for one run, stored in its ``client.json``.
 
@@ -72,6 +85,7 @@ class ClientConfig:
         ground_cost: Cost matrix between classes, if the teacher has a transport loss.
         instance_weights: Whether the scenario asks for open-set odds and class frequencies.
         rounds: Co-distillation settings. If None, the client does not train on a consensus.
+        anchored: The job's anchored rounds, if any.
         student: Model settings of the student that the client agrees to evaluate, if any.
         pretrain_teacher: Whether the teacher is pretrained on the server's labeled data.
         declared_samples: Training set size that is reported in place of the exact one. With
@@ -100,6 +114,7 @@ class ClientConfig:
     ground_cost: tuple[tuple[float, ...], ...] = ()
     instance_weights: bool = False
     rounds: RoundsConfig | None = None
+    anchored: AnchoredRounds | None = None
     student: ModelSpec | None = None
     pretrain_teacher: bool = False
     declared_samples: int | None = None

@@ -53,6 +53,8 @@ REQUEST_FIELDS: Mapping[str, RequestField] = {
     "first": RequestField(int, "derived", "the first sample of the previous round"),
     "last": RequestField(int, "derived", "the end of that round's samples"),
     "probs": RequestField(str, "pinned", "one consensus per round; `allow_codistillation`"),
+    # Anchored rounds. Their students arrive like the one for federated evaluation.
+    "total_samples": RequestField(int, "pinned", "one per round, and at least the client's size"),
     # Follow-up queries.
     "kind": RequestField(str, "derived", "a query of the job's methods"),
     "subclasses": RequestField(int, "derived", "as for kind"),
@@ -62,7 +64,7 @@ REQUEST_FIELDS: Mapping[str, RequestField] = {
     "name": RequestField(str, "derived", "the hash of the query and its consensus"),
     "membership": RequestField(str, "pinned", "at most three versions per query"),
     # Federated evaluation.
-    "block": RequestField(str, "pinned", "one student per run; `allow_student_evaluation`"),
+    "block": RequestField(str, "pinned", "one student per run or anchored round, with consent"),
     "size": RequestField(int, "pinned", "as for block, and bounded"),
     "sha256": RequestField(str, "derived", "the hash of the received weights"),
     "structure": RequestField(str, "derived", "the architecture of the job's student"),
@@ -94,7 +96,7 @@ TERM_SETTINGS: Mapping[str, RequestField] = {
     "total_samples": RequestField(float, "derived", "computed from the sizes"),
     "noise_multiplier": RequestField(float, "derived", "at least what the client's budget needs"),
     "transfer_id": RequestField(str, "derived", "the fingerprint of the client's own draw"),
-    "consensus": RequestField(str, "derived", "the hash of the soft labels that it trained on"),
+    "consensus": RequestField(str, "derived", "the hash of what the teacher learned from"),
 }
 """The same for the ``settings`` in the terms of a secure aggregation."""
 

@@ -7,7 +7,13 @@ from typing import ClassVar
 
 from fedkd.errors import ReleaseError
 from fedkd.federation.protocol.fields import REFUSED, REFUSED_CODE, REFUSED_KEY
-from fedkd.federation.releases.base import ANY_PROTECTION, WITHOUT_DP, Declaration, Protection
+from fedkd.federation.releases.base import (
+    ANY_PROTECTION,
+    WITHOUT_DP,
+    WITHOUT_MECHANISM,
+    Declaration,
+    Protection,
+)
 from fedkd.federation.releases.predictions import Embeddings, Probabilities
 
 SCORES = ("accuracy", "nll")
@@ -43,7 +49,7 @@ class Description(ScalarReply):
     protected_by = ANY_PROTECTION
     public_fields = frozenset(
         {"client", "num_samples", "label_id", "teacher"}
-        | {"pretrains", "noise_multiplier", "sends_statistics"}
+        | {"pretrains", "noise_multiplier", "sends_statistics", "anchoring"}
     )
 
 
@@ -100,6 +106,14 @@ class StudentReceipt(ScalarReply):
     reveals = "number of bytes of student weights received"
     protected_by = ANY_PROTECTION
     public_fields = frozenset({"bytes"})
+
+
+class AnchoredReceipt(ScalarReply):
+    """Confirms a chunk of a round's student, or that a teacher has been trained from it."""
+
+    reveals = "number of bytes of a round's student received, or of queries predicted"
+    protected_by = WITHOUT_MECHANISM
+    public_fields = frozenset({"bytes", "num_samples"})
 
 
 class PublicKeys(ScalarReply):

@@ -19,6 +19,7 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd._utils.fixed_point import FIXED_POINT_NORM, scale_to_norm
+from fedkd.calibration.validation import ValidationSums
 from fedkd.config import BaseConfig
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.storage import fingerprint
@@ -75,6 +76,7 @@ class PrivateData:
             protect the values. By default, it has a random key.
         predictions: Only for the student's evaluation, which is on the test set: its
             probabilities, shape (num_samples, num_classes).
+        validation: Only for the validation of a round's student: its sums.
         topic_teacher: The topic model of a client that has one.
     """
 
@@ -86,6 +88,7 @@ class PrivateData:
     groups: Sequence[str] = ()
     perturbation: Perturbation | None = field(default_factory=Perturbation)
     predictions: Float64Array | None = None
+    validation: ValidationSums | None = None
     topic_teacher: TopicTeacher | None = None
 
 

@@ -235,12 +235,20 @@ def predict_proba(
     classifier: Classifier, samples: ModelInputs | Sequence[Any], batch_size: int | None = None
 ) -> Float64Array:
     """Return float64 class probabilities, shape (num_samples, num_classes)."""
+    logits = predict_logits(classifier, samples, batch_size)
+    return torch.softmax(torch.from_numpy(logits), dim=-1).numpy()
+
+
+def predict_logits(
+    classifier: Classifier, samples: ModelInputs | Sequence[Any], batch_size: int | None = None
+) -> Float64Array:
+    """Return float64 logits, shape (num_samples, num_classes)."""
     inputs = as_inputs(classifier, samples)
     logits = np.empty((len(inputs), classifier.num_classes))
     with evaluating(classifier) as size, autocast(classifier):
         batches = eval_batches(np.arange(len(inputs)), inputs.lengths, batch_size or size)
         collect_rows(((b, classifier.logits(inputs, b)) for b in prefetch(inputs, batches)), logits)
-    return torch.softmax(torch.from_numpy(logits), dim=-1).numpy()
+    return logits
 
 
 @contextmanager

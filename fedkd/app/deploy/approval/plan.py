@@ -237,7 +237,7 @@ class JobPlan:
             raise DataError(message, value=count, code="missing_peer_keys", hint=hint)
         if secure:
             plan_tolerance(self.requested, count).check(self.policy, count)
-        if secure and self.scenario.rounds and self.scenario.rounds.count > 1:
+        if secure and self.scenario.plan.rounds.count > 1:
             # An unchanged teacher would cancel between two sums, so this client could not decline.
             policies.check_accepts(self.policy, "allow_codistillation", deployed=True)
             if not is_trainable(settings.teacher.model):

@@ -133,7 +133,8 @@ class Settings:
         methods: The classification methods; none for topic models.
         aggregation: The ``[aggregation]`` table.
         privacy: The ``[privacy]`` table, or its defaults.
-        rounds: The ``[rounds]`` table if there are several rounds, else None.
+        rounds: The ``[rounds]`` table if there are several rounds on a consensus, else None.
+        anchored: The same for anchored rounds.
     """
 
     def __init__(self, scenario: BaseScenario, deployed: bool) -> None:
@@ -145,7 +146,10 @@ class Settings:
         self.methods = parse_methods(scenario.method) if is_classification else ()
         self.aggregation = AggregationConfig.from_base(scenario.aggregation)
         self.privacy = PrivacyConfig.from_base(scenario.privacy)
-        self.rounds = scenario.rounds if scenario.rounds and scenario.rounds.count > 1 else None
+        rounds = scenario.rounds if scenario.rounds and scenario.rounds.count > 1 else None
+        is_anchored = self.get("rounds.protocol") == "anchored"
+        self.rounds = None if is_anchored else rounds
+        self.anchored = rounds if is_anchored else None
 
     def uses(self, feature: Feature) -> tuple[Use, ...]:
         """Return the settings that turn a feature on, which is off if there are none."""

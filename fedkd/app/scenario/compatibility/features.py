@@ -46,7 +46,8 @@ def _has_synthetic_features(settings: Settings) -> bool:
 
 def _num_sampled(settings: Settings) -> int:
     count = settings.scenario.clients.count
-    return settings.rounds.num_sampled(count) if settings.rounds else count
+    rounds = settings.scenario.rounds
+    return rounds.num_sampled(count) if rounds and rounds.count > 1 else count
 
 
 def _is_local_only(model: str) -> bool:
@@ -92,7 +93,8 @@ SECURE_PREDICTIONS = Feature(
     keys("privacy.secure_aggregation", given=lambda s: not sends_only_statistics(s.privacy)),
 )
 SECURE_ROUNDS = Feature(
-    "secure aggregation over several rounds", keys("privacy.secure_aggregation", given=_has_rounds)
+    "secure aggregation over consensus rounds",
+    keys("privacy.secure_aggregation", given=_has_rounds),
 )
 NO_TEACHERS = Feature("statistics in place of teachers", finders.without_teachers)
 STATISTICS = Feature("additive statistics", tables("privacy.statistics"))
@@ -198,8 +200,19 @@ WEIGHT_CAP = Feature(
 )
 
 # Rounds
+ANCHORED = Feature(
+    "anchored rounds",
+    keys("rounds.protocol", given=lambda settings: settings.anchored),
+    remedy="Remove it, or set `rounds.count = 1`.",
+)
+ANY_MECHANISM = Feature("a privacy mechanism", mechanisms(lambda mechanism: mechanism.protection))
+CONSENSUS_OPTIONS = Feature("options of consensus rounds", finders.consensus_options)
+COARSE_ENCODING = Feature(
+    "8-bit probabilities", keys("release.encoding", where=lambda name: name in ("uint8", "top-k"))
+)
+BOUNDED_ROUNDS = Feature("a strict bound on anchored rounds", keys("rounds.bounded"))
 ROUNDS = Feature(
-    "several rounds",
+    "consensus rounds",
     keys("rounds.count", given=_has_rounds),
     release=CodistillationMetrics,
     remedy="Set it to 1.",

@@ -141,6 +141,14 @@ def unprotected_statistics(settings: Settings) -> Iterator[Use]:
         yield from mechanisms(is_unlisted, if_needed=True)(settings)
 
 
+def consensus_options(settings: Settings) -> Iterator[Use]:
+    """Find the keys in ``[rounds]`` that only apply to a consensus."""
+    rounds = settings.scenario.rounds
+    written = rounds.model_dump(exclude_unset=True, exclude_none=True) if rounds else {}
+    shared = ("count", "protocol", "bounded", "clients_per_round", "client_fraction")
+    yield from (Use(f"rounds.{key}", value) for key, value in written.items() if key not in shared)
+
+
 def deployment(settings: Settings) -> Iterator[Use]:
     """Find whether the clients are deployed, which no key has to say."""
     if settings.deployed:

@@ -58,7 +58,7 @@ _PRIVACY = (
         "Set it to 'tuned'.",
     ),
     Rule(f.PERSON_LEVEL_DP, f.NO_GROUPS, "nothing says which records belong to one person"),
-    Rule(f.CLIENT_SAMPLING, f.SECURE_ROUNDS, "sums over different clients can be subtracted"),
+    Rule(f.CLIENT_SAMPLING, f.SECURE_AGGREGATION, "sums over different clients can be subtracted"),
     Rule(f.DECLINED_CODISTILLATION, f.SECURE_ROUNDS, _CANCELS),
     Rule(f.UNTRAINABLE_TEACHER, f.SECURE_ROUNDS, _CANCELS),
     Rule(f.TRAINING_MECHANISM, f.PRETRAINED_TEACHERS, "it has no training to make private"),
@@ -117,6 +117,18 @@ _TRAINING = (
         "clients cannot rebuild it from its weights",
         "Use a model such as 'bow' or 'mlp', or set `clients.evaluate_student = false`.",
     ),
+)
+
+_ANCHORED = (
+    Rule(f.ANCHORED, f.ANY_MECHANISM, "no mechanism protects their teachers and validation"),
+    Rule(f.ANCHORED, f.NO_TEACHERS, "the clients then train no teachers"),
+    Rule(f.ANCHORED, f.LOCAL_STUDENT, "clients cannot rebuild it from its weights"),
+    Rule(f.ANCHORED, f.LABEL_SETS, "teachers start from the student, with its classes"),
+    Rule(f.ANCHORED, f.SERVER_DATA, "the rounds would unlearn it"),
+    Rule(f.ANCHORED, f.COARSE_ENCODING, "the teachers' changes would be rounded away"),
+    Rule(f.ANCHORED, f.CONSENSUS_OPTIONS, "they have their own schedule and validation"),
+    Rule(f.BOUNDED_ROUNDS, f.ROUNDS, "only anchored teachers have a change to bound"),
+    Rule(f.BOUNDED_ROUNDS, f.SECURE_AGGREGATION, "no bound can be enforced inside a sum"),
 )
 
 _SAME_CLASSES = "that needs the same classes on all clients"
@@ -229,4 +241,4 @@ _DEPLOYMENT = (
     ),
 )
 
-RULES = (*_DERIVED, *_PRIVACY, *_TRAINING, *_DATA, *_SAMPLED, *_TOPICS, *_DEPLOYMENT)
+RULES = (*_DERIVED, *_PRIVACY, *_TRAINING, *_ANCHORED, *_DATA, *_SAMPLED, *_TOPICS, *_DEPLOYMENT)

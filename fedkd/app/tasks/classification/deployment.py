@@ -302,7 +302,7 @@ def server_setup(scenario: Scenario, seed: int) -> ClassifierServerSetup:
     sampling = scenario.plan.sampling
     if sampling:
         transfer = Samples.of(Template.of(transfer.inputs).placeholders(sampling.num_samples))
-    check_samples_per_round(scenario.rounds, len(transfer))
+    check_samples_per_round(scenario.plan.rounds, len(transfer))
     check_held_out(scenario, len(transfer))
     public = PublicSets(*classes, transfer, test, (*warnings, *schema_warnings(scenario)))
     public = replace(public, is_sampled=sampling is not None)

@@ -276,6 +276,8 @@ def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:
     optional: tuple[RequestKind, ...] = ("predict_test", "evaluate")  # for baselines
     if not scenario.plan.has_teachers:  # There is no teacher to compare with.
         optional = ()
+    if scenario.plan.anchored:
+        optional = (*optional, "anchor", "statistic")
     if scenario.plan.clients.evaluate_student:
         optional = (*optional, "send_student", "evaluate")
         if EVALUATION in policy.served_statistics:
@@ -289,7 +291,7 @@ def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[Re
     has_teachers = scenario.plan.has_teachers
     if has_teachers:
         kinds["train"] = "every scenario"
-    if scenario.rounds is not None and scenario.rounds.count > 1:
+    if scenario.plan.rounds.count > 1:
         kinds["codistill"] = "[rounds]"
     if scenario.plan.privacy.secure_aggregation:
         secure: tuple[RequestKind, ...] = (

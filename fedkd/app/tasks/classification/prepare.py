@@ -133,7 +133,7 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
     methods = parse_methods(scenario.method)
     federation = _load_federation(scenario, seed)
     check_held_out(scenario, len(federation.transfer))
-    check_samples_per_round(scenario.rounds, len(federation.transfer))
+    check_samples_per_round(scenario.plan.rounds, len(federation.transfer))
     datasets = [federation.transfer, *(p.train for p in federation.clients)]
     datasets += [client.test for client in federation.clients]
     if federation.server is not None:

@@ -6,9 +6,9 @@ from fedkd.errors import DataError
 from fedkd.federation.rounds import RoundsConfig
 
 
-def check_samples_per_round(rounds: RoundsConfig | None, num_transfer: int) -> None:
+def check_samples_per_round(rounds: RoundsConfig, num_transfer: int) -> None:
     """Raise :class:`DataError` if the transfer set is too small to give each round new samples."""
-    if rounds is None or rounds.samples_per_round is None:
+    if rounds.samples_per_round is None:
         return
     if rounds.count * rounds.num_queries(num_transfer) > num_transfer:
         limit = num_transfer // rounds.count

@@ -55,7 +55,7 @@ def selection_metrics(scenario: Scenario) -> dict[str, Metric]:
         metrics |= {f"server/{name}": METRIC_SPECS[name] for name in METRIC_NAMES}
     student = parse_model(scenario.student, "student")
     selects_on_server = scenario.server is not None and scenario.server.select_on_validation
-    one_shot = scenario.rounds is None or scenario.rounds.count == 1
+    one_shot = scenario.plan.rounds.count == 1 and not scenario.plan.anchored
     if student.max_steps is None and not selects_on_server and one_shot:
         metrics |= _TRANSFER_METRICS  # otherwise no transfer sample is held out from all training
     specs = METRIC_SPECS if scenario.data.has_test_set else AGREEMENT_SPECS

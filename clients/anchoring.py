@@ -1,0 +1,70 @@
+"""What a client keeps of each anchored round: one student, its validation and one teacher."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from fedkd._utils.files import read_arrays, read_json_or_none
+from fedkd.calibration.validation import ValidationSums
+from fedkd.errors import PolicyError, ReleaseError
+from fedkd.federation.protocol.fields import Fields
+from fedkd.federation.protocol.messages import ROUND
+
+from .client import Client
+from .evaluation import STUDENT_METRICS_FILE
+
+# Not below `rounds`, which a new teacher deletes: the server could then send a second student.
+ANCHORED_DIR = "anchored"
+VALIDATION_FILE = "validation.npz"
+
+
+@dataclass(frozen=True)
+class RoundState:
+    """The files of one anchored round.
+
+    Attributes:
+        client: The client.
+        index: The round, from 1. It starts from student ``index`` − 1, so the last student is
+            validated in a further round without teachers.
+    """
+
+    client: Client
+    index: int
+
+    @classmethod
+    def from_request(cls, client: Client, fields: Fields) -> RoundState:
+        """Return the round that a request names, if the job and the policy allow it.
+
+        Raises:
+            PolicyError: If the client does not take part in anchored rounds.
+            ReleaseError: If the job has no such round.
+        """
+        rounds = client.config.anchored
+        if rounds is None or not client.anchors:
+            message = "This client declines anchored rounds, or its job has none. See $key."
+            raise PolicyError(message, key="allow_anchored_rounds")
+        index = int(fields.get(ROUND, 0))
+        if not 1 <= index <= rounds.count + 1:
+            raise ReleaseError("The job has no anchored round $value.", key="round", value=index)
+        return cls(client, index)
+
+    @property
+    def folder(self) -> Path:
+        """The round's directory."""
+        return self.client.folder / ANCHORED_DIR / str(self.index)
+
+    @property
+    def student_hash(self) -> str:
+        """The hash of the round's student. Reading it raises ``ReleaseError`` if there is none."""
+        received = read_json_or_none(self.folder / STUDENT_METRICS_FILE)
+        if received is None:
+            message = "The student of round $value has not been sent."
+            raise ReleaseError(message, key="student", value=self.index)
+        return str(received["sha256"])
+
+    def validation(self, student_hash: object) -> ValidationSums:
+        """Return the sums for the round's student, or raise ``ReleaseError`` for another one."""
+        if student_hash != self.student_hash:
+            raise ReleaseError("This client received another $key in this round.", key="student")
+        return ValidationSums(**read_arrays(self.folder / VALIDATION_FILE))  # type: ignore[arg-type]

@@ -1,0 +1,182 @@
+"""A client's part in anchored rounds: validate each student, and train a teacher from it."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass, replace
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array, GenericArray, softmax
+from fedkd._utils.files import read_json, read_json_or_none, write_array, write_arrays, write_json
+from fedkd._utils.seeds import derive_seed
+from fedkd.calibration.validation import ValidationSums, held_out_losses
+from fedkd.data.types.base import Inputs
+from fedkd.errors import PolicyError, ReleaseError
+from fedkd.federation.privacy.secure_aggregation.terms import anchor_digest
+from fedkd.federation.protocol.encoding import probability_dtype
+from fedkd.federation.protocol.fields import Fields
+from fedkd.federation.protocol.messages import Metrics
+from fedkd.federation.protocol.release import Release
+from fedkd.federation.releases.predictions import Probabilities
+from fedkd.generators.perturbation import sample_weight
+from fedkd.models import Classifier, TrainableModel, parse_model
+from fedkd.models.classifier import load_classifier
+from fedkd.models.determinism import single_thread
+from fedkd.models.training.anchored import AnchoredTask
+from fedkd.models.training.trainer import predict_logits
+from fedkd.pipeline.settings import query_range
+
+from ..anchoring import VALIDATION_FILE, RoundState
+from ..client import index_people
+from .stages import cached_anchored_teacher
+from .student import STUDENT_DIR, receive_student
+
+_TEACHER_FILE = "teacher.json"
+_PROBS_FILE = "probs.npy"
+
+
+@dataclass(frozen=True)
+class AnchoredClient:
+    """The request handlers of one anchored round.
+
+    Each accepts one student and trains one teacher, so retries get the same replies.
+    """
+
+    state: RoundState
+
+    def receive_student(self, fields: Fields) -> Metrics:
+        """Store a chunk of the round's student, and validate the student after the last one."""
+        state = self.state
+        return receive_student(state.client, fields, state.folder, self._model, self._validate)
+
+    def train(self, fields: Fields) -> Metrics:
+        """Train the round's teacher and keep its predictions.
+
+        Raises:
+            PolicyError: If the round was already trained for another ``total_samples``.
+            ReleaseError: If that total is impossible, or the round has no student or no teachers.
+        """
+        state = self.state
+        client = state.client
+        assert client.config.anchored is not None
+        if state.index > client.config.anchored.count:
+            raise ReleaseError("The job has no anchored round $value.", value=state.index)
+        total = int(fields["total_samples"])
+        if total < 1:
+            raise ReleaseError(
+                "$key must be positive, not $value.", key="total_samples", value=total
+            )
+        digest = anchor_digest(state.student_hash, total)
+        file = state.folder / _TEACHER_FILE
+        if (read_json_or_none(file) or {"digest": digest})["digest"] != digest:
+            message = "This client trains only one teacher per round, so $key cannot change."
+            raise PolicyError(message, key="total_samples")
+        if not file.is_file():
+
+            def teach() -> None:
+                write_array(state.folder / _PROBS_FILE, self._teach(total).astype(np.float32))
+
+            cached_anchored_teacher(client, state.folder, _PROBS_FILE, teach, digest, state.index)
+            write_json(file, {"digest": digest})
+        return {"num_samples": len(self._rows)}
+
+    @property
+    def digest(self) -> str:
+        """The :func:`anchor_digest` of the teacher. Without one, this raises ``ReleaseError``."""
+        file = self.state.folder / _TEACHER_FILE
+        if not file.is_file():
+            message = "The teacher of round $value has not been trained."
+            raise ReleaseError(message, key="teacher", value=self.state.index)
+        return str(read_json(file)["digest"])
+
+    def release_predictions(self, fields: Fields) -> Release:
+        """Release the teacher's probabilities for a chunk of the round's queries."""
+        client = self.state.client
+        start, stop = row_range = int(fields["start"]), int(fields["stop"])
+        public_id = str(fields["transfer_id"])
+        client.check_public_set("transfer", public_id, row_range)
+        rows = self._rows
+        if not rows.start <= start < stop <= rows.stop:
+            message = f"This round's queries are samples {rows.start}–{rows.stop}, not $value."
+            raise ReleaseError(message, key="row_range", value=row_range)
+        origin = self.digest
+        probs = self._probabilities()[start - rows.start : stop - rows.start]
+        return Release(
+            Probabilities.kind,
+            {"probs": probs.astype(probability_dtype(client.config.encoding))},
+            transfer_id=public_id,
+            label_id=client.label_id,
+            row_range=row_range,
+            mechanism=f"anchored teacher of round {self.state.index}",
+            origin=origin,
+        )
+
+    def _probabilities(self) -> GenericArray:
+        """Return the stored predictions, shape (num_queries, num_classes)."""
+        probs: GenericArray = np.load(self.state.folder / _PROBS_FILE, allow_pickle=False)
+        return probs
+
+    @property
+    def _model(self) -> TrainableModel:
+        rounds = self.state.client.config.anchored
+        assert rounds is not None
+        return parse_model(rounds.student, "student")
+
+    @property
+    def _rows(self) -> range:
+        return query_range(self.state.index, len(self.state.client.public_inputs("transfer")))
+
+    @property
+    def _queries(self) -> Inputs:
+        return self.state.client.public_inputs("transfer")[self._rows.start : self._rows.stop]
+
+    def _load_student(self, index: int) -> Classifier:
+        folder = replace(self.state, index=index).folder / STUDENT_DIR
+        return load_classifier(folder, self.state.client.cache_dir)
+
+    @single_thread()
+    def _validate(self) -> dict[str, object]:
+        """Save the sums now, so that a request for them runs no model."""
+        state = self.state
+        client = state.client
+        if state.index > 1:
+            _ = replace(state, index=1).student_hash  # Blends need student 0.
+        train, held_out = client.anchored_data(self._model)
+        inputs = train["inputs"].concat([held_out["inputs"]])
+        students = map(self._load_student, (state.index, 1))
+        # A visible failure could reveal the presence of a sample on which a student overflows.
+        logits = np.stack([predict_logits(student, inputs) for student in students])
+        logits = np.nan_to_num(logits, nan=0, posinf=0, neginf=0)
+        on_train, (current, first) = np.split(logits, [len(train["label"])], axis=1)
+        perturbation = client.perturbation
+        assert perturbation is not None, "a client with DP declines anchored rounds"
+        people = index_people(train)
+        sums = ValidationSums(
+            count=np.array([float(len(current))]),
+            losses=held_out_losses(current, first, np.array(held_out["label"], np.int64)),
+            observed=perturbation.class_sizes(np.array(train["label"]), people, logits.shape[2]),
+            expected=sample_weight(people) * softmax(on_train).sum(axis=1),
+        )
+        write_arrays(state.folder / VALIDATION_FILE, asdict(sums))
+        return {}
+
+    @single_thread()
+    def _teach(self, total_samples: int) -> Float64Array:
+        state = self.state
+        client = state.client
+        config = client.config
+        settings = parse_model(config.teacher, "teacher")
+        student = self._load_student(state.index)
+        train, _ = client.anchored_data(settings)
+        task = AnchoredTask(
+            self._queries,
+            train["inputs"],
+            np.array(train["label"], np.int64),
+            share=min(1.0, (client.num_teacher_samples or 1) / total_samples),
+            seed=derive_seed(config.seed, config.name, state.index, "anchored teacher"),
+        )
+        if client.starts_from_student:
+            return task.teach_from_student(student, settings)
+        own, _ = client.anchored_data(self._model)
+        offsets = [predict_logits(student, inputs) for inputs in (task.queries, own["inputs"])]
+        return task.teach_correction(np.concatenate(offsets), settings, client.cache_dir)

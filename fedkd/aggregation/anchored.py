@@ -1,0 +1,70 @@
+"""Combine anchored teachers: add up how each one changed the student's probabilities.
+
+An anchored teacher (:mod:`fedkd.models.training.anchored`) departs from the student f by about its
+client's share of a Newton step on the pooled loss. The changes p_k − f therefore cancel exactly
+where the pooled gradient is zero, whatever the partition. Compare DANE (Shamir et al., 2014) and
+federated functional gradient boosting (Shen et al., 2022).
+
+All probabilities here are at the temperature :data:`ANCHOR_TEMPERATURE`.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array, FloatArray
+
+ANCHOR_TEMPERATURE = 2.0
+STEP_SIZE = 0.5
+MIN_RATIO = 0.2  # of a target to the student's probability, since a sum can be negative
+# The strict bound on one change, per unit of the client's share of the data.
+MAX_RATIO_PER_SHARE = 5.0
+MAX_NORM_PER_SHARE = 0.5
+_TINY = 1e-300
+
+
+def anchored_targets(anchor: FloatArray, change: FloatArray) -> Float64Array:
+    """Move the student's probabilities along the sum of the teachers' changes.
+
+    Args:
+        anchor: The student's probabilities f, shape (num_samples, num_classes).
+        change: Σ_k (p_k − f), of the same shape.
+
+    Returns:
+        Probabilities of the same shape.
+
+    Example:
+        >>> anchored_targets(np.array([[0.5, 0.5]]), np.array([[0.2, -0.2]]))
+        array([[0.6, 0.4]])
+    """
+    targets = np.maximum(anchor + STEP_SIZE * change, MIN_RATIO * anchor, dtype=np.float64)
+    return np.asarray(targets / targets.sum(axis=1, keepdims=True))
+
+
+def bound_change(anchor: FloatArray, change: FloatArray, share: float) -> Float64Array:
+    """Limit what one client can do to each query, in proportion to its share of the data.
+
+    No probability moves by more than a factor of 1 + 5 ``share``, and the L1 norm of a query's
+    change is at most ``share`` / 2. That stops a backdoor, which needs a large change on a few
+    queries. It also slows honest clients down wherever the student is confidently wrong.
+
+    Args:
+        anchor: The student's probabilities f, shape (num_samples, num_classes).
+        change: The client's p − f, of the same shape.
+        share: The client's fraction of all training samples.
+
+    Returns:
+        A change of the same shape whose rows sum to 0. A small one is returned as it is.
+
+    Example:
+        >>> bound_change(np.array([[0.5, 0.5]]), np.array([[0.5, -0.5]]), share=0.1)
+        array([[ 0.025, -0.025]])
+    """
+    ratio = 1 + MAX_RATIO_PER_SHARE * share
+    clipped = np.clip(change, anchor / ratio - anchor, anchor * ratio - anchor, dtype=np.float64)
+    gains = np.maximum(clipped, 0)
+    losses = np.maximum(-clipped, 0)
+    gained = gains.sum(axis=1, keepdims=True)
+    lost = losses.sum(axis=1, keepdims=True)
+    moved = np.minimum(np.minimum(gained, lost), MAX_NORM_PER_SHARE * share / 2)
+    return np.asarray(moved * (gains / gained.clip(_TINY) - losses / lost.clip(_TINY)))

@@ -1,0 +1,130 @@
+"""Select and calibrate a student from sums over the clients' own samples.
+
+The candidates are the blends softmax(a · current + b · first) of the logits of the current student
+and of student 0. One grid of held-out losses thus gives the weight of each model and, as a + b, the
+inverse temperature. All values are additive, so that secure aggregation can sum them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, fields, replace
+
+import numpy as np
+import scipy
+
+from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array, softmax
+from fedkd.calibration.intercepts import match_prior
+
+VALIDATION_FRACTION = 0.1
+SCALES = np.linspace(0, 1.8, 13)  # the values of a and of b
+TOTAL_SCALE_STD = 0.25  # Gaussian prior that keeps a + b near 1 on small samples
+MAX_LOSS = 10.0  # in nats per sample, so that one wrong label cannot decide
+MAX_MEAN_DIFFERENCE = 1.0  # the strict bound on a client's loss, in nats per held-out sample
+
+_CURRENT, _FIRST = np.meshgrid(SCALES, SCALES, indexing="ij")
+_LOG_PRIOR = -np.square((_CURRENT + _FIRST - 1) / TOTAL_SCALE_STD) / 2
+
+
+def held_out_losses(current: FloatArray, first: FloatArray, labels: Int64Array) -> Float64Array:
+    """Return the summed cross-entropy of each blend, in nats.
+
+    Args:
+        current: The current student's logits, shape (num_samples, num_classes).
+        first: Student 0's logits, of the same shape.
+        labels: Class indices, shape (num_samples,).
+
+    Returns:
+        Losses indexed by a and b, shape (len(SCALES), len(SCALES)).
+
+    Example:
+        >>> logits = np.array([[0.0, 2.0]])
+        >>> held_out_losses(logits, logits, np.array([1]))[0, 0].round(3)  # no weight on either
+        np.float64(0.693)
+    """
+    losses = np.empty(_CURRENT.shape)
+    rows = np.arange(len(labels))
+    for index in np.ndindex(losses.shape):
+        blend = _CURRENT[index] * current + _FIRST[index] * first
+        log_probs = scipy.special.log_softmax(blend, axis=1)[rows, labels]
+        losses[index] = np.minimum(-log_probs, MAX_LOSS).sum()
+    return losses
+
+
+@dataclass(frozen=True)
+class ValidationSums:
+    """What one or more clients report about a student.
+
+    Attributes:
+        count: The number of held-out samples, shape (1,).
+        losses: The result of :func:`held_out_losses` on them.
+        observed: The class sizes of the training samples, with noise, shape (num_classes,).
+        expected: The sums of the current student's and of student 0's probabilities over these
+            samples, shape (2, num_classes).
+    """
+
+    count: Float64Array
+    losses: Float64Array
+    observed: Float64Array
+    expected: Float64Array
+
+    @classmethod
+    def total(cls, parts: Iterable[ValidationSums]) -> ValidationSums:
+        """Add up the sums of at least one client."""
+        listed = list(parts)
+        names = [field.name for field in fields(cls)]
+        return cls(*(np.sum([getattr(part, name) for part in listed], axis=0) for name in names))
+
+    def bounded(self, first: ValidationSums) -> ValidationSums:
+        """Limit how strongly one client can favor or oppose a blend.
+
+        Args:
+            first: The same client's sums for student 0, from which the losses may differ by
+                ``MAX_MEAN_DIFFERENCE`` per sample.
+        """
+        reference = first.losses[np.abs(SCALES - 1).argmin(), 0]
+        limit = MAX_MEAN_DIFFERENCE * self.count
+        return replace(self, losses=self.losses.clip(reference - limit, reference + limit))
+
+    @property
+    def loss(self) -> float:
+        """The negative log marginal likelihood of the blends per held-out sample, in nats.
+
+        Unlike the grid's minimum, it does not reward a student for giving more blends to try.
+        """
+        evidence = scipy.special.logsumexp(_LOG_PRIOR - self.losses)
+        return float((scipy.special.logsumexp(_LOG_PRIOR) - evidence) / max(self.count.item(), 1))
+
+    @property
+    def scales(self) -> tuple[float, float]:
+        """The posterior means of a and b, which are steadier than the best point of the grid."""
+        posterior = scipy.special.softmax(_LOG_PRIOR - self.losses)
+        return float((posterior * _CURRENT).sum()), float((posterior * _FIRST).sum())
+
+    def blend(self, current: FloatArray, first: FloatArray) -> Float64Array:
+        """Return the selected logits from both students', each (num_samples, num_classes)."""
+        a, b = self.scales
+        return np.asarray(a * current + b * first, np.float64)
+
+    def intercepts(self, current: FloatArray, first: FloatArray, noise: float) -> Float64Array:
+        """Fit intercepts with which the blend predicts the class sizes of the clients' samples.
+
+        Queries only resemble these samples. ``expected`` shows by how much each student's mean
+        prediction differs between the two, and the blend is assumed to lie in between.
+
+        Args:
+            current: The current student's logits on queries, shape (num_samples, num_classes).
+            first: Student 0's, of the same shape.
+            noise: Standard deviation of the noise in each of ``observed``.
+
+        Returns:
+            Offsets for the result of :meth:`blend`, shape (num_classes,).
+        """
+        size = self.expected[0].sum()
+        on_queries = np.stack([softmax(logits).mean(axis=0) for logits in (current, first)])
+        # Half a sample keeps the ratio near 1 for a class that neither student predicts.
+        ratios = (size * on_queries + 0.5) / (self.expected + 0.5)
+        correction = np.exp(np.average(np.log(ratios), axis=0, weights=self.scales))
+        prior = np.maximum(self.observed, 0.5) * correction
+        probs = softmax(self.blend(current, first))
+        return match_prior(probs, prior, prior_variance=(noise / max(size, 1)) ** 2)

@@ -1,0 +1,79 @@
+"""The additive statistic with which clients judge the student of each anchored round."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import asdict
+from typing import ClassVar, Literal
+
+import numpy as np
+
+from fedkd._utils.arrays import AnyArray
+from fedkd.calibration.validation import MAX_LOSS, SCALES, VALIDATION_FRACTION, ValidationSums
+from fedkd.errors import ReleaseError
+from fedkd.federation.releases.base import WITHOUT_MECHANISM, Arrays, Protections
+from fedkd.federation.releases.statistic import PrivateData, Query, Shapes, Statistic
+from fedkd.generators.perturbation import COUNT_NOISE
+
+UNITS = 16  # per nat and per sample
+_MAX_HELD_OUT_FRACTION = 5 * VALIDATION_FRACTION  # People with many samples can exceed the usual.
+
+
+class StudentValidation(Statistic):
+    """The :class:`~fedkd.calibration.validation.ValidationSums` of one round's student.
+
+    Its parameter is the hash of the student's weights, so that a masked sum is over one student.
+    """
+
+    name: Literal["validation"] = "validation"
+
+    reveals: ClassVar[str] = (
+        "the summed loss of each round's student on a held-out tenth of the samples, and the "
+        "class sizes and summed predictions of the rest. A student built for the purpose can "
+        "reveal single samples"
+    )
+    exact_note = f"with noise of {COUNT_NOISE:g} people in each class size"
+    protected_by: ClassVar[Protections] = WITHOUT_MECHANISM
+    parameter_names = ("sha256",)
+
+    def shapes(self, query: Query) -> Shapes:
+        """Declare the attributes of ``ValidationSums``."""
+        return {
+            "count": (1,),
+            "losses": (len(SCALES), len(SCALES)),
+            "observed": (query.num_classes,),
+            "expected": (2, query.num_classes),
+        }
+
+    def sensitivity(self, query: Query) -> float:
+        """Return the norm per sample that the server accepts. No DP guarantee rests on it."""
+        return UNITS * math.hypot(1, MAX_LOSS * len(SCALES))
+
+    def compute(self, data: PrivateData, query: Query) -> Mapping[str, AnyArray]:
+        """Round the sums that the client computed when the student arrived."""
+        assert data.validation is not None, "clients pass their sums to this statistic"
+        sums = asdict(data.validation)
+        return {name: np.rint(UNITS * array).astype(np.int64) for name, array in sums.items()}
+
+    def check(self, arrays: Arrays, query: Query, num_samples: int) -> None:
+        """Reject sums that this many samples cannot give."""
+        sums = self.decode(arrays, self.resolution(query))
+        count = sums.count.item()
+        slack = 1 + query.num_classes * 6 * COUNT_NOISE  # for rounding and noise
+        limits = {
+            "count": count <= max(_MAX_HELD_OUT_FRACTION * num_samples, min(num_samples, slack)),
+            "losses": 0 <= sums.losses.min() <= sums.losses.max() <= MAX_LOSS * count,
+            "observed": np.abs(sums.observed).sum() <= num_samples + slack,
+            "expected": 0 <= sums.expected.min() <= sums.expected.sum() / 2 <= num_samples + slack,
+        }
+        for name, is_possible in limits.items():
+            if not is_possible:
+                message = "$key is impossible for the client's number of samples."
+                raise ReleaseError(message, key=name, code="impossible_sums")
+
+    @staticmethod
+    def decode(arrays: Mapping[str, AnyArray], resolution: int = 1) -> ValidationSums:
+        """Convert computed arrays, or sent ones with their ``resolution``, to nats and samples."""
+        divisor = float(UNITS * resolution)
+        return ValidationSums(**{name: array / divisor for name, array in arrays.items()})

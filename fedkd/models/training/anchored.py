@@ -1,0 +1,214 @@
+"""Train an anchored teacher, which learns what the student gets wrong on one client's data.
+
+With the student's probabilities f at the temperature T, and the client's share s of all training
+samples, the teacher minimizes::
+
+    T² · mean over queries of CE(f, teacher at T)  +  3 s · mean over its own samples of CE
+
+The first term, the anchor, stands in for the other clients' data. See
+:mod:`fedkd.aggregation.anchored` for how the server combines the teachers.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from fedkd._utils.arrays import Float64Array, Int64Array, softmax
+from fedkd._utils.progress import track
+from fedkd._utils.seeds import derive_seed, make_rng
+from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.embedded import Embedded
+from fedkd.models.base import Classifier, ModelConfig, TrainableModel
+from fedkd.models.determinism import fork_rng
+from fedkd.models.head import output_layer
+from fedkd.models.inputs import ModelInputs, Subset, take_rows
+from fedkd.models.runtime import module_device, use_hardware
+from fedkd.models.shallow import ShallowModel
+from fedkd.models.training.linear import fit_linear
+from fedkd.models.training.minibatches import MinibatchLoop, training_step
+from fedkd.models.training.trainer import LossFunction, predict_logits
+
+PRIVATE_WEIGHT = 3.0
+PRIVATE_BATCH_FRACTION = 0.25
+NUM_STEPS = 120
+WARMUP_STEPS = 5  # The first steps of Adam move every weight, and the server sums all such errors.
+_OPTIMIZER_KEYS = {*TrainableModel.model_fields, "solver", "l2_strength"} - {"model"}
+
+
+def has_same_architecture(teacher: ModelConfig, student: ModelConfig) -> bool:
+    """Return whether a teacher can start from the student's weights.
+
+    >>> from fedkd.models.tabular.mlp import MLP
+    >>> [has_same_architecture(m, MLP()) for m in (MLP(epochs=5), MLP(hidden_sizes=()))]
+    [True, False]
+    """
+    first, second = (model.model_dump(exclude=_OPTIMIZER_KEYS) for model in (teacher, student))
+    return first == second
+
+
+@dataclass(frozen=True)
+class AnchoredTask:
+    """What a client's teacher learns from in one round.
+
+    Attributes:
+        queries: The round's queries.
+        private: The client's training samples, without rare features.
+        labels: Their class indices, shape (num_samples,).
+        share: The client's fraction of the training samples of all clients in the round.
+        seed: Seed for batches, dropout and any new weights.
+    """
+
+    queries: Inputs
+    private: Inputs
+    labels: Int64Array
+    share: float
+    seed: int
+
+    def teach_from_student(self, student: Classifier, settings: TrainableModel) -> Float64Array:
+        """Continue training the student in place, and return its new probabilities.
+
+        Args:
+            student: The current student, which becomes the teacher.
+            settings: The teacher's hyperparameters.
+
+        Returns:
+            Probabilities at ``ANCHOR_TEMPERATURE``, shape (num_queries, num_classes).
+        """
+        inputs = self._featurize(student)
+        anchor = predict_logits(student, self._queries(inputs))
+        self._fit(student, inputs, settings, anchor, offsets=None)
+        return softmax(predict_logits(student, self._queries(inputs)), ANCHOR_TEMPERATURE)
+
+    def teach_correction(
+        self, offsets: Float64Array, settings: TrainableModel, cache_dir: Path | None = None
+    ) -> Float64Array:
+        """Train a model of another architecture, whose logits are added to the student's.
+
+        Imitating the student instead would make errors, which the server's sum would multiply.
+
+        Args:
+            offsets: The student's logits on the queries and then on the private samples, shape
+                (num_queries + num_samples, num_classes).
+            settings: The teacher's model type and hyperparameters.
+            cache_dir: Directory for the features of frozen encoders.
+
+        Returns:
+            The same as :meth:`teach_from_student`.
+        """
+        is_embedded = isinstance(self.queries, Embedded)
+        correction = settings.build(
+            offsets.shape[1],
+            seed=self.seed,
+            public_inputs=self.queries,
+            fit_inputs=self.private if is_embedded else self.queries.concat([self.private]),
+            cache_dir=cache_dir,
+        )
+        layer = output_layer(correction.module)
+        for weight in () if layer is None else layer.parameters():
+            weight.detach().zero_()
+        inputs = self._featurize(correction)
+        anchor = offsets[: len(self.queries)]
+        self._fit(correction, inputs, settings, anchor, offsets)
+        change = predict_logits(correction, self._queries(inputs))
+        return softmax(anchor + change, ANCHOR_TEMPERATURE)
+
+    def _featurize(self, model: Classifier) -> ModelInputs:
+        """Return the model's inputs for the queries and then the private samples."""
+        private = self.private
+        if isinstance(self.queries, Embedded):
+            private = Embedded(model.featurize(private).values)
+        inputs: ModelInputs = model.featurize(self.queries.concat([private]))
+        return inputs
+
+    def _queries(self, inputs: ModelInputs) -> ModelInputs:
+        return Subset(inputs, np.arange(len(self.queries)))
+
+    def _fit(
+        self,
+        model: Classifier,
+        inputs: ModelInputs,
+        settings: TrainableModel,
+        anchor: Float64Array,
+        offsets: Float64Array | None,
+    ) -> None:
+        def loss(private_fraction: float) -> LossFunction:
+            return self._loss(anchor, offsets, private_fraction)
+
+        dropout_seed = derive_seed(self.seed, "", 0, "dropout")
+        device = module_device(model.module)
+        with use_hardware(model.module, "model.batch_size"), fork_rng(dropout_seed, device):
+            if not self._fit_linear(model, inputs, settings, loss):
+                self._fit_minibatches(model, inputs, settings.with_sgd(), loss)
+
+    def _loss(
+        self, anchor: Float64Array, offsets: Float64Array | None, private_fraction: float
+    ) -> LossFunction:
+        """Return the objective for batches in which this fraction of the samples is private."""
+        counts = len(self.queries), len(self.labels)
+        one_hot = np.equal.outer(self.labels, np.arange(anchor.shape[1]))
+        targets = np.concatenate([softmax(anchor, ANCHOR_TEMPERATURE), one_hot])
+        anchor_weight = ANCHOR_TEMPERATURE**2 / (1 - private_fraction)
+        private_weight = PRIVATE_WEIGHT * self.share / private_fraction
+        targets *= np.repeat([anchor_weight, private_weight], counts)[:, None]
+        temperatures = np.repeat([ANCHOR_TEMPERATURE, 1.0], counts)[:, None]
+        weighted, divisors = (torch.from_numpy(array).float() for array in (targets, temperatures))
+        base = None if offsets is None else torch.from_numpy(offsets).float()
+
+        def loss(logits: Tensor, indices: Tensor) -> Tensor:
+            if base is not None:
+                logits = logits + take_rows(base, indices, logits.device)
+            logits = logits / take_rows(divisors, indices, logits.device)
+            return functional.cross_entropy(logits, take_rows(weighted, indices, logits.device))
+
+        return loss
+
+    def _fit_linear(
+        self,
+        model: Classifier,
+        inputs: ModelInputs,
+        settings: TrainableModel,
+        loss: Callable[[float], LossFunction],
+    ) -> bool:
+        """Fit a linear model with L-BFGS, or return False if that does not apply."""
+        if not (isinstance(settings, ShallowModel) and settings.uses_lbfgs):
+            return False
+        # The penalty pulls toward the student, as strongly as pooled training would toward zero.
+        l2_strength = settings.l2_strength * len(inputs) * self.share / len(self.labels)
+        short = settings if settings.max_steps else settings.with_steps(NUM_STEPS)
+        short = short.model_copy(update={"l2_strength": l2_strength})
+        full_batch = loss(len(self.labels) / len(inputs))
+        rows = np.arange(len(inputs))
+        with torch.autocast("cpu", enabled=False):  # a line search needs precise losses
+            return bool(fit_linear(model, inputs, full_batch, rows, short, val_loss_fn=float))
+
+    def _fit_minibatches(
+        self,
+        model: Classifier,
+        inputs: ModelInputs,
+        settings: TrainableModel,
+        loss: Callable[[float], LossFunction],
+    ) -> None:
+        """Take steps on batches that always mix queries and private samples in one proportion."""
+        num_private = math.ceil(PRIVATE_BATCH_FRACTION * settings.batch_size)
+        num_queries = max(1, settings.batch_size - num_private)
+        mixed = loss(num_private / (num_private + num_queries))
+        optimizer = MinibatchLoop(model, inputs, mixed, settings, np.arange(len(inputs))).optimizer
+        rng = make_rng(self.seed, "", 0, "batches")
+        model.module.train()
+        num_steps = settings.max_steps or NUM_STEPS
+        for step in track(range(num_steps), "anchored teacher"):
+            warmup = min(1, (step + 1) / WARMUP_STEPS)
+            optimizer.scale_lr(warmup * (1 + math.cos(math.pi * step / num_steps)) / 2)
+            queries = rng.integers(len(self.queries), size=num_queries)
+            private = rng.integers(len(self.queries), len(inputs), size=num_private)
+            batch = np.concatenate([queries, private])
+            training_step(model, inputs, mixed, batch, optimizer, step_config=settings.step_config)

@@ -1,0 +1,195 @@
+"""The server's side of anchored rounds: send students, and collect and store the replies.
+
+Each step is stored when it ends, with the clients that completed it. A resumed run therefore asks
+for nothing twice, and trains the same students.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass, fields, replace
+
+import numpy as np
+
+from fedkd._utils.files import hash_file, read_arrays, read_json, write_arrays, write_json
+from fedkd.calibration.validation import ValidationSums
+from fedkd.errors import Notice, PolicyError, QuorumError
+from fedkd.federation.privacy.secure_aggregation.fixed_point import fixed_point_scale
+from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
+from fedkd.federation.privacy.secure_aggregation.terms import anchor_digest
+from fedkd.federation.protocol.encoding import probability_dtype
+from fedkd.federation.protocol.fields import Scalar
+from fedkd.federation.releases.statistic import Query
+from fedkd.federation.releases.validation import StudentValidation
+from fedkd.federation.run_directory import ROUNDS_DIR, RunDirectory
+from fedkd.models.serialization import WEIGHTS_FILE
+from fedkd.pipeline.rounds import Reply, Roster, RoundStudent, Validation
+
+from ..protocol import accept_metrics, collect_chunks, discover_clients
+from ..requests import Request
+from ..secure_aggregation import SecureAggregationServer
+from ..statistics import collect
+from ..task import RunContext
+from .client_evaluation import optional_statistic_context, send_student
+from .protocol import ProtocolSettings
+from .secure_aggregation import eligible_members, store_aggregate
+from .store import PredictionStore
+
+_ROSTER_FILE = "roster.json"
+
+
+def read_roster(context: RunContext) -> Roster:
+    """Ask the clients whether they accept anchored rounds, or recall their answers.
+
+    Under secure aggregation either all do or none, since sums over other clients can be subtracted.
+
+    Raises:
+        QuorumError: If too few clients describe themselves.
+    """
+    file = context.folder.root / ROUNDS_DIR / _ROSTER_FILE
+    if not file.is_file():
+        dispatcher = context.dispatcher
+        sizes = discover_clients(dispatcher, context.clients, context.quorum, context.label_id)
+        is_secure = context.plan.privacy.secure_aggregation
+        if is_secure:
+            sizes = eligible_members(context.folder, sizes)
+        others = [name for name in sizes if name not in dispatcher.anchoring]
+        if others and is_secure:
+            others = list(sizes)
+        willing = {name: size for name, size in sizes.items() if name not in others}
+        has_corrections = any(dispatcher.anchoring[name] != "student" for name in willing)
+        write_json(file, asdict(Roster(willing, others, has_corrections)))
+    return Roster(**read_json(file))
+
+
+@dataclass
+class RoundsCollector:
+    """Implements :class:`fedkd.pipeline.rounds.AnchoredCollector` with the run's clients.
+
+    Round r has the directory ``rounds/r``, and starts by validating student r − 1. A client that
+    fails is left out of that round, and asked again in the next.
+
+    Attributes:
+        context: The run.
+        settings: The public sets, and the generator that the clients need for the first student.
+        roster: The clients that accept anchored rounds.
+    """
+
+    context: RunContext
+    settings: ProtocolSettings
+    roster: Roster
+
+    def __post_init__(self) -> None:
+        self._student_hash = ""
+
+    def validate(self, index: int, student: RoundStudent) -> Validation:
+        """Send student ``index`` to the clients, and return the sums of those that reply."""
+        folder = self.context.folder.at_round(index + 1)
+        self._student_hash = hash_file(student.folder / WEIGHTS_FILE)
+        if not folder.validation.is_file():
+            sums: Validation = {}
+            with self._requesting(folder, "validation"):
+                sums = self._collect_validation(student, is_first=not index)
+            names = [field.name for field in fields(ValidationSums)]
+            stacked = {name: np.array([getattr(s, name) for s in sums.values()]) for name in names}
+            write_arrays(folder.validation, {"clients": np.array(list(sums), str), **stacked})
+        arrays = dict(read_arrays(folder.validation))
+        return {
+            str(client): ValidationSums(**{name: array[row] for name, array in arrays.items()})
+            for row, client in enumerate(arrays.pop("clients"))
+        }
+
+    def teach(self, index: int, sizes: Mapping[str, int], rows: range) -> Iterator[Reply]:
+        """Have clients train on the student that they last received, and predict these queries."""
+        context = self.context
+        folder = context.folder.at_round(index)
+        public = replace(self.settings.transfer, query_range=(rows.start, rows.stop))
+        store, _ = replace(self.settings, transfer=public).stores(folder)
+        if not folder.checkpoint.is_file():
+            clients: list[str] = []
+            with self._requesting(folder, "anchored teachers"):
+                clients = self._collect_predictions(store, sizes)
+            write_json(folder.checkpoint, {"clients": clients})
+        clients = read_json(folder.checkpoint)["clients"]
+        dtype = probability_dtype(context.plan.release.encoding)
+        groups = {AGGREGATE_NAME: clients} if self._is_secure else {c: [c] for c in clients}
+        predictions = store.load_predictions(dict.fromkeys(groups if clients else (), 1))
+        for position, name in enumerate(predictions.clients):
+            if predictions.mask is None or predictions.mask[position].all():
+                yield Reply(groups[name], predictions.read(position, slice(0, len(rows))), dtype)
+
+    def warn(self, notice: Notice) -> None:
+        """Record a warning in the run directory."""
+        self.context.folder.warn(notice)
+
+    @property
+    def _is_secure(self) -> bool:
+        return self.context.plan.privacy.secure_aggregation
+
+    @contextmanager
+    def _requesting(self, folder: RunDirectory, stage: str) -> Iterator[None]:
+        """Tag requests with their round. Too few replies end the rounds, and never the run."""
+        context = self.context
+        dispatcher = context.dispatcher
+        try:
+            if not dispatcher.nodes:  # A resumed run may not have contacted any client yet.
+                discover_clients(dispatcher, context.clients, 1, context.label_id)
+            dispatcher.folder = folder
+            with folder.stage(stage):
+                yield
+        except (PolicyError, QuorumError) as error:
+            text = f"Round {folder.round} has no {stage}. {error}"
+            self.warn(Notice(text, code="round_failed", round=folder.round))
+        finally:
+            dispatcher.folder = context.folder
+
+    def _require(self, completed: Sequence[str]) -> None:
+        """Stop before a secure sum that would lack one of the job's clients."""
+        if self._is_secure:
+            eligible_members(self.context.folder, dict.fromkeys(completed, 0))
+
+    def _collect_validation(self, student: RoundStudent, *, is_first: bool) -> Validation:
+        context = optional_statistic_context(self.context)
+        sizes = self.roster.sizes
+        generator = self.settings.generator if is_first else {}
+        received = send_student(
+            context.dispatcher, student.folder, list(sizes), generator, "train.round_student"
+        )
+        self._require(received)
+        statistic = StudentValidation()
+        query = Query(len(self.settings.class_names), (), {"sha256": self._student_hash})
+        asked = {name: sizes[name] for name in received}
+        total = collect(context, statistic, query, asked, secure=self._is_secure)
+        parts = total.parts or {AGGREGATE_NAME: total.arrays}
+        return {name: statistic.decode(arrays) for name, arrays in parts.items()}
+
+    def _collect_predictions(self, store: PredictionStore, sizes: Mapping[str, int]) -> list[str]:
+        """Train the teachers, store their predictions, and return who delivered all of them."""
+        dispatcher = self.context.dispatcher
+        total = sum(sizes.values())
+        task: dict[str, Scalar] = {"total_samples": total}
+        requests = [Request(name, "train.anchored", f"anchor/{name}", task) for name in sizes]
+        title = f"round {dispatcher.folder.round}"
+        trained = dispatcher.send(requests, accept_metrics, f"{title}: training teachers")
+        self._require(trained)
+        if self._is_secure:
+            return self._sum_securely(store, trained, anchor_digest(self._student_hash, total))
+        requests = [Request(name, "query.anchored", f"predict/transfer/{name}") for name in trained]
+        collect_chunks(dispatcher, store, requests, f"{title}: predicting samples")
+        delivered = [name for name in trained if not store.missing_chunks(name)]
+        if absent := [name for name in sizes if name not in delivered]:
+            text = f"Round {dispatcher.folder.round} lacks the teachers of {', '.join(absent)}."
+            self.warn(Notice(text, code="missing_teachers", clients=absent))
+        return delivered
+
+    def _sum_securely(self, store: PredictionStore, clients: list[str], digest: str) -> list[str]:
+        context = self.context
+        terms = {"consensus": digest, "transfer_id": store.public.id}
+        server = SecureAggregationServer(
+            context.dispatcher, store.public, clients, terms, context.plan.privacy, len(clients)
+        )
+        total, survivors = server.run(store.label_id, store.num_classes + 1)
+        unit = fixed_point_scale(len(server.terms.members), "uniform")
+        store_aggregate(store, (total[:, :-1] / (unit * len(survivors))).astype(np.float32))
+        return survivors
