@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -51,7 +52,7 @@ def score(probs: FloatArray, y_true: Int64Array) -> Record:
 
 
 def score_fedkd(scenario: Scenario) -> Record:
-    """Run a scenario's only seed, and score its student and the generator's classifier."""
+    """Run a scenario's only seed, and score its student, student 0 and the statistics alone."""
     task = get_task(scenario)
     task.check(scenario)
     test = PooledData.of(scenario).test
@@ -59,10 +60,19 @@ def score_fedkd(scenario: Scenario) -> Record:
         result = read_result(run_seed(scenario, scenario.seeds[0], grid_for))
     student = task.load_student(find_student_dir(result.folder.root, None))
     statistics = result.baselines[GENERATOR_BASELINE]
-    return {
-        "student": score(student.output_probabilities(test.inputs), test.label),
-        "statistics": {name: round(statistics[name], 4) for name in ("accuracy", "nll")},
+    key, metrics = next(iter(result.methods.items()))
+    ece = {"ece": round(metrics["ece"], 4)}
+    record = {
+        "student": score(student.output_probabilities(test.inputs), test.label) | ece,
+        "statistics": _rounded(statistics),
     }
+    if result.rounds:
+        record |= {"student_0": _rounded(result.rounds[0]["students"][key])}
+    return record | {"num_rounds": result.num_rounds}
+
+
+def _rounded(metrics: Mapping[str, float]) -> Record:
+    return {name: round(metrics[name], 4) for name in ("accuracy", "nll")}
 
 
 def score_pooled(scenario: Scenario) -> Record:
