@@ -337,7 +337,8 @@ class Client:
     def _drop_rare_features(self, model: ModelConfig, data: StoredDataset) -> StoredDataset:
         groups = data.get("group", ())
         minimum = self.min_document_frequency
-        return data | {"inputs": drop_rare_features(model, data["inputs"], minimum, groups)}
+        inputs: Inputs = drop_rare_features(model, data["inputs"], minimum, groups)
+        return data | {"inputs": inputs}
 
     def _split(self, data: StoredDataset) -> tuple[StoredDataset, StoredDataset]:
         perturbation = self.perturbation

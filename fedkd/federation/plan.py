@@ -199,13 +199,15 @@ class Plan(BasePlan):
             seed: The run's seed, for sampling clients.
         """
         methods = self.methods
-        rounds = self.anchored and RoundSettings(
-            self.anchored.count,
-            bounded=bool(self.anchored.bounded),
-            starts_from_statistics=self.starts_from_statistics,
-            num_sampled=self.anchored.num_sampled(self.clients.count),
-            seed=seed,
-        )
+        rounds = None
+        if self.anchored is not None:
+            rounds = RoundSettings(
+                self.anchored.count,
+                bounded=bool(self.anchored.bounded),
+                starts_from_statistics=self.starts_from_statistics,
+                num_sampled=self.anchored.num_sampled(self.clients.count),
+                seed=seed,
+            )
         overrides = self.privacy.override
         protection: str | None = get_mechanism(self.privacy).protection
         if any(table.mechanism or (table.epsilon and not protection) for table in overrides):

@@ -87,8 +87,9 @@ class RoundsConfig(BaseRoundsConfig):
     count: PositiveInt = Field(5, description="Largest number of rounds; 1 is one-shot.")
     protocol: Literal["anchored", "consensus"] | None = Field(
         None,
-        description="How teachers learn between rounds. The default is `anchored`, unless the "
-        "first method is FedMD, FedDF or DS-FL, or another setting rules it out.",
+        description="How teachers learn between rounds. The default is `anchored` with a "
+        "synthetic transfer set, unless the first method is FedMD, FedDF or DS-FL, or another "
+        "setting rules it out.",
     )
     bounded: bool | None = Field(
         None,

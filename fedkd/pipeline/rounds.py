@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Literal, Protocol
+from typing import Protocol
 
 import numpy as np
 
@@ -116,12 +116,10 @@ class Round:
     Attributes:
         student: The student after this round.
         loss: :attr:`ValidationSums.loss`, or None if no client validated it.
-        num_teachers: The number of anchored teachers that it learned from.
     """
 
     student: RoundStudent
     loss: float | None
-    num_teachers: int = 0
 
 
 @dataclass(frozen=True)
@@ -133,13 +131,11 @@ class RoundsResult:
         best: Index of the kept student.
         soft_labels: The calibrated blend of that student and student 0 on all queries, shape
             (num_samples, num_classes).
-        stop: Why the rounds ended.
     """
 
     history: tuple[Round, ...]
     best: int
     soft_labels: Float32Array
-    stop: Literal["limit", "no-gain", "no-replies"]
 
 
 Refit = Callable[[int, Ensemble, Int64Array | None, RoundStudent | None], RoundStudent]
@@ -201,43 +197,52 @@ def run_rounds(
         refit: Trains the students.
     """
     collector = anchoring.collector
+    roster = anchoring.roster
     first = refit(0, view, None, None)
     first_sums = collector.validate(0, first)
     validations = [_bounded(first_sums, first_sums, settings)]
-    history = [Round(first, _loss(validations[0], validations[0]))]
+    history = [Round(first, _loss(validations[0], roster=validations[0]))]
     best = 0
-    stop: Literal["limit", "no-gain", "no-replies"] = "limit"
     for index in range(1, settings.count + 1):
         student = history[-1].student
         rows = query_range(index, view.num_samples)
-        sizes = settings.sample(anchoring.roster.sizes, index)
+        anchor = softmax(student.logits[rows], ANCHOR_TEMPERATURE)
+        sizes = settings.sample(roster.sizes, index)
         replies = collector.teach(index, sizes, rows) if first_sums else ()
-        soft_labels, count = _soft_labels(view, student, rows, replies, sizes, settings, anchoring)
-        if not count:
-            stop = "no-replies"
+        change = _total_change(anchor, replies, sizes, bounded=settings.bounded)
+        if change is None:
+            collector.warn(_interruption(best))
             break
-        student = refit(index, view.with_soft_labels(soft_labels), np.array(rows), student)
+        if roster.others:
+            change += _independent_change(view, roster.others, anchor, rows)
+        logits = student.logits.copy()
+        logits[rows] = ANCHOR_TEMPERATURE * np.log(anchored_targets(anchor, change).clip(_TINY))
+        targets = view.with_soft_labels(softmax(logits).astype(np.float32))
+        student = refit(index, targets, np.array(rows), student)
+
         sums = _bounded(collector.validate(index, student), first_sums, settings)
         validations.append(sums)
-        history.append(Round(student, _loss(sums, sums), count))
+        history.append(Round(student, _loss(sums, roster=sums)))
         # Compare on the same clients, since losses differ more between clients than rounds.
-        now, before = _loss(sums, validations[best]), _loss(validations[best], sums)
+        now = _loss(sums, roster=validations[best])
+        before = _loss(validations[best], roster=sums)
         if now is None or before is None:
-            stop = "no-replies"
+            collector.warn(_interruption(best))
             break
         if now < before:
             best = index
-        elif len(sizes) == len(anchoring.roster.sizes):  # Other clients could still help.
-            stop = "no-gain"
+        elif len(sizes) == len(roster.sizes):  # With client sampling, others could still help.
             break
-    if stop == "no-replies":
-        text = (
-            f"The rounds ended early because clients did not reply, so student {best} is kept. "
-            "See events.jsonl for their failures."
-        )
-        collector.warn(Notice(text, code="rounds_interrupted", num_rounds=best))
-    logits = _calibrated(history[best].student, first, validations[best], settings, anchoring)
-    return RoundsResult(tuple(history), best, softmax(logits).astype(np.float32), stop)
+    logits = _calibrated(history[best].student, first, validations[best], settings, roster)
+    return RoundsResult(tuple(history), best, softmax(logits).astype(np.float32))
+
+
+def _interruption(best: int) -> Notice:
+    text = (
+        f"The rounds ended early because clients did not reply, so student {best} is kept. See "
+        "events.jsonl for their failures."
+    )
+    return Notice(text, code="rounds_interrupted", num_rounds=best)
 
 
 def _bounded(sums: Validation, first: Validation, settings: RoundSettings) -> Validation:
@@ -246,38 +251,26 @@ def _bounded(sums: Validation, first: Validation, settings: RoundSettings) -> Va
     return {name: part.bounded(first[name]) for name, part in sums.items() if name in first}
 
 
-def _loss(sums: Validation, clients: Collection[str]) -> float | None:
-    """Return the held-out loss over those of ``clients`` that reported one, if any did."""
-    parts = [part for name, part in sums.items() if name in clients]
+def _loss(sums: Validation, *, roster: Collection[str]) -> float | None:
+    """Return the held-out loss over those clients in ``roster`` that reported one, if any did."""
+    parts = [part for name, part in sums.items() if name in roster]
     return ValidationSums.total(parts).loss if parts else None
 
 
-def _soft_labels(  # noqa: PLR0917
-    view: Ensemble,
-    student: RoundStudent,
-    rows: range,
-    replies: Iterable[Reply],
-    sizes: Mapping[str, int],
-    settings: RoundSettings,
-    anchoring: Anchoring,
-) -> tuple[Float32Array, int]:
-    """Return the student's probabilities with a round's targets in ``rows``, and its teachers."""
-    anchor = softmax(student.logits[rows], ANCHOR_TEMPERATURE)
-    change = np.zeros_like(anchor)
-    count = 0
+def _total_change(
+    anchor: Float64Array, replies: Iterable[Reply], sizes: Mapping[str, int], *, bounded: bool
+) -> Float64Array | None:
+    """Return the sum of the teachers' changes, shaped like ``anchor``, or None without any."""
+    total = None
     for reply in replies:
         # All clients round alike, so the error would add up unless the anchor has it too.
-        own = len(reply.clients) * (reply.probs - anchor.astype(reply.dtype).astype(np.float64))
-        if settings.bounded:
+        rounded = anchor.astype(reply.dtype).astype(np.float64)
+        change = len(reply.clients) * (reply.probs - rounded)
+        if bounded:
             share = sum(sizes[name] for name in reply.clients) / sum(sizes.values())
-            own = bound_change(anchor, own, share)
-        change += own
-        count += len(reply.clients)
-    if anchoring.roster.others:
-        change += _independent_change(view, anchoring.roster.others, anchor, rows)
-    logits = student.logits.copy()
-    logits[rows] = ANCHOR_TEMPERATURE * np.log(anchored_targets(anchor, change).clip(_TINY))
-    return softmax(logits).astype(np.float32), count
+            change = bound_change(anchor, change, share)
+        total = change if total is None else total + change
+    return total
 
 
 def _independent_change(
@@ -302,7 +295,7 @@ def _calibrated(
     first: RoundStudent,
     sums: Validation,
     settings: RoundSettings,
-    anchoring: Anchoring,
+    roster: Roster,
 ) -> Float64Array:
     """Return the logits of the blend that validation selects, shape (num_samples, num_classes)."""
     if not sums:
@@ -310,7 +303,7 @@ def _calibrated(
     total = ValidationSums.total(sums.values())
     logits = total.blend(student.logits, first.logits)
     # A client could claim any class sizes, and those of some clients are not the population's.
-    if settings.bounded or anchoring.roster.others:
+    if settings.bounded or roster.others:
         return logits
-    noise = COUNT_NOISE * len(anchoring.roster.sizes) ** 0.5
+    noise = COUNT_NOISE * len(roster.sizes) ** 0.5
     return logits + total.intercepts(student.logits, first.logits, noise)

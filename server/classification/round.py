@@ -30,6 +30,7 @@ class RoundOutcome:
         students: Test probabilities by method key, shape (num_samples, num_classes).
         ensembles: Test probabilities of each method's teacher ensemble, if available.
         anchored: The anchored rounds that followed these replies, if any.
+        has_teachers: Whether the replies are those of teachers, and not of the generator alone.
     """
 
     folder: RunDirectory
@@ -40,6 +41,7 @@ class RoundOutcome:
     students: Mapping[str, Float64Array]
     ensembles: Mapping[str, Float32Array]
     anchored: RoundsResult | None = None
+    has_teachers: bool = True
 
 
 def apply_same_aggregation(

@@ -82,7 +82,7 @@ class ClassificationServer:
                 trainer = replace(trainer, test=to_inputs(trainer.transfer)[self.held_out])
         queries = replace(self.queries, samples=trainer.transfer)
         collector = RoundCollector(self.context, settings, folder, self.label_sets, self.teacher)
-        anchored = self.anchoring and (self.anchoring, trainer)
+        anchored = (self.anchoring, trainer) if self.anchoring else None
         outcome = run_pipeline(queries, self.pipeline, collector, trainer, anchored)
 
         test = collector.received.test
@@ -101,6 +101,7 @@ class ClassificationServer:
             outcome.students,
             ensembles,
             outcome.rounds,
+            settings.has_teachers,
         )
 
     def score(self, outcome: RoundOutcome) -> float:

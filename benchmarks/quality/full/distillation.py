@@ -33,7 +33,9 @@ def _students(*methods: dict[str, Any], **tables: Any) -> dict[str, Any]:
 def _published(*names: str) -> dict[str, Any]:
     """Configure co-distillation with the papers' unweighted mean of the clients."""
     methods = (method(name, weights="uniform", calibration="none") for name in names)
-    return _students(*methods, aggregation=UNCORRECTED, rounds={"count": NUM_ROUNDS})
+    return _students(
+        *methods, aggregation=UNCORRECTED, rounds={"count": NUM_ROUNDS, "protocol": "consensus"}
+    )
 
 
 # Each run's changes to the scenario. KNOT is alone in its runs, so that their traffic is its own.

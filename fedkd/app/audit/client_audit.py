@@ -31,7 +31,7 @@ from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import load_dataset, write_dataset
 from fedkd.data.types.text import Texts
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
-from fedkd.federation.privacy.policy import write_policy
+from fedkd.federation.privacy.policy import accepts_anchored_rounds, write_policy
 from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.protocol.client_config import ClientConfig
 from fedkd.federation.protocol.encoding import decode
@@ -97,7 +97,9 @@ class ClientAudit:
         if not self.predicts:
             return gaps
         has_rounds = config.rounds is not None and config.rounds.count > 1
+        anchors = accepts_anchored_rounds(self.policy, config.teacher, deployed=config.deployed)
         conditions = {
+            "anchored rounds and their validation": config.anchored and anchors,
             "the predictions of a pretrained teacher": is_pretrained(config.teacher.model),
             "predictions for samples of this kind of generator": not self.can_draw_queries,
             "embeddings of synthetic samples": self.follow_ups and config.sampling,
@@ -244,7 +246,7 @@ class _Attacker:
         write_policy(folder, policy)
         config = replace(self.job.config, public_dir="public", teacher_dir=".", deployed=False)
         config = replace(config, sampling=None, num_augmented=0)
-        replace(config, rounds=None, pretrain_teacher=False).write(folder)
+        replace(config, rounds=None, anchored=None, pretrain_teacher=False).write(folder)
         assert self.job.cache_dir is not None
         (folder / "cache").symlink_to(self.job.cache_dir)
         return folder

@@ -35,6 +35,7 @@ from fedkd.app.audit.probes import (
 from fedkd.app.audit.retraining import attack_clients
 from fedkd.app.audit.trials import Scores
 from fedkd.app.engines.apps import import_app_module
+from fedkd.app.report.results import read_result
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import load_scenario
 from fedkd.data.types.storage import load_dataset
@@ -50,6 +51,10 @@ from fedkd.models import is_pretrained, parse_model
 AUDIT_FILE = "audit.json"
 DELTA = 1e-5
 MAX_SAMPLES = 2000
+_ANCHORED_NOTE = (
+    "The attacks on predictions use teachers trained on a client's data alone, which a server can "
+    "also ask for. They do not cover the replies of anchored rounds."
+)
 _AGGREGATE_NOTE = "Secure aggregation was used, so all attacks target the aggregate of all clients."
 
 
@@ -179,7 +184,9 @@ def audit_seed(
     clients = list(manifest["clients"])
     predictions: dict[str, ReceivedPredictions] = {}
     aggregated = privacy.secure_aggregation
-    if has_teachers:
+    has_predictions = read_result(folder).has_independent_teachers
+    notes += [Notice(_ANCHORED_NOTE, code="anchored_rounds")] if scenario.plan.anchored else []
+    if has_predictions:
         predictions, aggregated = read_predictions(folder, clients, len(manifest["class_names"]))
         notes += _describe_predictions(entries, predictions)
     if aggregated:
@@ -228,7 +235,7 @@ def audit_seed(
     return AuditResult(
         seed=seed,
         secure_aggregation=aggregated,
-        label_inference=infer_label_distributions(probs, counts) if has_teachers else {},
+        label_inference=infer_label_distributions(probs, counts) if has_predictions else {},
         embeddings=embeddings,
         membership=membership,
         pooled=pooled,

@@ -84,6 +84,7 @@ def demo_policy(scenario: AnyScenario, index: int, name: str) -> dict[str, objec
     policy = privacy.for_client(index, name)
     server = scenario.server if isinstance(scenario, Scenario) else None
     needs = {
+        "allow_anchored_rounds": isinstance(scenario, Scenario) and bool(scenario.plan.anchored),
         "allow_codistillation": scenario.plan.rounds.count > 1,
         "allow_pretraining": bool(server and server.pretrain_teachers),
         "allow_student_evaluation": scenario.plan.clients.evaluate_student,

@@ -218,7 +218,7 @@ def build_client_config(
     anchored = scenario.plan.anchored
     return replace(
         config,
-        anchored=anchored and AnchoredRounds(anchored.count, scenario.student),
+        anchored=AnchoredRounds(anchored.count, scenario.student) if anchored else None,
         sum_weighting=secure_plan.weighting if secure_plan else SumWeighting(),
         instance_weights=scenario.plan.instance_weights,
         pretrain_teacher=scenario.server is not None and scenario.server.pretrain_teachers,

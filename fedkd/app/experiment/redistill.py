@@ -18,11 +18,13 @@ from fedkd.app.experiment.prepare import write_scenario
 from fedkd.app.experiment.results import RunResults
 from fedkd.app.experiment.runner import start_workers
 from fedkd.app.experiment.settings import flatten_keys
+from fedkd.app.report.results import read_result
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.load import load_scenario
 from fedkd.app.tasks.task_type import check_execution, get_task
 from fedkd.config import unknown_client_error
 from fedkd.errors import Notice, ScenarioError
+from fedkd.federation.rounds import RoundsConfig
 from fedkd.federation.run_directory import RunDirectory, completed_seeds, lock_run_directory
 from fedkd.methods import parse_methods
 
@@ -45,6 +47,7 @@ def redistill_run(
     """Write a new run for ``scenario`` from the releases in ``sources``, which are only read."""
     original = load_scenario(sources[0].scenario)
     excluded = sorted(set(exclude))
+    _check_one_round(sources)
     _check_request(original, scenario, excluded, list(sources[0].read_manifest().clients))
     origin = sources[0].root.resolve().parent
     output_dir = scenario.run.output_dir
@@ -63,7 +66,7 @@ def redistill_run(
     }
     if isinstance(scenario, Scenario):
         clients = scenario.clients.model_copy(update={"evaluate_student": False})
-        changes |= {"clients": clients, "baseline": ()}
+        changes |= {"clients": clients, "baseline": (), "rounds": RoundsConfig(count=1)}
     task = get_task(scenario)
     scenario = scenario.model_copy(update=changes)
     task.check(scenario, deployed=original.run.backend == "remote")
@@ -98,6 +101,19 @@ def _remove_if_empty(*folders: Path) -> None:
             folder.rmdir()
 
 
+def _check_one_round(sources: Sequence[RunDirectory]) -> None:
+    """Refuse runs with several rounds. Planned ones do not count if all clients declined them."""
+    for result in map(read_result, sources):
+        if result.rounds:
+            raise ScenarioError(
+                "This run has several rounds, so each release depends on the method and on all "
+                "other clients. Only those of a run with $key = 1 can be distilled again.",
+                key="rounds.count",
+                value=result.num_rounds,
+                hint="Use `fedkd run`, which queries the clients again.",
+            )
+
+
 def _check_request(
     old: AnyScenario, new: AnyScenario, excluded: list[str], names: list[str]
 ) -> None:
@@ -116,9 +132,6 @@ def _check_request(
     for name in excluded:
         if name not in names:
             raise unknown_client_error("exclude", name, names)
-    if old.rounds is not None and old.rounds.count > 1:
-        message = "$key is $value, so each release depends on the method and on all other clients."
-        raise ScenarioError(message, key="rounds.count", value=old.rounds.count, hint=hint)
     is_summed = not (old.plan.has_teachers and old.plan.queries_transfer_set)
     is_reweighted = False
     if isinstance(old, Scenario) and isinstance(new, Scenario):

@@ -36,7 +36,7 @@ class SeedResult:
         seconds: Duration of each stage.
         hashes: Hashes of the stored predictions and, under "student", of each student.
         rounds: Metrics of each round. Empty for a single round. Anchored rounds start with student
-            0, and have the clients' "held_out_loss" and whether the student was "kept".
+            0, and name their "teachers", the "held_out_loss" and whether the student was "kept".
         per_class: Per-class precision, recall, F1 and support of each classifier.
         client_evaluation: The student that clients evaluated, its metrics over their test sets,
             and the clients that reported nothing.
@@ -86,7 +86,12 @@ class SeedResult:
     @property
     def num_rounds(self) -> int:
         """The number of rounds in which teachers predicted, or 1 if there are no teachers."""
-        return max(1, sum(record.get("num_teachers") != 0 for record in self.rounds))
+        return len([record for record in self.rounds if record.get("teachers") != "none"]) or 1
+
+    @property
+    def has_independent_teachers(self) -> bool:
+        """Whether clients sent the predictions of teachers that learned from their data alone."""
+        return self.has_teachers and not (self.rounds and self.rounds[0].get("teachers") == "none")
 
     @property
     def train_sizes(self) -> dict[str, int]:

@@ -258,13 +258,15 @@ def _obstacle_to_anchoring(tables: ClassificationTables) -> str:
     if method in CONSENSUS_METHODS:
         return f"{method!r} is published with independent teachers"
     ruling_out = keys_ruling_out(features.ANCHORED, tables)
-    return f"`{ruling_out[0]}` rules out anchored rounds" if ruling_out else ""
+    if ruling_out:
+        return f"`{ruling_out[0]}` rules out anchored rounds"
+    if tables.data.transfer.from_ != "synthetic":
+        return "without statistics, anchored rounds need `rounds.protocol = 'anchored'`"
+    return ""
 
 
 def _reason_for_one_round(tables: ClassificationTables) -> str:
     """Return why a scenario that does not ask for rounds is better off with one, or ""."""
-    if tables.data.transfer.from_ != "synthetic":
-        return "the transfer set is not synthetic; set `rounds.count` for anchored rounds"
     teacher = tables.teacher
     models = {teacher.model, *(override.model for override in teacher.override if override.model)}
     if tables.run.backend != "remote" and not any(map(is_trainable, models)):

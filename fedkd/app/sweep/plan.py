@@ -22,6 +22,7 @@ from fedkd.app.sweep.points import (
 )
 from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import ScenarioError, closest
+from fedkd.federation.plan import Plan
 
 MAX_RUNS = 500  # Larger sweeps require --yes.
 
@@ -148,8 +149,9 @@ def _check_scored_method(scenarios: Sequence[AnyScenario], settings: SweepConfig
             value=scored,
             hint="The first method has index 0.",
         )
-    # Between rounds, all teachers train on the first method's consensus.
-    has_rounds = any(scenario.plan.rounds.count > 1 for scenario in scenarios)
+    # Between rounds, all teachers learn from the first method's consensus or student.
+    plans = [scenario.plan for scenario in scenarios]
+    has_rounds = any(p.rounds.count > 1 or (isinstance(p, Plan) and p.anchored) for p in plans)
     for key, index in settings.swept_methods.items():
         if index != scored and not (index == 0 and has_rounds):
             raise ScenarioError(

@@ -25,6 +25,10 @@ DRAFTED_SCHEMA = (
     "words."
 )
 
+ANCHORED_DISCLOSURE = (
+    "Clients download each round's student, and their answers can reveal as much as a model update."
+)
+
 
 def describe_entry(entry: Mapping[str, Any]) -> str:
     """Describe the content and privacy cost of a ledger entry in one line."""

@@ -48,6 +48,7 @@ from fedkd.federation.protocol.client_config import (
 )
 from fedkd.federation.protocol.job import JOB_FILE, Job
 from fedkd.federation.protocol.roster import ROSTER_FILE
+from fedkd.federation.rounds import RoundsConfig
 
 logger = logging.getLogger(__name__)
 
@@ -270,6 +271,10 @@ def _check_routine(plan: JobPlan) -> None:
     rounds = plan.scenario.plan.rounds
     seeds = len(plan.seeds)
     epochs = seeds * (rounds.count - 1) * (rounds.digest_epochs + rounds.revisit_epochs)
+    anchored = plan.seeds[0].config.anchored
+    if anchored and plan.anchors and anchored.count > RoundsConfig().count:
+        message = "$value anchored rounds reveal more than the default, so they need approval."
+        raise PolicyError(message, value=anchored.count, code="expensive_job")
     steps = seeds * rounds.num_trainings * getattr(plan.mechanism, "steps", 0)
     if epochs > MAX_ROUTINE_EPOCHS or steps > MAX_ROUTINE_STEPS:
         message = f"{epochs:,} extra epochs and {steps:,} DP-SGD steps need explicit approval."

@@ -185,13 +185,21 @@ class JobPlan:
         return not any(sends_only_statistics(policy) for policy in both)
 
     @property
+    def anchors(self) -> bool:
+        """Whether the job has anchored rounds, and the client takes part in them."""
+        accepts = policies.accepts_anchored_rounds(
+            self.policy, self.settings.teacher, deployed=True
+        )
+        return accepts and self.seeds[0].config.anchored is not None
+
+    @property
     def models(self) -> list[str]:
         """Hub IDs, paths and custom sizes of the models that the job makes this client load."""
-        student = self.seeds[0].config.student
         if isinstance(self.scenario, TopicScenario):
             encoder = self.scenario.topics.encoder
             return [] if re.fullmatch(r"lsa:\d+", encoder) else [encoder]
-        values = student.settings if student and self.policy.allow_student_evaluation else {}
+        evaluates = self.seeds[0].config.student and self.policy.allow_student_evaluation
+        values = self.scenario.student.settings if evaluates or self.anchors else {}
         keys = sorted(values.keys() - TrainableModel.model_fields.keys())
         return [", ".join(f"{key} = {values.get(key)}" for key in ("model", *keys))] if keys else []
 

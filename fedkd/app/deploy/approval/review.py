@@ -19,6 +19,7 @@ from fedkd.federation.privacy.config import (
     get_mechanism,
 )
 from fedkd.federation.privacy.description import (
+    ANCHORED_DISCLOSURE,
     DRAFTED_SCHEMA,
     describe_collusion,
     describe_guarantee,
@@ -27,10 +28,11 @@ from fedkd.federation.privacy.description import (
 )
 from fedkd.federation.privacy.forecast import EXHAUSTED_FRACTION
 from fedkd.federation.protocol.job import Job
-from fedkd.federation.releases import EVALUATION
+from fedkd.federation.releases import EVALUATION, VALIDATION
 from fedkd.federation.requests import REQUESTS
 from fedkd.models import parse_teacher
 from fedkd.models.coverage import TextUse, check_coverage
+from fedkd.pipeline.settings import MAX_ROUND_QUERIES
 
 _CALIBRATION_TOLERANCE = 0.99  # Calibrated noise spends slightly less than its target.
 # Each client takes its teacher from client.toml, so listing the job's would mislead.
@@ -53,6 +55,7 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         text = "  instance weights: each sample's similarity to the private data; class frequencies"
         text += ", with noise that hides small counts but not which classes occur"
         yield Notice(text, code="release", kind="instance_weights")
+    yield from _describe_anchored_rounds(plan)
     opt_ins = {
         "allow_codistillation": config.rounds is not None and config.rounds.count > 1,
         "allow_pretraining": config.pretrain_teacher,
@@ -102,6 +105,8 @@ def _describe_requests(plan: JobPlan) -> Iterator[str]:
     receives_student = config.student is not None and bool(policy.allow_student_evaluation)
     # `evaluate` is about the teacher. The student's test metrics are a statistic.
     scalar_replies = {"evaluate": _TEACHER_EVALUATION if plan.uses_teacher else ""}
+    if not plan.anchors:
+        scalar_replies["anchor"] = ""
     if not receives_student:
         scalar_replies["send_student"] = ""
     details = [seed.setup.describe_releases() for seed in plan.seeds]
@@ -115,6 +120,27 @@ def _describe_requests(plan: JobPlan) -> Iterator[str]:
     for name, text in describe_statistics(policy, secure=config.secure_aggregation).items():
         if name != EVALUATION or receives_student:
             yield Notice(f"  {name}: {text}", code="release", kind=name)
+
+
+def _describe_anchored_rounds(plan: JobPlan) -> Iterator[str]:
+    """Say what the job's anchored rounds add to one round, or what they would need."""
+    rounds = plan.seeds[0].config.anchored
+    if rounds is None:
+        return
+    if not plan.anchors:
+        text = (
+            "  anchored rounds: declined, so this client answers one round. They need "
+            "allow_anchored_rounds = true in policy.toml, a trainable teacher and no DP"
+        )
+        yield Notice(text, code="allow_anchored_rounds", allowed=False)
+        return
+    content = plan.policy.served_statistics[VALIDATION].describe_content(uses_dp=False)
+    yield Notice(f"  {VALIDATION}: {content}", code="release", kind=VALIDATION)
+    text = (
+        f"  anchored rounds: allowed; up to {rounds.count} more teachers predict up to "
+        f"{MAX_ROUND_QUERIES} transfer samples each. {ANCHORED_DISCLOSURE}"
+    )
+    yield Notice(text, code="allow_anchored_rounds", allowed=True)
 
 
 def _sends_test_metrics(policy: PrivacyPolicy) -> bool:

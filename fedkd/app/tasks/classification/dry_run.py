@@ -44,17 +44,23 @@ from fedkd.errors import Notice, add_seed_to_errors
 from fedkd.federation.adversaries import attacks_by_client
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy
 from fedkd.federation.privacy.description import (
+    ANCHORED_DISCLOSURE,
     describe_guarantee,
     describe_statistics,
     disclaimers,
 )
+from fedkd.federation.privacy.policy import accepts_anchored_rounds
 from fedkd.federation.privacy.secure_aggregation.plan import (
     SecureAggregationPlan,
 )
-from fedkd.federation.releases import EVALUATION
+from fedkd.federation.releases import EVALUATION, VALIDATION
+from fedkd.federation.releases.validation import StudentValidation
 from fedkd.methods import Method, needs_bias, parse_methods
 from fedkd.methods.knot import KNOT
-from fedkd.models import parse_teachers
+from fedkd.models import parse_model, parse_teachers
+from fedkd.models.training.anchored import has_same_architecture
+from fedkd.pipeline.rounds import Roster
+from fedkd.pipeline.settings import query_range
 
 SMALL_TRANSFER_SIZE = 1000
 SMALL_CLIENT_SIZE = 100  # a smaller client may get no training samples with another seed
@@ -68,9 +74,8 @@ def dry_run(scenario: Scenario) -> DryRun:
     """
     methods = parse_methods(scenario.method)
     secagg = scenario.plan.secure_sum
-    first, *others = scenario.seeds
-    federation = build_federation(scenario, first)
-    _check_other_seeds(scenario, federation, others)
+    federation = build_federation(scenario, scenario.seeds[0])
+    _check_other_seeds(scenario, federation, scenario.seeds[1:])
     spaces = build_label_spaces(scenario.labels, methods, federation)
     resolved = build_policies(scenario, federation)
     signal = forecast_signal(scenario, federation, resolved)
@@ -96,11 +101,15 @@ def dry_run(scenario: Scenario) -> DryRun:
     }
     if secagg is None and needs_bias(methods):
         byte_counts["for the bias vector"] = release_bytes({"bias": np.zeros(num_classes, "f4")})
+    has_teachers = scenario.plan.has_teachers
+    is_independent = has_teachers and not _skips_independent_teachers(
+        scenario, federation, resolved
+    )
     weighted = [
         client.name
         for client in (federation.clients if scenario.plan.instance_weights else ())
         if len(client.train)
-        and scenario.plan.has_teachers
+        and is_independent
         and resolved.policies.get(client.name, policies[0]).permits_instance_weights
     ]
     if weighted and not masked:
@@ -109,10 +118,10 @@ def dry_run(scenario: Scenario) -> DryRun:
             for size in (rounds.num_queries(num_transfer), num_test * predicts_test)
         )
     queries = _describe_queries(federation, byte_counts["for the transfer set"])
-    has_teachers = scenario.plan.has_teachers
-    if not has_teachers:
+    if not is_independent:
         byte_counts.clear()
         queries = iter(())
+    byte_counts |= _anchored_bytes(scenario, num_transfer, num_classes)
     if scenario.plan.privacy.released_statistics:
         names = " and ".join(scenario.plan.privacy.released_statistics).replace("_", " ")
         byte_counts[f"for {names}"] = statistic_bytes(scenario, federation)
@@ -172,6 +181,38 @@ def dry_run(scenario: Scenario) -> DryRun:
             *_bag_of_words_advice(scenario, num_original),
             *(_label_skew_advice(scenario, methods, federation) if has_teachers else ()),
         ),
+    )
+
+
+def _anchored_bytes(scenario: Scenario, num_transfer: int, num_classes: int) -> dict[str, int]:
+    """Return the upload size of all anchored rounds under a description, if there are any."""
+    rounds = scenario.plan.anchored
+    if rounds is None:
+        return {}
+    masked = scenario.plan.privacy.secure_aggregation
+    sizes = (len(query_range(index + 1, num_transfer)) for index in range(rounds.count))
+    total = sum(
+        prediction_bytes(
+            scenario.release, size, num_classes, scenario.run.chunk_size, masked=masked
+        )
+        for size in sizes
+    )
+    return {f"for up to {rounds.count} rounds": total}
+
+
+def _skips_independent_teachers(
+    scenario: Scenario, federation: Federation, resolved: ClientPolicies
+) -> bool:
+    """Return whether every teacher would start from the student, and that from the statistics."""
+    if not scenario.plan.starts_from_statistics:
+        return False
+    student = parse_model(scenario.student, "student")
+    names = [client.name for client in federation.clients]
+    policies = [resolved.policies.get(name, PrivacyPolicy()) for name in names]
+    return (
+        all(accepts_anchored_rounds(p, scenario.student, deployed=False) for p in policies)
+        and all(has_same_architecture(t, student) for t in parse_teachers(scenario.teacher, names))
+        and Roster({client.name: len(client.train) for client in federation.clients}).can_validate
     )
 
 
@@ -260,7 +301,7 @@ def _describe_instance_weights(count: int, num_clients: int) -> Notice:
         f"{count} of {num_clients} clients use open-set instance weights, which reveal their class "
         "distribution and which transfer samples resemble their data"
         if count
-        else "no instance weights; they are disabled, or need private data and no privacy mechanism"
+        else "no instance weights; they are off, or need independent teachers and no mechanism"
     )
     return Notice(text, code="instance_weights", count=count)
 
@@ -326,6 +367,12 @@ def _describe_uploads(
             f"repeated in each of {rounds.count} rounds, with {sampling}; between rounds, "
             "teachers train on the consensus of all predictions",
         )
+    if anchored := scenario.plan.anchored:
+        sampling = describe_client_sampling(anchored, scenario.clients.count)
+        text = f"up to {anchored.count}, with {sampling}. {ANCHORED_DISCLOSURE}"
+        yield "rounds", Notice(text, code="anchored_rounds", count=anchored.count)
+        content = StudentValidation.describe_content(uses_dp=False)
+        yield "statistic", Notice(f"{VALIDATION}: {content}", code="release", kind=VALIDATION)
     if scenario.plan.clients.evaluate_student:
         yield "student", _describe_client_evaluation(scenario.method[0].name, policies)
     yield "", "Clients send nothing else: no texts, model weights or private sample values."

@@ -238,6 +238,7 @@ def describe_sampling(
             note = f"{format_truncated(declining)}: predictions, but no statistics"
             yield "declined", Notice(note, code="statistics_declined", clients=declining)
     is_simulated = scenario.run.backend != "remote" and scenario.run.baselines
-    if is_simulated and scenario.data.has_test_set and scenario.plan.has_teachers:
+    is_independent = scenario.plan.has_teachers and not scenario.plan.starts_from_statistics
+    if is_simulated and scenario.data.has_test_set and is_independent:
         text += "; only in a simulation, teachers also read the test set, for the baselines"
     yield "receives", Notice(text, code="download", bytes=size)
