@@ -37,13 +37,13 @@ class RoundState:
         """Return the round that a request names, if the job and the policy allow it.
 
         Raises:
-            PolicyError: If the client does not take part in anchored rounds.
+            PolicyError: If the client does not receive students.
             ReleaseError: If the job has no such round.
         """
         rounds = client.config.anchored
-        if rounds is None or not client.anchors:
-            message = "This client declines anchored rounds, or its job has none. See $key."
-            raise PolicyError(message, key="allow_anchored_rounds")
+        if rounds is None or not client.validates:
+            message = "This client declines to validate students, or its job has none. See $key."
+            raise PolicyError(message, key="allow_validation")
         index = int(fields.get(ROUND, 0))
         if not 1 <= index <= rounds.count + 1:
             raise ReleaseError("The job has no anchored round $value.", key="round", value=index)

@@ -34,7 +34,12 @@ from fedkd.federation.privacy.keystream import (
     load_noise_secret,
 )
 from fedkd.federation.privacy.mechanisms.base import TeacherSetup
-from fedkd.federation.privacy.policy import accepts_anchored_rounds, check_accepts, read_policy
+from fedkd.federation.privacy.policy import (
+    accepts_anchored_rounds,
+    accepts_validation,
+    check_accepts,
+    read_policy,
+)
 from fedkd.federation.protocol.client_config import ClientConfig, read_client_config
 from fedkd.federation.protocol.fields import Scalar
 from fedkd.federation.protocol.receipts import EntrySigner, receipt_signer
@@ -276,12 +281,19 @@ class Client:
         )
 
     @property
-    def anchors(self) -> bool:
-        """Whether the client takes part in anchored rounds, and thus holds out samples for them."""
-        if self.config.anchored is None:
+    def validates(self) -> bool:
+        """Whether the client validates each round's student, and thus holds out samples."""
+        if self.config.anchored is None or not (self.folder / "private.jsonl").is_file():
             return False
-        policy = self.policy
-        return accepts_anchored_rounds(policy, self.config.teacher, deployed=self.config.deployed)
+        return accepts_validation(self.policy, deployed=self.config.deployed)
+
+    @property
+    def anchors(self) -> bool:
+        """Whether the client also trains anchored teachers."""
+        config = self.config
+        if config.anchored is None or config.anchored.count == 1 or not self.validates:
+            return False
+        return accepts_anchored_rounds(self.policy, config.teacher, deployed=config.deployed)
 
     @property
     def starts_from_student(self) -> bool:
@@ -299,6 +311,8 @@ class Client:
         anchoring: dict[str, Scalar] = {}
         if self.anchors:
             anchoring["anchoring"] = "student" if self.starts_from_student else "correction"
+        elif self.validates:
+            anchoring["anchoring"] = "validation"
         return {
             **anchoring,
             **({"sends_statistics": 0} if declines else {}),
@@ -313,10 +327,10 @@ class Client:
     def load_private_data(self, name: str) -> StoredDataset:
         """Load the columns of the "private" training set or of the optional local "test" set.
 
-        The training set lacks any samples that are held out for anchored rounds.
+        The training set lacks any samples that are held out for validation.
         """
         data = self._load(name)
-        return self._split(data)[0] if name == "private" and self.anchors else data
+        return self._split(data)[0] if name == "private" and self.validates else data
 
     def training_data(self, model: ModelConfig) -> StoredDataset:
         """Load the private training set for a model, without the features of too few people."""

@@ -114,8 +114,8 @@ class RequestDispatcher:
         out_of_budget: Clients that have exhausted their privacy budget.
         without_statistics: Clients that decline the statistics of a synthetic transfer set.
         without_size: Clients that report no training set size, since their teacher is pretrained.
-        anchoring: For each client that accepts anchored rounds, whether its teacher starts from the
-            "student" or learns a "correction".
+        anchoring: For each client that receives students, whether its teacher starts from the
+            "student" or learns a "correction", or it only takes part in "validation".
     """
 
     grid: Grid

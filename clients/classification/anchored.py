@@ -53,12 +53,15 @@ class AnchoredClient:
         """Train the round's teacher and keep its predictions.
 
         Raises:
-            PolicyError: If the round was already trained for another ``total_samples``.
+            PolicyError: If the client declines, or has trained for another ``total_samples``.
             ReleaseError: If that total is impossible, or the round has no student or no teachers.
         """
         state = self.state
         client = state.client
         assert client.config.anchored is not None
+        if not client.anchors:
+            message = "This client declines anchored rounds, or its job has none. See $key."
+            raise PolicyError(message, key="allow_anchored_rounds")
         if state.index > client.config.anchored.count:
             raise ReleaseError("The job has no anchored round $value.", value=state.index)
         total = int(fields["total_samples"])

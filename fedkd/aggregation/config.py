@@ -41,7 +41,8 @@ class AggregationConfig(BaseAggregationConfig):
     prior_strength: Annotated[float, Field(ge=0, le=1)] | Literal["tuned"] = Field(
         "tuned",
         description="Exponent of the prior correction, from 0 (none) to 1 (full). 'tuned' picks "
-        "the largest value with negligible accuracy loss, estimated without labels.",
+        "the largest value with negligible accuracy loss, estimated without labels. That is 0 if "
+        "all teachers have instance weights and class counts, which already account for priors.",
     )
     instance_weights: Literal["open-set", "none"] = Field(
         "open-set",

@@ -94,12 +94,6 @@ class Ensemble(ABC):
         class_prior: Pooled class counts or frequencies, shape (num_classes,), if they are known
             apart from the teachers. Students are calibrated to them.
         class_prior_variance: Variance of the DP noise in each of these frequencies.
-        logit_std: If clipping and DP noise have set the teachers' confidence, the spread that
-            calibrated logits typically have; see :mod:`fedkd.calibration.temperature`.
-        is_synthetic: Whether teachers of real data predicted samples from a generator, on which
-            their own confidence is no guide.
-        reference_probs: A calibrated two-class classifier's predictions, shape (num_samples, 2), if
-            students are to be sharpened toward them.
         statistics: The totals of the statistics in the method's ``Requirements``, by name. Each has
             its declared arrays, and the standard deviation of their DP noise as "_stddev".
         soft_labels: The result of anchored rounds, shape (num_samples, num_classes), if any. Every
@@ -124,9 +118,6 @@ class Ensemble(ABC):
     label_sets: dict[str, tuple[int, ...]] = field(default_factory=dict)
     class_prior: Float64Array | None = None
     class_prior_variance: float = 0.0
-    logit_std: float | None = None
-    is_synthetic: bool = False
-    reference_probs: Float64Array | None = None
     statistics: dict[str, dict[str, Float64Array]] = field(default_factory=dict)
     soft_labels: Float32Array | None = None
 

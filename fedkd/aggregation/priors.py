@@ -15,9 +15,9 @@ import numpy as np
 from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd.aggregation.chunks import chunk_slices, read_teachers
 from fedkd.aggregation.config import RobustRule
-from fedkd.aggregation.ensemble import ArrayEnsemble, Ensemble, EnsembleT
+from fedkd.aggregation.ensemble import Ensemble, EnsembleT
 from fedkd.aggregation.means import mixture
-from fedkd.aggregation.open_set import apply_class_scales, fit_instance_weights, reported_priors
+from fedkd.aggregation.open_set import fit_instance_weights, reported_priors
 from fedkd.aggregation.robust import AgreementScores, compute_agreement_scores
 
 PSEUDO_COUNT = 1.0  # additive smoothing of the prior, per class
@@ -62,42 +62,24 @@ def fit_ensemble(
     predictions = replace(predictions, client_sizes=sizes)
     strength = 0.0 if prior_correction == "none" else prior_strength
     unweighted = predictions  # Instance weights also rescale the teachers' classes.
+    is_counted = np.zeros((predictions.num_teachers, 1), bool)
     if instance_weights == "open-set" and predictions.odds is not None:
         predictions = fit_instance_weights(predictions)
-    if not strength:
+        is_counted = reported_priors(predictions).any(axis=1, keepdims=True)
+    # Teachers that are scaled to their class counts add up to the pooled posterior as they are.
+    if not strength or (strength == "tuned" and is_counted.all()):
         return predictions
     priors = mean_predictions(unweighted)
-    if predictions.class_scales is not None and reported_priors(predictions).any():
-        return _correct_pooled_prior(predictions, priors, strength)
     if strength == "tuned":
         strength = tune_prior_strength(predictions, priors)
-    if strength:
-        factors = prior_correction_factors(priors, strength, predictions.num_samples)
-        predictions = replace(predictions, prior_factors=factors, prior_strength=strength)
-    return predictions
-
-
-def _correct_pooled_prior(
-    predictions: EnsembleT, priors: Float64Array, strength: float | Literal["tuned"]
-) -> EnsembleT:
-    """Remove the prior of the instance-weighted mixture, which is that of the pooled data.
-
-    Teachers without class counts are corrected for their own ``priors`` instead.
-    """
-    assert predictions.class_scales is not None
-    size = predictions.num_samples - predictions.num_augmented
-    probs = mixture(replace(predictions, num_samples=size))[:, None]
-    pooled = ArrayEnsemble(size, predictions.num_classes, np.ones(1), probs=probs)
-    prior = mean_predictions(pooled)
-    reported = reported_priors(predictions)
-    if strength == "tuned":
-        strength = tune_prior_strength(pooled, prior)
-    factors = prior_correction_factors(prior, strength, size)
-    known = reported.any(axis=1, keepdims=True)
-    scales = predictions.class_scales * np.where(known, factors / (factors * prior).sum(), 1)
-    factors = np.where(known, scales, prior_correction_factors(priors, strength, size))
-    weighted = apply_class_scales(predictions, scales)
-    return replace(weighted, prior_factors=factors, prior_strength=strength)
+    if not strength:
+        return predictions
+    factors = prior_correction_factors(priors, strength, predictions.num_samples)
+    if predictions.class_scales is not None:
+        pooled_prior = mixture(predictions).mean(axis=0, dtype=np.float64)
+        pooled = prior_correction_factors(pooled_prior, strength, predictions.num_samples)
+        factors = np.where(is_counted, predictions.class_scales * pooled, factors)
+    return replace(predictions, prior_factors=factors, prior_strength=strength)
 
 
 def mean_predictions(predictions: Ensemble) -> Float64Array:

@@ -10,7 +10,6 @@ from fedkd._utils.arrays import Float64Array, FloatArray
 MIN_PROB = 1e-12
 # Prior on the distance of an intercept from its Bayes adjustment, in logits.
 INTERCEPT_STD = 0.5
-MAX_DEVIATION = 1.0
 
 
 def match_prior(
@@ -18,8 +17,6 @@ def match_prior(
     prior: Float64Array,
     sample_weight: FloatArray | None = None,
     prior_variance: Float64Array | float = 0.0,
-    *,
-    max_deviation: float = MAX_DEVIATION,
 ) -> Float64Array:
     """Fit intercepts b such that the mean of softmax(log p + b) is ``prior``, without labels.
 
@@ -27,15 +24,13 @@ def match_prior(
     solves the likelihood equation of the intercepts, which needs only the class frequencies.
     Forcing a confident classifier to reproduce a noisy or false frequency would flip correct
     predictions. The solution is therefore shrunk toward Bayes' rule by the standard error of both
-    sides of the equation, and stays within ``max_deviation`` of it.
+    sides of the equation.
 
     Args:
         probs: Predictions on unlabeled samples, shape (num_samples, num_classes).
         prior: Class frequencies in the population of these samples, shape (num_classes,).
         sample_weight: Importance weights toward that population, shape (num_samples,).
         prior_variance: Squared standard error of ``prior``, shape (num_classes,) or a scalar.
-        max_deviation: Largest distance of each intercept from Bayes' rule, in logits. Lower it if
-            the samples only resemble the population.
 
     Returns:
         Intercepts with mean 0, shape (num_classes,).
@@ -64,13 +59,11 @@ def match_prior(
         value = weights @ np.log(totals) - prior @ shift + penalty @ np.square(shift) / 2
         return float(value), unit * (mean - prior + penalty * shift)
 
-    limit = max_deviation / unit
     solution = scipy.optimize.minimize(
         loss,
         np.zeros(len(prior)),
         jac=True,
         method="L-BFGS-B",
-        bounds=scipy.optimize.Bounds(-limit, limit),
         options={"ftol": 1e-13, "gtol": 1e-8},
     )
     intercepts = bayes + solution.x * unit

@@ -18,7 +18,7 @@ from fedkd.calibration.intercepts import INTERCEPT_STD
 from fedkd.errors import ModelError
 
 PriorSource = Literal["class-counts", "estimated", "labels", "validation", "none"]
-TemperatureSource = Literal["logit-spread", "ensemble", "labels", "validation", "none"]
+TemperatureSource = Literal["labels", "validation", "none"]
 
 CALIBRATION_FILE = "calibration.json"
 MIN_TEMPERATURE = 0.05  # with many classes, correct predictions can have a confidence of 0.1
@@ -34,14 +34,7 @@ PRIOR_DESCRIPTIONS: dict[PriorSource, str] = {
     "validation": "Probabilities follow the model that the clients' held-out loss selected.",
     "none": "Probabilities are not calibrated to the class frequencies.",
 }
-TEMPERATURE_DESCRIPTIONS: dict[TemperatureSource, str] = {
-    "logit-spread": "The temperature was estimated without labels, so it is approximate.",
-    "ensemble": "The teachers' mean is underconfident. This was corrected without labels, so the "
-    "confidence is approximate.",
-    "labels": "",
-    "validation": "",
-    "none": "Confidence is that of the soft labels, and was not checked against true labels.",
-}
+UNCHECKED_CONFIDENCE = "Confidence is that of the teachers, and was not checked against labels."
 
 
 @dataclass(frozen=True)
@@ -55,8 +48,7 @@ class Calibration:
         intercepts: One offset per class, or () for none.
         prior_source: What the intercepts were fitted to: released "class-counts", frequencies
             "estimated" from the teachers, "labels", the clients' "validation", or "none".
-        temperature_source: Likewise: the student's "logit-spread", the confidence of the teachers
-            in the "ensemble", "labels", "validation", or "none".
+        temperature_source: Likewise: "labels", "validation", or "none".
 
     Example:
         >>> Calibration(1.0, (np.log(3), 0.0)).apply(np.array([[0.5, 0.5]])).round(2)
@@ -90,7 +82,9 @@ class Calibration:
     def describe(self) -> str:
         """Say what the probabilities were calibrated to, for reports and model cards."""
         prior = PRIOR_DESCRIPTIONS[self.prior_source]
-        return f"{prior} {TEMPERATURE_DESCRIPTIONS[self.temperature_source]}".strip()
+        # Students saved by earlier versions name rules of thumb, which no labels checked either.
+        is_checked = self.temperature_source in ("labels", "validation")
+        return prior if is_checked else f"{prior} {UNCHECKED_CONFIDENCE}"
 
     def save(self, folder: Path) -> None:
         """Write ``calibration.json`` to a model's directory."""

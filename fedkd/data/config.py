@@ -60,6 +60,12 @@ class BaseTransferConfig(BaseConfig):
 class TransferConfig(BaseTransferConfig):
     """The unlabeled samples on which classifiers are queried: public or synthetic ones."""
 
+    removed: ClassVar[Mapping[str, str]] = {
+        "use_as_teacher": "Delete the key: the clients' validation now weighs the generator's "
+        "classifier against the teachers. For the teachers alone, set `rounds.protocol = "
+        "'one-shot'`.",
+    }
+
     generator: str | None = Field(
         None,
         description="The generator of a synthetic transfer set: 'table', 'embeddings', 'text', "
@@ -72,11 +78,6 @@ class TransferConfig(BaseTransferConfig):
         0,
         description="Maximum number of samples to derive from the public ones and add to them. "
         "Teachers predict these too, so they count toward uploads, quotas and PATE's budget.",
-    )
-    use_as_teacher: bool | None = Field(
-        None,
-        description="Add the classifier of a synthetic set's generator to the teachers. By "
-        "default, it is added for tables, unless aggregation is robust or weights are `bias`.",
     )
 
     @property

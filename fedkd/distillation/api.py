@@ -64,7 +64,7 @@ from fedkd.models.subclass_head import LAYOUT_FILE
 from fedkd.models.training.trainer import History
 from fedkd.pipeline.queries import Queries, QuerySource
 from fedkd.pipeline.run import Collector, LocalTrainer, run_pipeline
-from fedkd.pipeline.settings import PipelineSettings, choose_generator_teacher
+from fedkd.pipeline.settings import PipelineSettings
 from fedkd.pipeline.student import (
     StudentSetup,
     TrainedStudent,
@@ -150,7 +150,6 @@ def distill(
     class_counts: Any = None,
     class_prior: Any = None,
     generator: Generator | None = None,
-    generator_teacher: bool | None = None,
     bias: Any = None,
     label_maps: Mapping[Any, Mapping[Any, Any]] | None = None,
     label_sets: Mapping[Any, Any] | None = None,
@@ -199,10 +198,8 @@ def distill(
         class_prior: Class counts or frequencies of all teachers' data together, shape
             (num_classes,). Without these or ``class_counts``, the student is calibrated to
             frequencies estimated from the teachers' predictions.
-        generator: The fitted generator that ``transfer`` was drawn from, if any. Its statistics
-            then help to calibrate the student.
-        generator_teacher: Whether its classifier joins the teachers, with as much weight as all of
-            them. By default, it does for tables, unless ``robust`` is set.
+        generator: The fitted generator that ``transfer`` was drawn from, if any. The student is
+            then calibrated to its class frequencies.
         bias: Mean predictions on random inputs, shape (num_teachers, num_classes), for the
             ``bias`` weights or prior correction.
         label_maps: For each teacher that names the classes differently, by name or index, their
@@ -277,9 +274,7 @@ def distill(
         class_names = cost.columns
     _check_before_queries(arrays, (len(inputs), len(teachers)), class_names, pos_label)
 
-    _check_generator(generator, generator_teacher, class_names)
-    if generator is not None and generator_teacher is None:
-        generator_teacher, _ = choose_generator_teacher(type(generator.kind), [method], aggregation)
+    _check_generator(generator, class_names)
 
     with fork_rng(seed), nullcontext() if progress else disable_progress():
         classes, probs, groups = query_teachers(
@@ -312,7 +307,6 @@ def distill(
             [method],
             aggregation,
             {method.key: label_space(cost, classes)},
-            generator_teacher=bool(generator_teacher),
             positive=None if pos_label is None else pos_label_index(pos_label, classes),
         )
         source = QuerySource(classes, _generator_inputs(generator, transfer, samples), generator)
@@ -381,14 +375,13 @@ def _check_before_queries(
         pos_label_index(pos_label, as_names(class_names, "class_names"))
 
 
-def _check_generator(generator: Any, is_teacher: bool | None, class_names: Any) -> None:
+def _check_generator(generator: Any, class_names: Any) -> None:
     if generator is None:
-        if is_teacher:
-            raise ArgumentError("`generator_teacher` requires $key.", key="generator")
-    elif not (isinstance(generator, Generator) and generator.has_classifier):
+        return
+    if not (isinstance(generator, Generator) and generator.has_classifier):
         message = "$key must be a `Generator` that was fitted to statistics."
         raise ArgumentTypeError(message, key="generator")
-    elif class_names is None or len(class_names) != generator.kind.num_classes:
+    if class_names is None or len(class_names) != generator.kind.num_classes:
         message = "$key must list the generator's $value classes, in its order."
         raise ArgumentError(message, key="class_names", value=generator.kind.num_classes)
 

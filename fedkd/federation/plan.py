@@ -15,7 +15,7 @@ from fedkd.config import BaseConfig
 from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.server_config import ServerConfig
-from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism, sends_only_statistics
+from fedkd.federation.privacy.config import PrivacyConfig, sends_only_statistics
 from fedkd.federation.privacy.secure_aggregation.plan import (
     SecureAggregationPlan,
     adapt_to_secure_aggregation,
@@ -128,7 +128,7 @@ class Plan(BasePlan):
     """The plan of a classification ``Scenario``.
 
     Attributes:
-        anchored: The ``[rounds]`` table if there are anchored rounds.
+        anchored: The ``[rounds]`` table if clients validate students, in one or more rounds.
         code_version: The user's version of custom code, for cache keys.
 
     Example:
@@ -154,9 +154,11 @@ class Plan(BasePlan):
     @property
     def starts_from_statistics(self) -> bool:
         """Whether anchored rounds skip the independent teachers, if all clients accept them."""
+        if self.anchored is None or self.anchored.count == 1 or self.aggregation.robust != "none":
+            return False
         needs = (method.requirements for method in parse_methods(self.method))
         needs_teachers = any(r.follow_ups or r.predictions == "individual" for r in needs)
-        return self.anchored is not None and self.generator is not None and not needs_teachers
+        return self.generator is not None and not needs_teachers
 
     @cached_property
     def instance_weights(self) -> bool:
@@ -208,17 +210,11 @@ class Plan(BasePlan):
                 num_sampled=self.anchored.num_sampled(self.clients.count),
                 seed=seed,
             )
-        overrides = self.privacy.override
-        protection: str | None = get_mechanism(self.privacy).protection
-        if any(table.mechanism or (table.epsilon and not protection) for table in overrides):
-            protection = "mixed"
         return PipelineSettings(
             methods,
             self.aggregation,
             {m.key: spaces[m.requirements.geometry or self.labels.geometry] for m in methods},
             has_teachers=self.has_teachers,
-            generator_teacher=self.has_teachers and bool(self.data.transfer.use_as_teacher),
-            protection=protection,
             positive=positive,
             rounds=rounds,
         )

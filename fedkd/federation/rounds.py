@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Annotated, ClassVar, Literal, Self
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import Field, model_validator
 
@@ -77,19 +77,21 @@ class BaseRoundsConfig(BaseConfig):
 
 
 class RoundsConfig(BaseRoundsConfig):
-    """Several rounds of classifiers. Without this table, the plan chooses them if it can.
+    """The rounds of a classification run. Without this table, the plan chooses them.
 
-    Anchored teachers start from the student and learn what it gets wrong on their data. The rounds
-    stop when the clients' held-out loss stops falling. With a consensus, independent teachers train
-    on each other's soft labels between rounds, as in FedMD, FedDF and DS-FL.
+    Anchored teachers start from the student and learn what it gets wrong on their data. The
+    clients' held-out loss stops the rounds and calibrates the student, also if there is only one
+    round of independent teachers. With a consensus, independent teachers train on each other's soft
+    labels between rounds, as in FedMD, FedDF and DS-FL. One-shot teachers answer once, and the
+    clients receive nothing.
     """
 
-    count: PositiveInt = Field(5, description="Largest number of rounds; 1 is one-shot.")
-    protocol: Literal["anchored", "consensus"] | None = Field(
+    count: PositiveInt = Field(5, description="Largest number of rounds in which teachers answer.")
+    protocol: Literal["anchored", "consensus", "one-shot"] | None = Field(
         None,
-        description="How teachers learn between rounds. The default is `anchored` with a "
-        "synthetic transfer set, unless the first method is FedMD, FedDF or DS-FL, or another "
-        "setting rules it out.",
+        description="What clients receive between rounds: the student, soft labels or nothing. The "
+        "default is `anchored`, unless the first method is FedMD, FedDF or DS-FL, or another "
+        "setting rules it out. `one-shot` is the papers' single round, without validation.",
     )
     bounded: bool | None = Field(
         None,
@@ -114,6 +116,16 @@ class RoundsConfig(BaseRoundsConfig):
         5,
         description="Maximum epochs of training on private data per round (FedMD's revisit phase).",
     )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _count_one_shot(cls, values: Any) -> Any:
+        if not isinstance(values, dict) or values.get("protocol") != "one-shot":
+            return values
+        if values.get("count", 1) != 1:
+            message = "$key is $value, but the protocol 'one-shot' has one round. Remove either."
+            raise ScenarioError(message, key="count", value=values["count"])
+        return {**values, "count": 1}
 
     @property
     def num_trainings(self) -> int:

@@ -164,6 +164,11 @@ class RunDirectory:
         return self.root / "deployment.json"
 
     @property
+    def soft_labels(self) -> Path:
+        """File with the soft labels that the clients' validation selected, if there was any."""
+        return self.root / "soft_labels.npy"
+
+    @property
     def origin(self) -> Path:
         """File with the source run and the excluded clients, written by ``fedkd redistill``."""
         return self.root / "origin.json"

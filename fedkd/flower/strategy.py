@@ -158,8 +158,6 @@ class DistillationStrategy(Strategy):
         sample = inputs[:TRIAL_SAMPLES]
         uniform = np.full((len(sample), len(classes)), 1 / len(classes))
         trial: dict[str, Any] = {"transfer": sample, "student": deepcopy(student)}
-        if isinstance(transfer, GeneratorKind | Generator):
-            trial["generator_teacher"] = False  # There may be no generator yet.
         if config.uses_gradients:
             trial["epochs"] = 1
         if self._needs.follow_ups:

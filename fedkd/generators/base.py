@@ -92,7 +92,6 @@ class GeneratorKind(ABC):
         needs_vocabulary: Whether it is planned from the clients' words, which DP cannot release.
         needs_dp: Whether its statistics may only be released with DP noise.
         has_sampler: Whether it draws samples. If not, it only classifies public ones.
-        joins_teachers: Whether its classifier joins the clients' teachers by default.
         class_array: Name of the statistic that has one row per class.
         has_only_counts: Whether that statistic's exact values are never negative.
         num_classes: Number of classes.
@@ -109,7 +108,6 @@ class GeneratorKind(ABC):
     needs_vocabulary: ClassVar[bool] = False
     needs_dp: ClassVar[bool] = False
     has_sampler: ClassVar[bool] = True
-    joins_teachers: ClassVar[bool] = False
     class_array: ClassVar[str]
     has_only_counts: ClassVar[bool] = False
 

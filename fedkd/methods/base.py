@@ -143,6 +143,10 @@ class Method(BaseConfig):
     removed: ClassVar[Mapping[str, str]] = dict.fromkeys(
         ("weights=confidence", "weights=entropy", "weights=variance"),
         "Use 'norm', which also favors confident predictions, or the default, 'size'.",
+    ) | dict.fromkeys(
+        ("calibration=full", "calibration=intercepts"),
+        "Use 'auto'. A temperature is only fitted to labels: the clients' held-out samples, the "
+        "[server] data, or those that you pass to `fedkd calibrate`.",
     )
 
     name: str
@@ -152,13 +156,11 @@ class Method(BaseConfig):
         description="Normalize the teacher weights to sum to 1 on each sample. KNOT's reference "
         "implementation does not.",
     )
-    calibration: Literal["auto", "intercepts", "full", "none"] = Field(
+    calibration: Literal["auto", "none"] = Field(
         "auto",
-        description="Calibration of the student, without labels or further releases. `intercepts` "
-        "matches the pooled class frequencies. `full` also estimates a temperature, assuming well-"
-        "separated classes. `auto` is `full` if DP noise distorts the confidence in 10 or more "
-        "classes. For texts, it restores the confidence lost by averaging the teachers. Otherwise, "
-        "it is `intercepts`.",
+        description="Whether to fit the student's temperature and intercepts to what the clients' "
+        "validation selected. Without validation, the intercepts match the pooled class "
+        "frequencies, and the student keeps the teachers' confidence.",
     )
     display_name: str | None = Field(
         None, description="Name of this method in results. By default, derived from its settings."
@@ -214,6 +216,13 @@ class Method(BaseConfig):
         """Yield chunks of probs (samples, teachers, classes) and weights (samples, teachers)."""
         chunks = iter_chunks(predictions, self.weights, normalize=self.normalize_weights)
         return ((probs.swapaxes(0, 1), weights.T) for probs, weights in chunks)
+
+    @property
+    def combines_teachers(self) -> bool:
+        """Whether the method does more with the teachers' probabilities than take their mean."""
+        needs = self.requirements
+        is_custom = needs.predictions != "mean" and not needs.follow_ups
+        return is_custom or self.weights != "size" or bool(self.aggregation)
 
     @property
     def key(self) -> str:

@@ -1,6 +1,7 @@
 """Calibration of a student from what the server already has: no labels and no further queries.
 
-All rules that choose a student's temperature and intercepts are here.
+After validation, the student is matched to the soft labels that it selected. Without validation,
+it keeps the teachers' confidence, and only its intercepts follow the pooled class frequencies.
 """
 
 from __future__ import annotations
@@ -11,36 +12,16 @@ from functools import cached_property
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd.aggregation.chunks import iter_chunks
 from fedkd.aggregation.ensemble import Ensemble, EnsembleT
 from fedkd.aggregation.means import mixture
 from fedkd.aggregation.open_set import class_credibility, fit_instance_weights, reported_priors
 from fedkd.aggregation.priors import mean_predictions
-from fedkd.calibration.decisions import is_uniform_cost
-from fedkd.calibration.intercepts import MAX_DEVIATION, match_prior
-from fedkd.calibration.scaling import (
-    TINY,
-    Calibration,
-    PriorSource,
-    TemperatureSource,
-    fit_to_labels,
-)
-from fedkd.calibration.temperature import (
-    LOGIT_STD,
-    SYNTHETIC_LOGIT_STD,
-    ensemble_temperature,
-    temperature_from_reference,
-    temperature_from_spread,
-)
-from fedkd.generators import TextKind
+from fedkd.calibration.intercepts import match_prior
+from fedkd.calibration.scaling import Calibration, PriorSource, fit_to_labels
 from fedkd.generators.perturbation import COUNT_NOISE
 from fedkd.methods.base import Method
 from fedkd.pipeline.queries import Queries
-from fedkd.pipeline.settings import PipelineSettings
-from fedkd.transport.ground_cost import LabelSpace
 
-MANY_CLASSES = 10
-MIN_SYNTHETIC_DEVIATION = 0.25  # in logits; chosen on seeds of breast cancer that are not reported
 WEIGHT_NOISE_VARIANCE = 0.05  # of instance weights on a transfer set from the pooled distribution
 
 
@@ -66,20 +47,10 @@ class Population:
     Attributes:
         predictions: The ensemble, with its aggregation settings applied.
         rows: The transfer samples that stand in for the clients' data, shape (count,).
-        is_text: Whether the samples are texts or their embeddings.
     """
 
     predictions: Ensemble
     rows: Int64Array
-    is_text: bool = False
-
-    @property
-    def lost_confidence(self) -> float:
-        """The teachers' mean highest probability minus that of their mean, averaged over rows."""
-        chunks = iter_chunks(self.predictions, "size")
-        own = np.concatenate([(weights * p.max(axis=2)).sum(axis=0) for p, weights in chunks])
-        pooled = mixture(self.predictions).max(axis=1)
-        return float((own - pooled)[self.rows].mean(dtype=np.float64))
 
     @cached_property
     def weights(self) -> Float64Array | None:
@@ -146,131 +117,46 @@ class Population:
         return PooledPrior(np.average(soft_labels, axis=0, weights=self.weights), "estimated")
 
 
-def add_noise_level(view: EnsembleT, queries: Queries, settings: PipelineSettings) -> EnsembleT:
-    """Record whether DP noise or synthetic queries have set the teachers' confidence.
-
-    Args:
-        view: A method's ensemble.
-        queries: The samples that it predicts, and any generator.
-        settings: The clients' type of privacy mechanism.
-    """
-    kind = queries.generator and queries.generator.kind
-    logit_std = LOGIT_STD if settings.protection == "dp-training" else None
-    if settings.protection == "noisy-sums" and kind and kind.reads_features and kind.has_sampler:
-        logit_std = SYNTHETIC_LOGIT_STD
-    return replace(
-        view, logit_std=logit_std, is_synthetic=kind is not None and settings.has_teachers
-    )
-
-
-def add_references(
-    view: EnsembleT, clients: Ensemble, queries: Queries, settings: PipelineSettings, student: str
-) -> EnsembleT:
-    """Attach what the statistics say about the class frequencies and the right confidence.
+def add_class_prior(view: EnsembleT, clients: Ensemble, queries: Queries) -> EnsembleT:
+    """Attach the class frequencies in the statistics, if there are any.
 
     Args:
         view: A method's ensemble.
         clients: The clients' own replies.
         queries: The samples that they predict, and any generator.
-        settings: The clients' type of privacy mechanism.
-        student: The student's model type.
     """
     generator = queries.generator
-    if generator is None:
+    if generator is None or view.class_prior is not None:
         return view
-    if view.class_prior is None:
-        prior, variance = generator.class_prior
-        reported = reported_priors(clients)
-        # The statistics lack the clients that declined, and some rows of people with many.
-        noise = COUNT_NOISE * reported.size**0.5
-        is_incomplete = generator.class_counts.sum() < clients.client_sizes.sum() - 4 * noise
-        if is_incomplete and reported.any(axis=1).all():
-            prior = clients.client_sizes @ reported
-        view = replace(view, class_prior=prior, class_prior_variance=variance)
-    # Two classes give the other rules nothing to measure, so students are sharpened toward naive
-    # Bayes. Only a bag of words qualifies, since it reads pseudo-texts as it reads real ones.
-    is_binary_text = isinstance(generator.kind, TextKind) and view.num_classes == 2
-    if is_binary_text and student == "bow" and settings.has_teachers and not settings.protection:
-        view = replace(view, reference_probs=queries.classify(queries.samples))
-    return view
+    prior, variance = generator.class_prior
+    reported = reported_priors(clients)
+    # The statistics lack the clients that declined, and some rows of people with many.
+    noise = COUNT_NOISE * reported.size**0.5
+    is_incomplete = generator.class_counts.sum() < clients.client_sizes.sum() - 4 * noise
+    if is_incomplete and reported.any(axis=1).all():
+        prior = clients.client_sizes @ reported
+    return replace(view, class_prior=prior, class_prior_variance=variance)
 
 
 def fit_calibration(
-    probs: Float64Array,
-    population: Population,
-    *,
-    method: Method,
-    space: LabelSpace,
-    keep_temperature: bool = False,
+    probs: Float64Array, population: Population, *, method: Method, keep_temperature: bool = False
 ) -> Calibration:
-    """Fit a student's intercepts, and its temperature if needed, without labels.
+    """Fit a student's intercepts without labels, and its temperature if clients have validated it.
 
     Args:
         probs: The student's predictions on ``population.rows``, shape (count, num_classes).
         population: The ensemble that the student was distilled from, and representative samples.
         method: The distillation method.
-        space: Class names and the ground cost.
-        keep_temperature: Whether to fit only intercepts, whatever ``method`` asks for.
+        keep_temperature: Whether to fit only intercepts in any case.
     """
     predictions = population.predictions
     if predictions.soft_labels is not None and not keep_temperature:
         fitted = fit_to_labels(probs, predictions.soft_labels[population.rows])
         return replace(fitted, prior_source="validation", temperature_source="validation")
-    scaling = (
-        Calibration() if keep_temperature else _fit_temperature(probs, population, method, space)
-    )
     if method.requirements.predictions == "individual":
         # Such a loss departs from the teachers' mean on purpose, for example to outvote a biased
         # teacher. The student only gets the shift that the mean would need.
         probs = mixture(predictions)[population.rows].astype(np.float64)
     prior = population.prior
-    intercepts = match_prior(
-        scaling.apply(probs),
-        prior.frequencies,
-        population.weights,
-        prior.variance,
-        max_deviation=_max_deviation(population),
-    )
-    return replace(scaling, intercepts=tuple(intercepts.tolist()), prior_source=prior.source)
-
-
-def _max_deviation(population: Population) -> float:
-    """Return how far each intercept may move beyond Bayes' rule, in logits.
-
-    Teachers are more biased on synthetic samples than on real ones. If two classes are well
-    separated, removing all of that bias takes a shift that misclassifies real samples. A rare class
-    still needs room, since prior correction may have moved the intercepts by half its log-odds.
-    """
-    predictions = population.predictions
-    if not predictions.is_synthetic or predictions.num_classes != 2:
-        return MAX_DEVIATION
-    first, second = np.log(np.maximum(population.prior.frequencies, TINY))
-    return float(np.clip(abs(first - second) / 2, MIN_SYNTHETIC_DEVIATION, MAX_DEVIATION))
-
-
-def _fit_temperature(
-    probs: Float64Array, population: Population, method: Method, space: LabelSpace
-) -> Calibration:
-    """Apply the rule of thumb that fits the teachers, if any; see :func:`fit_calibration`."""
-    predictions = population.predictions
-    is_noisy = predictions.logit_std is not None
-    # A ground cost says that classes overlap, as the bins of a continuous target do.
-    is_auto = method.calibration == "auto" and is_uniform_cost(space.cost)
-    is_distorted = is_noisy and predictions.num_classes >= MANY_CLASSES
-    temperature = 1.0
-    source: TemperatureSource = "logit-spread"
-    if predictions.reference_probs is not None and (is_auto or method.calibration == "full"):
-        reference = predictions.reference_probs[population.rows]
-        temperature = temperature_from_reference(probs, reference)
-        source = "ensemble"
-    elif method.calibration == "full" or (is_auto and is_distorted):
-        temperature = temperature_from_spread(probs, predictions.logit_std or LOGIT_STD)
-        if not is_noisy:  # Averaging and regularization only lower confidence.
-            temperature = min(temperature, 1.0)
-    elif is_auto and population.is_text and not is_noisy:
-        limit = 1.0 if predictions.is_synthetic else population.lost_confidence
-        temperature = ensemble_temperature(probs, limit)
-        source = "ensemble"
-    if temperature == 1:
-        return Calibration()
-    return Calibration(temperature, temperature_source=source)
+    intercepts = match_prior(probs, prior.frequencies, population.weights, prior.variance)
+    return Calibration(intercepts=tuple(intercepts.tolist()), prior_source=prior.source)

@@ -5,15 +5,18 @@
     student 0 ─► validation ─► [ teachers' probabilities ─► targets ─► student ─► validation ]
                  (clients)       (clients)                                        (clients)
 
+Student 0 learns from the generator's classifier, if there is one. Independent teachers, if they are
+needed, answer the first round. All other teachers are anchored to the previous student.
+
 The result is a set of soft labels, from which every method distills its final student.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Protocol
+from typing import Literal, Protocol
 
 import numpy as np
 
@@ -26,6 +29,7 @@ from fedkd.aggregation.anchored import (
 )
 from fedkd.aggregation.chunks import iter_chunks, weighted_sum
 from fedkd.aggregation.ensemble import Ensemble
+from fedkd.aggregation.priors import cap_client_sizes
 from fedkd.calibration.validation import VALIDATION_FRACTION, ValidationSums
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
@@ -36,28 +40,42 @@ from fedkd.pipeline.settings import PipelineSettings, RoundSettings, query_range
 MIN_HELD_OUT_SAMPLES = 20  # over all clients; with fewer, validation would pick rounds at random
 _TINY = 1e-300
 
+Teachers = Literal["none", "independent", "anchored"]
+
 Validation = Mapping[str, ValidationSums]
 """The clients' sums by name, or their secure sum under one name."""
 
 
 @dataclass(frozen=True)
 class Roster:
-    """The clients that take part in anchored rounds.
+    """What each client agrees to.
 
     Attributes:
-        sizes: The number of samples of each.
+        sizes: The number of samples of each client that trains anchored teachers, and validates.
         others: The clients that only answer one round, such as those with ready-made teachers.
         has_corrections: Whether any teacher has another architecture than the student.
+        other_validators: The number of samples of those ``others`` that validate students.
     """
 
     sizes: Mapping[str, int]
     others: Collection[str] = ()
     has_corrections: bool = False
+    other_validators: Mapping[str, int] = field(default_factory=dict)
 
     @property
-    def can_validate(self) -> bool:
-        """Whether these clients hold out enough samples to judge a round."""
-        return VALIDATION_FRACTION * sum(self.sizes.values()) >= MIN_HELD_OUT_SAMPLES
+    def validators(self) -> dict[str, int]:
+        """The number of samples of each client that validates students."""
+        return {**self.sizes, **self.other_validators}
+
+    @property
+    def can_judge(self) -> bool:
+        """Whether the clients hold out enough samples to tell if a round helps."""
+        return VALIDATION_FRACTION * sum(self.validators.values()) >= MIN_HELD_OUT_SAMPLES
+
+    def is_capped(self, max_client_weight: float) -> bool:
+        """Return whether a limit on a client's share of the samples binds."""
+        sizes = np.array(list(self.validators.values()), np.float64)
+        return bool(sizes.size) and bool((cap_client_sizes(sizes, max_client_weight) < sizes).any())
 
 
 @dataclass(frozen=True)
@@ -116,10 +134,12 @@ class Round:
     Attributes:
         student: The student after this round.
         loss: :attr:`ValidationSums.loss`, or None if no client validated it.
+        teachers: The kind of teachers that answered, or "none" for the statistics alone.
     """
 
     student: RoundStudent
     loss: float | None
+    teachers: Teachers
 
 
 @dataclass(frozen=True)
@@ -142,99 +162,133 @@ Refit = Callable[[int, Ensemble, Int64Array | None, RoundStudent | None], RoundS
 """Trains the student of a round on an ensemble, on some or all rows, from an earlier student."""
 
 
-def check_roster(roster: Roster) -> Iterator[Notice]:
-    """Say which clients answer only one round, or why the run has no further rounds."""
-    if roster.others:
+def check_roster(roster: Roster, settings: PipelineSettings) -> Iterator[Notice]:
+    """Say why the clients' answers allow less than the rounds in ``settings``."""
+    assert settings.rounds is not None
+    has_rounds = settings.rounds.count > 1
+    if not roster.validators:
+        text = (
+            "No client validates students, so the teachers answer one round and the student keeps "
+            "their confidence. Validation needs labeled data and `allow_validation = true`, on "
+            "every client if there is secure aggregation."
+        )
+        yield Notice(text, code="no_validation")
+    elif roster.is_capped(settings.aggregation.max_client_weight):
+        text = (
+            "`aggregation.max_client_weight` limits a client that the statistics and the held-out "
+            "loss count in full, so the teachers answer one round, without validation."
+        )
+        yield Notice(text, code="no_validation")
+    elif has_rounds and not roster.can_judge:
+        text = (
+            f"The clients hold out fewer than {MIN_HELD_OUT_SAMPLES} samples, too few to judge "
+            "anchored rounds, so there are none."
+        )
+        yield Notice(text, code="too_little_validation")
+    elif has_rounds and roster.others:
         text = (
             f"These clients answer only one round: {format_truncated(list(roster.others))}. "
             "Anchored rounds need a trainable teacher and `allow_anchored_rounds = true`, on "
             "every client if there is secure aggregation."
         )
         yield Notice(text, code="rounds_declined", clients=list(roster.others))
-    if roster.sizes and not roster.can_validate:
-        text = (
-            f"The clients hold out fewer than {MIN_HELD_OUT_SAMPLES} samples, too few to judge "
-            "a round, so the run has only one. With `rounds.count = 1`, they hold out none."
-        )
-        yield Notice(text, code="too_little_validation")
 
 
 def choose_first_round(
     settings: PipelineSettings, queries: Queries, roster: Roster
 ) -> PipelineSettings:
-    """Decide what student 0 learns from, now that the clients have said what they accept.
+    """Decide which teachers answer, now that the clients have said what they accept.
 
-    It learns from the generator's classifier, unless one round of independent teachers has to
-    bring in something that anchored teachers cannot. That round then counts as the first.
+    Independent teachers answer the first round if it is the only one, or if they have to bring in
+    something that anchored teachers cannot.
 
     Args:
         settings: Settings with ``rounds``.
         queries: The samples, and any generator.
-        roster: The clients that accept anchored rounds.
+        roster: What the clients agree to.
 
     Returns:
-        Settings whose ``has_teachers`` refers to student 0, without ``rounds`` if none can be run.
+        Settings whose ``has_teachers`` refers to independent teachers, and whose ``rounds.count``
+        to anchored ones. Without validation, they have no ``rounds``.
     """
     rounds = settings.rounds
     assert rounds is not None
-    if not roster.can_validate:
+    if not roster.validators or roster.is_capped(settings.aggregation.max_client_weight):
         return replace(settings, rounds=None)
-    needs_teachers = roster.others or roster.has_corrections or not rounds.starts_from_statistics
-    if needs_teachers or queries.generator is None:
-        return replace(settings, rounds=replace(rounds, count=rounds.count - 1))
-    return replace(settings, has_teachers=False, generator_teacher=False)
+    can_skip = rounds.starts_from_statistics and queries.generator is not None
+    is_independent = bool(roster.others) or roster.has_corrections or not can_skip
+    count = rounds.count - is_independent if roster.sizes and roster.can_judge else 0
+    return replace(settings, has_teachers=is_independent, rounds=replace(rounds, count=count))
 
 
 def run_rounds(
-    view: Ensemble, settings: RoundSettings, anchoring: Anchoring, refit: Refit
+    starts: Mapping[Teachers, Ensemble], settings: RoundSettings, anchoring: Anchoring, refit: Refit
 ) -> RoundsResult:
-    """Distill student 0 from ``view``, and improve it while the clients' held-out loss falls.
+    """Distill the first students, and improve the last while the clients' held-out loss falls.
 
     Args:
-        view: The generator's classifier or the independent teachers, on all queries.
-        settings: The number of rounds, and any bound or client sampling.
+        starts: The generator's classifier as "none", the "independent" teachers, or both in order.
+        settings: The number of anchored rounds, and any bound or client sampling.
         anchoring: The clients.
         refit: Trains the students.
     """
     collector = anchoring.collector
     roster = anchoring.roster
-    first = refit(0, view, None, None)
+    kinds = list(starts)
+    view = starts[kinds[-1]]
+    first = student = refit(0, starts[kinds[0]], None, None)
     first_sums = collector.validate(0, first)
+    if not first_sums:
+        collector.warn(_interruption(len(starts) - 1))
     validations = [_bounded(first_sums, first_sums, settings)]
-    history = [Round(first, _loss(validations[0], roster=validations[0]))]
+    history = [Round(first, _loss(validations[0], roster=validations[0]), kinds[0])]
     best = 0
-    for index in range(1, settings.count + 1):
-        student = history[-1].student
-        rows = query_range(index, view.num_samples)
-        anchor = softmax(student.logits[rows], ANCHOR_TEMPERATURE)
+    for index in range(1, len(starts) + (settings.count if first_sums else 0)):
+        is_anchored = index >= len(starts)
         sizes = settings.sample(roster.sizes, index)
-        replies = collector.teach(index, sizes, rows) if first_sums else ()
-        change = _total_change(anchor, replies, sizes, bounded=settings.bounded)
-        if change is None:
-            collector.warn(_interruption(best))
-            break
-        if roster.others:
-            change += _independent_change(view, roster.others, anchor, rows)
-        logits = student.logits.copy()
-        logits[rows] = ANCHOR_TEMPERATURE * np.log(anchored_targets(anchor, change).clip(_TINY))
-        targets = view.with_soft_labels(softmax(logits).astype(np.float32))
-        student = refit(index, targets, np.array(rows), student)
+        if is_anchored:
+            rows = query_range(index, view.num_samples)
+            replies = collector.teach(index, sizes, rows)
+            anchor = softmax(student.logits[rows], ANCHOR_TEMPERATURE)
+            change = _total_change(anchor, replies, sizes, bounded=settings.bounded)
+            if change is None:
+                collector.warn(_interruption(best))
+                break
+            if roster.others:
+                change += _independent_change(view, roster.others, anchor, rows)
+            targets = _with_change(view, student, rows, anchored_targets(anchor, change))
+            student = refit(index, targets, np.array(rows), student)
+        else:
+            student = refit(index, view, None, None)
 
-        sums = _bounded(collector.validate(index, student), first_sums, settings)
+        sums = collector.validate(index, student) if first_sums else {}
+        sums = _bounded(sums, first_sums, settings)
         validations.append(sums)
-        history.append(Round(student, _loss(sums, roster=sums)))
+        kind: Teachers = "anchored" if is_anchored else "independent"
+        history.append(Round(student, _loss(sums, roster=sums), kind))
         # Compare on the same clients, since losses differ more between clients than rounds.
         now = _loss(sums, roster=validations[best])
         before = _loss(validations[best], roster=sums)
         if now is None or before is None:
-            collector.warn(_interruption(best))
+            best = best if is_anchored else index  # Independent teachers need no validation.
+            if first_sums:
+                collector.warn(_interruption(best))
             break
-        if now < before:
+        if now < before or not roster.can_judge:  # If in doubt, the blend weighs both students.
             best = index
-        elif len(sizes) == len(roster.sizes):  # With client sampling, others could still help.
+        elif is_anchored and len(sizes) == len(roster.sizes):  # Other clients could still help.
             break
     logits = _calibrated(history[best].student, first, validations[best], settings, roster)
     return RoundsResult(tuple(history), best, softmax(logits).astype(np.float32))
+
+
+def _with_change(
+    view: Ensemble, student: RoundStudent, rows: range, targets: Float64Array
+) -> Ensemble:
+    """Return the student's own soft labels, except for a round's tempered ``targets``."""
+    logits = student.logits.copy()
+    logits[rows] = ANCHOR_TEMPERATURE * np.log(targets.clip(_TINY))
+    return view.with_soft_labels(softmax(logits).astype(np.float32))
 
 
 def _interruption(best: int) -> Notice:
@@ -303,7 +357,7 @@ def _calibrated(
     total = ValidationSums.total(sums.values())
     logits = total.blend(student.logits, first.logits)
     # A client could claim any class sizes, and those of some clients are not the population's.
-    if settings.bounded or roster.others:
+    if settings.bounded or set(roster.others) - set(roster.validators):
         return logits
-    noise = COUNT_NOISE * len(roster.sizes) ** 0.5
+    noise = COUNT_NOISE * len(roster.validators) ** 0.5
     return logits + total.intercepts(student.logits, first.logits, noise)

@@ -9,13 +9,15 @@ from functools import partial
 from pathlib import Path
 from typing import Generic, Protocol, TypeVar
 
+import numpy as np
+
 from fedkd._utils.arrays import Int64Array
-from fedkd.aggregation.ensemble import Ensemble, EnsembleT
+from fedkd.aggregation.ensemble import Ensemble, EnsembleT, smooth_probs
 from fedkd.methods.base import Method, follow_up_queries
 from fedkd.methods.subclass.query import FollowUpQuery
 from fedkd.models import Classifier
 from fedkd.pipeline.queries import Queries, QuerySource, StatisticsCollector, draw_queries
-from fedkd.pipeline.rounds import Anchoring, RoundsResult, RoundStudent, run_rounds
+from fedkd.pipeline.rounds import Anchoring, RoundsResult, RoundStudent, Teachers, run_rounds
 from fedkd.pipeline.settings import PipelineSettings
 from fedkd.pipeline.student import (
     StudentSetup,
@@ -120,7 +122,7 @@ class RoundTrainer(Protocol):
             method: The main distillation method.
             space: Its classes and ground cost.
             index: The round, or 0 for student 0.
-            view: The round's soft labels, or the ensemble that student 0 learns from.
+            view: The round's soft labels, or the ensemble that a first student learns from.
             rows: The queries of the round, shape (count,), or None for all.
             start: The student of the previous round, if any.
         """
@@ -174,7 +176,7 @@ def run_pipeline(
     spaces = settings.spaces
     setup = trainer.setup
 
-    views: Mapping[str, EnsembleT] = aggregate(replies, queries, settings, setup.model.model)
+    views: Mapping[str, EnsembleT] = aggregate(replies, queries, settings)
     trusting = [view for view in views.values() if view.trust_weights is not None]
     for view in (replies.predictions, *trusting):
         for notice in check_untaught_classes(view, spaces[methods[0].key].names):
@@ -191,7 +193,8 @@ def run_pipeline(
         assert anchored is not None, "anchored rounds need clients that train"
         anchoring, round_trainer = anchored
         refit = partial(round_trainer.refit, main, spaces[main.key])
-        rounds = run_rounds(views[main.key], settings.rounds, anchoring, refit)
+        starts = _first_targets(views[main.key], queries, settings)
+        rounds = run_rounds(starts, settings.rounds, anchoring, refit)
         targets = {key: view.with_soft_labels(rounds.soft_labels) for key, view in views.items()}
         start = rounds.history[rounds.best].student.folder
 
@@ -199,3 +202,16 @@ def run_pipeline(
     targets = collector.follow_up(targets, follow_ups)
     students = trainer.train(methods, targets, spaces, positive=positive, start=start)
     return Outcome(queries, replies, views if rounds else targets, students, rounds)
+
+
+def _first_targets(
+    view: Ensemble, queries: Queries, settings: PipelineSettings
+) -> dict[Teachers, Ensemble]:
+    """Return what student 0 learns from, followed by any independent teachers that it lacks."""
+    if not settings.has_teachers:
+        return {"none": view}
+    # One client can falsify the statistics, which would bypass a robust rule.
+    if queries.generator is None or view.robust != "none" or view.trust_weights is not None:
+        return {"independent": view}
+    probs = smooth_probs(queries.classify(queries.samples))
+    return {"none": view.with_soft_labels(probs.astype(np.float32)), "independent": view}

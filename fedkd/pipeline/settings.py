@@ -8,7 +8,6 @@ from dataclasses import dataclass
 
 from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.config import AggregationConfig
-from fedkd.generators.base import GeneratorKind
 from fedkd.methods.base import Method
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -60,42 +59,13 @@ class PipelineSettings:
         aggregation: The aggregation settings, which a method may override.
         spaces: The classes and ground cost of each method, by its key.
         has_teachers: Whether the predictions come from teachers, and not from the generator alone.
-        generator_teacher: Whether the generator's classifier joins the teachers.
-        protection: The type of all clients' privacy mechanism, "mixed", or None without any.
         positive: Index of the positive class, or None to derive it from the class frequencies.
-        rounds: The anchored rounds that follow, if any.
+        rounds: The validation and anchored rounds that follow, if any.
     """
 
     methods: Sequence[Method]
     aggregation: AggregationConfig
     spaces: Mapping[str, LabelSpace]
     has_teachers: bool = True
-    generator_teacher: bool = False
-    protection: str | None = None
     positive: int | None = None
     rounds: RoundSettings | None = None
-
-
-def choose_generator_teacher(
-    kind: type[GeneratorKind], methods: Sequence[Method], aggregation: AggregationConfig
-) -> tuple[bool, str]:
-    """Return whether a generator's classifier joins the teachers by default, and why.
-
-    Args:
-        kind: The kind of generator.
-        methods: The distillation methods.
-        aggregation: The aggregation settings, which a method may override.
-
-    Example:
-        >>> from fedkd.generators import TableKind
-        >>> from fedkd.methods.knot import KNOT
-        >>> choose_generator_teacher(TableKind, [KNOT()], AggregationConfig(robust="median"))[0]
-        False
-    """
-    if not kind.joins_teachers:
-        return False, f"teachers do better on {kind.noun}"
-    if any(aggregation.for_method(method.aggregation).robust != "none" for method in methods):
-        return False, "aggregation is robust, and one client can falsify the statistics"
-    if any(method.weights == "bias" for method in methods):
-        return False, "the generator's classifier has no bias vector"
-    return True, "it pools what small sites cannot learn alone"

@@ -22,7 +22,6 @@ from fedkd.aggregation.ensemble import Ensemble
 from fedkd.calibration.decisions import DecisionRule
 from fedkd.calibration.scaling import Calibration, fit_to_labels
 from fedkd.data.samples import Samples, format_truncated
-from fedkd.data.types.embedded import Embedded
 from fedkd.errors import ModelError, Notice, ScenarioError
 from fedkd.generators.prototypes import ClassPrototypes
 from fedkd.methods.base import Method, Targets, TunableMixin, checked_targets
@@ -116,13 +115,6 @@ class StudentSetup:
             return model
         epochs = max(model.epochs, min_epochs(len(self.transfer), model.batch_size))
         return model.model_copy(update={"epochs": epochs})
-
-    @property
-    def is_text(self) -> bool:
-        """Whether the transfer set has single texts, or synthetic embeddings of them."""
-        if isinstance(self.transfer, Embedded):
-            return self.transfer.source_type == "text"
-        return isinstance(self.transfer[0], str)
 
     def for_round(self) -> StudentSetup:
         """Return a copy with the short, fixed schedule of anchored rounds, unless one is set."""
@@ -316,7 +308,8 @@ def train_student(
         ScenarioError: If the method returns invalid targets, or a loss that is not a scalar.
         ModelError: If the student cannot be built or trained.
     """
-    if predictions.soft_labels is not None and _continues_rounds(method):
+    is_continued = predictions.soft_labels is not None and setup.init_from is not None
+    if is_continued and _continues_rounds(method):
         method = round_method(method)
         setup = setup.for_round()
     candidates = method.tuning_candidates if isinstance(method, TunableMixin) else (method,)
@@ -343,14 +336,14 @@ def _calibrate(
     """Calibrate a student in place, if wanted and possible, and fit its decision rules."""
     student = trained.classifier
     rows = setup.samples.representative(predictions)
-    population = Population(predictions, rows, setup.is_text)
+    population = Population(predictions, rows)
     probs = predict_proba(student, setup.transfer_inputs(student, rows))
     calibration = Calibration()
     if trained.method.calibration != "none":
         # A user sums their own module's subclass outputs, at the temperature of training.
         is_fixed = setup.model.fixed_outputs and trained.targets.layout != DEFAULT_LAYOUT
         calibration = fit_calibration(
-            probs, population, method=trained.method, space=space, keep_temperature=is_fixed
+            probs, population, method=trained.method, keep_temperature=is_fixed
         )
     if setup.calibration_set is not None:
         inputs = setup.featurize(student, "calibration", setup.calibration_set.inputs)

@@ -16,11 +16,10 @@ from fedkd.aggregation.priors import cap_client_sizes, prior_correction_factors
 from fedkd.aggregation.robust import AgreementScores
 from fedkd.aggregation.weights import WeightingScheme, scheme_weights
 from fedkd.data.samples import format_truncated
-from fedkd.data.server_config import GENERATOR_TEACHER
 from fedkd.errors import Notice
 from fedkd.methods.aggregation import apply_aggregation_config
 from fedkd.methods.base import Method
-from fedkd.pipeline.calibration import add_noise_level, add_references
+from fedkd.pipeline.calibration import add_class_prior
 from fedkd.pipeline.queries import Queries
 from fedkd.pipeline.settings import PipelineSettings
 
@@ -64,7 +63,7 @@ class Replies(Generic[EnsembleT]):
 
 
 def aggregate(
-    replies: Replies[EnsembleT], queries: Queries, settings: PipelineSettings, student: str
+    replies: Replies[EnsembleT], queries: Queries, settings: PipelineSettings
 ) -> dict[str, EnsembleT]:
     """Return each method's teachers with its aggregation settings applied, by its key.
 
@@ -72,10 +71,9 @@ def aggregate(
         replies: The predictions for ``queries``.
         queries: The samples, and any generator.
         settings: The methods and their aggregation settings.
-        student: The student's model type.
     """
     clients = replies.predictions
-    teachers = add_teachers(replies, queries, settings)
+    teachers = add_server_teacher(replies)
     fitted: dict[tuple[bool, AggregationConfig], EnsembleT] = {}
     views = {}
     for method in settings.methods:
@@ -86,10 +84,9 @@ def aggregate(
             view = clients if only_clients else teachers
             agreement = replies.agreement if only_clients else None
             view = apply_aggregation_config(view, config, agreement)
-            view = add_noise_level(view, queries, settings)
             # The statistics count every client in full, so they would bypass a limit.
             if not (is_limited and settings.has_teachers):
-                view = add_references(view, clients, queries, settings, student)
+                view = add_class_prior(view, clients, queries)
             fitted[only_clients, config] = view
         statistics = {name: clients.statistics[name] for name in method.requirements.statistics}
         views[method.key] = replace(fitted[only_clients, config], statistics=statistics)
@@ -110,51 +107,31 @@ def _effective_config(
     is_capped = not np.array_equal(cap_client_sizes(sizes, config.max_client_weight), sizes)
     if replies.secure_sum is not None:
         is_capped = replies.secure_sum.is_capped
-    if not is_capped:  # A cap that binds no client must not bind the generator either.
-        config = config.model_copy(update={"max_client_weight": 1.0})
     return config, is_capped or config.robust != "none" or replies.has_excluded
 
 
-def add_teachers(
-    replies: Replies[EnsembleT], queries: Queries, settings: PipelineSettings
-) -> EnsembleT:
-    """Add the server's model and the generator's classifier to the clients, as far as wanted.
-
-    The classifier weighs as much as all clients behind it.
-
-    Args:
-        replies: The predictions for ``queries.samples``, which may also be a test set.
-        queries: The samples, and any generator.
-        settings: Whether its classifier is a teacher.
-    """
+def add_server_teacher(replies: Replies[EnsembleT]) -> EnsembleT:
+    """Return the clients' predictions together with those of any model on the server."""
     predictions = replies.predictions
-    num_samples = float(predictions.client_sizes.sum())
+    teacher = replies.server_teacher
     secure_sum = replies.secure_sum
-    added = []
-    if replies.server_teacher is not None:
-        added.append((replies.server_teacher, secure_sum.server_share if secure_sum else 0.0))
-    if settings.generator_teacher and not replies.has_excluded:
-        size = queries.num_private or num_samples
-        teacher = Teacher(GENERATOR_TEACHER, queries.classify(queries.samples), size)
-        mean_weight = float(secure_sum.weights.mean()) if secure_sum else 0.0
-        added.append((teacher, mean_weight * size / num_samples))
-    if added and secure_sum is not None:
-        factors = np.ones((1, predictions.num_classes)) if secure_sum.prior_strength else None
-        weights = secure_sum.weights[None].astype(np.float32)
-        predictions = replace(predictions, instance_weights=weights, prior_factors=factors)
-    for teacher, share in added:
-        term = teacher if secure_sum is None else _as_term(teacher, secure_sum, share)
-        predictions = predictions.with_teacher(term)
-    return predictions
+    if teacher is None:
+        return predictions
+    if secure_sum is None:
+        return predictions.with_teacher(teacher)
+    factors = np.ones((1, predictions.num_classes)) if secure_sum.prior_strength else None
+    weights = secure_sum.weights[None].astype(np.float32)
+    predictions = replace(predictions, instance_weights=weights, prior_factors=factors)
+    return predictions.with_teacher(_as_term(teacher, secure_sum))
 
 
-def _as_term(teacher: Teacher, secure_sum: SecureSum, share: float) -> Teacher:
+def _as_term(teacher: Teacher, secure_sum: SecureSum) -> Teacher:
     """Give a teacher the weights and prior correction that it would have had inside the sum."""
     factors = None
     if secure_sum.prior_strength:
         prior = smooth_probs(teacher.probs).mean(axis=0)
         factors = prior_correction_factors(prior, secure_sum.prior_strength, len(teacher.probs))
-    weights = np.full(len(teacher.probs), share)
+    weights = np.full(len(teacher.probs), secure_sum.server_share)
     if secure_sum.scheme != "size":
         probs = smooth_probs(teacher.probs, factors)[None]
         bias = correct_bias(teacher.bias, factors)

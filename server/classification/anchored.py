@@ -40,7 +40,7 @@ _ROSTER_FILE = "roster.json"
 
 
 def read_roster(context: RunContext) -> Roster:
-    """Ask the clients whether they accept anchored rounds, or recall their answers.
+    """Ask the clients whether they accept validation and anchored rounds, or recall their answers.
 
     Under secure aggregation either all do or none, since sums over other clients can be subtracted.
 
@@ -54,12 +54,19 @@ def read_roster(context: RunContext) -> Roster:
         is_secure = context.plan.privacy.secure_aggregation
         if is_secure:
             sizes = eligible_members(context.folder, sizes)
-        others = [name for name in sizes if name not in dispatcher.anchoring]
-        if others and is_secure:
-            others = list(sizes)
-        willing = {name: size for name, size in sizes.items() if name not in others}
-        has_corrections = any(dispatcher.anchoring[name] != "student" for name in willing)
-        write_json(file, asdict(Roster(willing, others, has_corrections)))
+        roles = {name: dispatcher.anchoring.get(name) for name in sizes}
+        if is_secure and None in roles.values():
+            roles = dict.fromkeys(roles)
+        elif is_secure and "validation" in roles.values():
+            roles = dict.fromkeys(roles, "validation")
+        others = [name for name, role in roles.items() if role in (None, "validation")]
+        roster = Roster(
+            {name: size for name, size in sizes.items() if name not in others},
+            others,
+            has_corrections="correction" in roles.values(),
+            other_validators={name: sizes[name] for name in others if roles[name]},
+        )
+        write_json(file, asdict(roster))
     return Roster(**read_json(file))
 
 
@@ -151,7 +158,7 @@ class RoundsCollector:
 
     def _collect_validation(self, student: RoundStudent, *, is_first: bool) -> Validation:
         context = optional_statistic_context(self.context)
-        sizes = self.roster.sizes
+        sizes = self.roster.validators
         generator = self.settings.generator if is_first else {}
         received = send_student(
             context.dispatcher, student.folder, list(sizes), generator, "train.round_student"

@@ -212,7 +212,6 @@ def describe_anchored_rounds(
     """
     if outcome.anchored is None:
         return []
-    first = "independent" if outcome.has_teachers else "none"
     records = []
     for index, entry in enumerate(outcome.anchored.history):
         outputs = read_arrays(outcome.folder.at_round(index).round_dir / ROUND_OUTPUTS_FILE)
@@ -222,7 +221,7 @@ def describe_anchored_rounds(
                 "round": index,
                 "students": {outcome.methods[0].key: score(probs)} if score else {},
                 "clients": {},
-                "teachers": "anchored" if index else first,
+                "teachers": entry.teachers,
                 "held_out_loss": entry.loss,
                 "kept": index == outcome.anchored.best,
             }

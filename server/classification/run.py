@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
+from fedkd._utils.files import write_array
 from fedkd.app.report.results import SeedResult
 from fedkd.app.tasks.classification.label_sets import resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces, declared_positive
@@ -23,7 +24,7 @@ from fedkd.models.standalone import make_standalone
 from fedkd.pipeline.queries import Queries, QuerySource, draw_queries
 from fedkd.pipeline.rounds import Anchoring, check_roster, choose_first_round
 from fedkd.pipeline.run import run_pipeline
-from fedkd.pipeline.targets import add_teachers
+from fedkd.pipeline.targets import add_server_teacher
 from fedkd.transport.ground_cost import LabelSpace
 
 from ..task import ClientSample, RunContext
@@ -55,6 +56,8 @@ class ClassificationServer:
         positive = declared_positive(plan.labels, manifest.class_names)
         self.pipeline = plan.pipeline(spaces, positive, context.seed)
         self.anchoring = self._ask_for_rounds() if plan.anchored else None
+        if context.folder.origin.is_file() and context.folder.soft_labels.is_file():
+            self._skip_teachers()  # `fedkd redistill` has copied the result of the rounds.
         self.methods = tuple(self.pipeline.methods)
         own = resolve_label_sets(plan.labels, manifest, context.clients)
         self.label_sets = {client: label_set.groups for client, label_set in own.items()}
@@ -84,11 +87,12 @@ class ClassificationServer:
         collector = RoundCollector(self.context, settings, folder, self.label_sets, self.teacher)
         anchored = (self.anchoring, trainer) if self.anchoring else None
         outcome = run_pipeline(queries, self.pipeline, collector, trainer, anchored)
+        if outcome.rounds is not None:
+            write_array(folder.soft_labels, outcome.rounds.soft_labels)
 
         test = collector.received.test
         if test.clients and not self.held_out:
-            queries = replace(queries, samples=settings.test.inputs)
-            test = add_teachers(collector.as_replies(test, "test"), queries, self.pipeline)
+            test = add_server_teacher(collector.as_replies(test, "test"))
         ensembles = method_ensembles(self.methods, test, outcome.views, self.pipeline.spaces)
         agreement = outcome.replies.agreement
         assert agreement is not None, "computed by the collector"
@@ -134,12 +138,17 @@ class ClassificationServer:
     def _ask_for_rounds(self) -> Anchoring:
         """Find the clients that accept anchored rounds, and adapt the first round to them."""
         roster = read_roster(self.context)
-        for notice in check_roster(roster):
+        for notice in check_roster(roster, self.pipeline):
             self.context.folder.warn(notice)
         self.pipeline = choose_first_round(self.pipeline, self.queries, roster)
         if not self.pipeline.has_teachers:
-            self.settings = replace(self.settings, has_teachers=False, evaluate=False)
+            self._skip_teachers()
         return Anchoring(roster, RoundsCollector(self.context, self.settings, roster))
+
+    def _skip_teachers(self) -> None:
+        """Request no predictions from independent teachers."""
+        self.pipeline = replace(self.pipeline, has_teachers=False)
+        self.settings = replace(self.settings, has_teachers=False, evaluate=False)
 
     def _round_settings(
         self, sample: ClientSample, history: Sequence[RoundOutcome]

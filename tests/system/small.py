@@ -43,7 +43,8 @@ def small(out: Path, *, public: bool = False, chunk_size: int = 500, **changes: 
     """Return a four-client scenario on generated data. ``changes`` replace entire tables.
 
     It has 150 transfer and 1,000 test samples. Smaller chunks make a run several times slower.
-    The transfer set is the default, a synthetic one, unless ``public`` asks for real samples.
+    The transfer set is the default, a synthetic one, unless ``public`` asks for the papers'
+    setting: real samples, and independent teachers without validation.
     """
     origin = {"from": "train"} if public else {}
     values: dict[str, Any] = {
@@ -62,6 +63,10 @@ def small(out: Path, *, public: bool = False, chunk_size: int = 500, **changes: 
         "method": [{"name": "knot"}, {"name": "cross-entropy"}],
         "run": {"output_dir": str(out), "chunk_size": chunk_size},
     }
+    if public:
+        rounds = changes.get("rounds", {})
+        protocol = "consensus" if rounds and rounds.get("count") != 1 else "one-shot"
+        changes["rounds"] = {"protocol": protocol} | rounds
     return parse_scenario(values | changes)
 
 

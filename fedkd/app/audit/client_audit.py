@@ -31,7 +31,11 @@ from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import load_dataset, write_dataset
 from fedkd.data.types.text import Texts
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
-from fedkd.federation.privacy.policy import accepts_anchored_rounds, write_policy
+from fedkd.federation.privacy.policy import (
+    accepts_anchored_rounds,
+    accepts_validation,
+    write_policy,
+)
 from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.protocol.client_config import ClientConfig
 from fedkd.federation.protocol.encoding import decode
@@ -98,8 +102,10 @@ class ClientAudit:
             return gaps
         has_rounds = config.rounds is not None and config.rounds.count > 1
         anchors = accepts_anchored_rounds(self.policy, config.teacher, deployed=config.deployed)
+        validates = accepts_validation(self.policy, deployed=config.deployed)
         conditions = {
-            "anchored rounds and their validation": config.anchored and anchors,
+            "anchored rounds": config.anchored and config.anchored.count > 1 and anchors,
+            "the validation of students": config.anchored and validates,
             "the predictions of a pretrained teacher": is_pretrained(config.teacher.model),
             "predictions for samples of this kind of generator": not self.can_draw_queries,
             "embeddings of synthetic samples": self.follow_ups and config.sampling,

@@ -30,7 +30,7 @@ from fedkd.methods import parse_methods
 
 _SERVER_SIDE = re.compile(
     r"(name|seeds|plugins|student|method|aggregation|topics\.student"
-    r"|data\.transfer\.use_as_teacher|labels\.pos_label"
+    r"|labels\.pos_label"
     r"|run(?!\.chunk_size)|labels\.(geometry|values|coordinates|matrix|encoder|power|normalize))\b"
 )
 # What the server had before it trained students, and the simulated clients' ledgers.
@@ -47,8 +47,10 @@ def redistill_run(
     """Write a new run for ``scenario`` from the releases in ``sources``, which are only read."""
     original = load_scenario(sources[0].scenario)
     excluded = sorted(set(exclude))
-    _check_one_round(sources)
     _check_request(original, scenario, excluded, list(sources[0].read_manifest().clients))
+    needs_teachers = bool(excluded) or _changes_aggregation(original, scenario)
+    for source in sources:
+        _check_rounds(source, needs_teachers=needs_teachers)
     origin = sources[0].root.resolve().parent
     output_dir = scenario.run.output_dir
     is_elsewhere = original.folder().parents[1].resolve() != origin.parents[1]
@@ -66,7 +68,7 @@ def redistill_run(
     }
     if isinstance(scenario, Scenario):
         clients = scenario.clients.model_copy(update={"evaluate_student": False})
-        changes |= {"clients": clients, "baseline": (), "rounds": RoundsConfig(count=1)}
+        changes |= {"clients": clients, "baseline": (), "rounds": RoundsConfig(protocol="one-shot")}
     task = get_task(scenario)
     scenario = scenario.model_copy(update=changes)
     task.check(scenario, deployed=original.run.backend == "remote")
@@ -80,6 +82,7 @@ def redistill_run(
             _keep_only_checkpoints(folder.root)  # finished students are in the cache
             try:
                 _copy_releases(source, folder, excluded)
+                _copy_soft_labels(source, folder, needs_teachers=needs_teachers)
                 write_scenario(folder, scenario)
                 no_clients = InlineGrid(None, 0, {})
                 import_app_module("server.run").run_seed(no_clients, scenario.plan, seed, folder)
@@ -101,17 +104,31 @@ def _remove_if_empty(*folders: Path) -> None:
             folder.rmdir()
 
 
-def _check_one_round(sources: Sequence[RunDirectory]) -> None:
-    """Refuse runs with several rounds. Planned ones do not count if all clients declined them."""
-    for result in map(read_result, sources):
-        if result.rounds:
-            raise ScenarioError(
-                "This run has several rounds, so each release depends on the method and on all "
-                "other clients. Only those of a run with $key = 1 can be distilled again.",
-                key="rounds.count",
-                value=result.num_rounds,
-                hint="Use `fedkd run`, which queries the clients again.",
-            )
+def _changes_aggregation(old: AnyScenario, new: AnyScenario) -> bool:
+    """Return whether the new students need the teachers' own replies, and not only soft labels."""
+    if not isinstance(new, Scenario):
+        return False
+    methods = parse_methods(new.method)
+    needs_more = any(m.combines_teachers or m.requirements.follow_ups for m in methods)
+    return needs_more or new.aggregation != old.aggregation
+
+
+def _check_rounds(source: RunDirectory, *, needs_teachers: bool) -> None:
+    """Refuse to combine the replies again if they depend on each other."""
+    result = read_result(source)
+    if source.soft_labels.is_file():
+        has_teachers = any(record["teachers"] == "independent" for record in result.rounds)
+        is_possible = has_teachers or not needs_teachers
+    else:
+        is_possible = not result.rounds
+    if not is_possible:
+        raise ScenarioError(
+            "In this run, each round's replies depend on the student and on all other clients. "
+            "These changes need independent teachers, as in a run with $key = 1.",
+            key="rounds.count",
+            value=result.num_rounds,
+            hint="Use `fedkd run`, which queries the clients again.",
+        )
 
 
 def _check_request(
@@ -139,7 +156,7 @@ def _check_request(
             message = "$key must be 'none', because the clients released no instance weights."
             raise ScenarioError(message, key="aggregation.instance_weights", hint=hint)
         reads_totals = any(method.requirements.statistics for method in parse_methods(new.method))
-        is_summed = is_summed or reads_totals or bool(new.data.transfer.use_as_teacher)
+        is_summed = is_summed or reads_totals
         is_reweighted = len({(s.plan.secure_sum, s.plan.instance_weights) for s in (old, new)}) > 1
     if excluded and is_summed:
         message = "$key cannot remove $value, because only the sum of the statistics is stored."
@@ -163,3 +180,17 @@ def _copy_releases(source: RunDirectory, folder: RunDirectory, excluded: list[st
         if folder.generator.is_file():
             text += " Any statistics that they sent still shape the synthetic transfer set."
         folder.warn(Notice(text, code="clients_excluded", clients=excluded))
+
+
+def _copy_soft_labels(source: RunDirectory, folder: RunDirectory, *, needs_teachers: bool) -> None:
+    """Keep what the clients' validation selected, unless the changes make it obsolete."""
+    if not source.soft_labels.is_file():
+        return
+    if not needs_teachers:
+        shutil.copy(source.soft_labels, folder.soft_labels)
+        return
+    text = (
+        "These students learn from the independent teachers alone. The original run's validation "
+        "and later rounds depend on its students, so they cannot be reused."
+    )
+    folder.warn(Notice(text, code="no_validation"))

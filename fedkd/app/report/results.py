@@ -91,7 +91,8 @@ class SeedResult:
     @property
     def has_independent_teachers(self) -> bool:
         """Whether clients sent the predictions of teachers that learned from their data alone."""
-        return self.has_teachers and not (self.rounds and self.rounds[0].get("teachers") == "none")
+        kinds = {record.get("teachers", "independent") for record in self.rounds or [{}]}
+        return self.has_teachers and "independent" in kinds
 
     @property
     def train_sizes(self) -> dict[str, int]:

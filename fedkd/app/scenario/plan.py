@@ -23,7 +23,6 @@ from fedkd.federation.rounds import RoundsConfig
 from fedkd.generators import GENERATORS
 from fedkd.methods import parse_methods
 from fedkd.models import is_trainable
-from fedkd.pipeline.settings import choose_generator_teacher
 
 CONSENSUS_METHODS = ("fedmd", "feddf", "ds-fl")
 TablesT = TypeVar("TablesT", bound=BaseScenario)
@@ -43,11 +42,9 @@ class _Draft(Generic[TablesT]):
 
     @property
     def is_anchored(self) -> bool:
-        """Whether anchored rounds have been asked for or chosen."""
+        """Whether the protocol of anchored rounds and validation has been asked for or chosen."""
         rounds = self.tables.rounds
-        return (
-            isinstance(rounds, RoundsConfig) and rounds.protocol == "anchored" and rounds.count > 1
-        )
+        return isinstance(rounds, RoundsConfig) and rounds.protocol == "anchored"
 
     def set(self, key: str, value: object) -> None:
         """Set a dotted key, given by the names of its attributes."""
@@ -201,23 +198,14 @@ def _choose_mechanism(draft: _Draft[ClassificationTables]) -> None:
 
 
 def _choose_teachers(draft: _Draft[ClassificationTables]) -> None:
-    """Decide whether the generator's classifier replaces the teachers, joins them or neither."""
+    """Decide whether the generator's classifier replaces the teachers."""
     transfer = draft.tables.data.transfer
     if draft.privacy.statistics_only and transfer.from_ not in SAMPLED_ORIGINS:
         draft.release(CLASS_SUMS)
     kind = draft.privacy.generator
-    if kind is None:
-        return
-    if sends_only_statistics(draft.privacy):
+    if kind is not None and sends_only_statistics(draft.privacy):
         reason = f"students learn from the classifier of the {kind.statistic!r} alone"
         draft.choices.append(Choice("teachers", "are not trained", reason))
-    elif transfer.use_as_teacher is None and kind.joins_teachers:
-        methods = parse_methods(draft.tables.method)
-        joins, reason = choose_generator_teacher(kind, methods, draft.tables.aggregation)
-        if draft.is_anchored:  # It only matters if a client declines the rounds.
-            draft.set("data.transfer.use_as_teacher", joins)
-        else:
-            draft.choose("data.transfer.use_as_teacher", joins, reason)
 
 
 def _choose_instance_weights(draft: _Draft[ClassificationTables]) -> None:
@@ -232,36 +220,45 @@ def _choose_instance_weights(draft: _Draft[ClassificationTables]) -> None:
 def _choose_rounds(draft: _Draft[ClassificationTables]) -> None:
     """Run anchored rounds if nothing rules them out, and else one round or those on a consensus."""
     tables = draft.tables
-    rounds = tables.rounds
-    if rounds is not None and (rounds.count == 1 or rounds.protocol):
-        return
-    if sends_only_statistics(draft.privacy) and rounds is None:
+    rounds = tables.rounds or RoundsConfig()
+    asks_for_several = tables.rounds is not None and rounds.count > 1
+    if rounds.protocol or (sends_only_statistics(draft.privacy) and not asks_for_several):
         return
     obstacle = _obstacle_to_anchoring(tables)
-    if rounds is None:
-        obstacle = obstacle or _reason_for_one_round(tables)
-        if obstacle:
-            draft.choices.append(Choice("teachers", "answer one round", obstacle))
-            return
-        draft.set("rounds", RoundsConfig())
-    if obstacle:
+    if asks_for_several and obstacle:
         draft.choose("rounds.protocol", "consensus", obstacle, "rounds.count")
-    else:
-        count = (rounds or RoundsConfig()).count
-        reason = f"up to {count} rounds can correct the student's errors"
-        draft.choose("rounds.protocol", "anchored", reason, "rounds.count")
+        return
+    if not asks_for_several and (obstacle := obstacle or _reason_for_one_shot(tables)):
+        draft.choices.append(Choice("teachers", "answer one round, without validation", obstacle))
+        return
+    if tables.rounds is None and (reason := _reason_for_one_round(tables)):
+        rounds = RoundsConfig(count=1)
+        draft.choices.append(Choice("teachers", "answer one round", reason))
+    draft.set("rounds", rounds)
+    reason = f"up to {rounds.count} rounds can correct the student's errors"
+    if rounds.count == 1:
+        reason = "the clients' held-out loss can calibrate the student of one round"
+    draft.choose("rounds.protocol", "anchored", reason, "rounds.count")
 
 
 def _obstacle_to_anchoring(tables: ClassificationTables) -> str:
-    """Return why anchored rounds are impossible or unwanted, or ""."""
+    """Return why clients cannot or should not receive students, or ""."""
     method = tables.method[0].name
     if method in CONSENSUS_METHODS:
         return f"{method!r} is published with independent teachers"
     ruling_out = keys_ruling_out(features.ANCHORED, tables)
-    if ruling_out:
-        return f"`{ruling_out[0]}` rules out anchored rounds"
-    if tables.data.transfer.from_ != "synthetic":
-        return "without statistics, anchored rounds need `rounds.protocol = 'anchored'`"
+    return f"`{ruling_out[0]}` rules out anchored rounds" if ruling_out else ""
+
+
+def _reason_for_one_shot(tables: ClassificationTables) -> str:
+    """Return why validation would hide what a scenario compares, or "".
+
+    Validation selects one set of soft labels, from which all methods then learn.
+    """
+    methods = parse_methods(tables.method)
+    for index, method in enumerate(methods):
+        if len(methods) > 1 and method.combines_teachers:
+            return f"`method.{index}` combines the teachers in its own way"
     return ""
 
 
@@ -271,31 +268,28 @@ def _reason_for_one_round(tables: ClassificationTables) -> str:
     models = {teacher.model, *(override.model for override in teacher.override if override.model)}
     if tables.run.backend != "remote" and not any(map(is_trainable, models)):
         return "none of them learns by gradient descent"
-    written = [f"aggregation.{key}" for key in sorted(tables.aggregation.model_fields_set)]
-    if "use_as_teacher" in tables.data.transfer.model_fields_set:
-        written.append("data.transfer.use_as_teacher")
+    # A default or a cap on the weights means the same in anchored rounds.
+    changed = tables.aggregation.model_dump(exclude_defaults=True, exclude={"max_client_weight"})
+    written = [f"aggregation.{key}" for key in changed]
     written += [f"teacher.{key}" for key in ("loss", "num_subclasses") if key in teacher.settings]
-    for index, method in enumerate(parse_methods(tables.method)):
-        combines = method.requirements.predictions != "mean" and not method.requirements.follow_ups
-        if combines or method.weights != "size" or method.aggregation:
-            written.append(f"method.{index}")
+    if parse_methods(tables.method)[0].combines_teachers:
+        written.append("method.0")
     return f"`{written[0]}` configures independent teachers" if written else ""
 
 
 def _choose_bound(draft: _Draft[ClassificationTables]) -> None:
-    """Bound anchored rounds where clients are strangers, or the user has asked for limits."""
+    """Bound rounds and validation where clients are strangers, or the user distrusts them."""
     tables = draft.tables
     rounds = tables.rounds
     if rounds is None or not draft.is_anchored:
         return
     if rounds.bounded is not None or draft.privacy.secure_aggregation:
         return
-    aggregation = tables.aggregation
-    if aggregation.robust != "none" or aggregation.max_client_weight < 1:
-        draft.choose("rounds.bounded", True, "the rounds would bypass the limits in [aggregation]")
+    if tables.aggregation.robust != "none":
+        draft.choose("rounds.bounded", True, "one client could otherwise undo `aggregation.robust`")
     elif tables.run.backend == "remote":
-        draft.choose("rounds.bounded", True, "a deployed client could plant a backdoor")
-    else:
+        draft.choose("rounds.bounded", True, "a deployed client could be dishonest")
+    elif rounds.count > 1:
         reason = "simulated clients are trusted; without the bound, one can plant a backdoor"
         draft.choose("rounds.bounded", False, reason)
 

@@ -201,7 +201,7 @@ class ClassificationTables(BaseScenario):
     data: DataConfig
     clients: ClientsConfig
     rounds: RoundsConfig | None = Field(
-        None, description="Several rounds. Without public data or DP, the default is up to five."
+        None, description="The rounds. Without DP, the default is up to five."
     )
     aggregation: AggregationConfig = Field(
         AggregationConfig(), description="Aggregation of teacher predictions into soft labels."

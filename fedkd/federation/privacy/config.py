@@ -36,6 +36,7 @@ ConsentKey = Literal[
     "allow_codistillation",
     "allow_pretraining",
     "allow_student_evaluation",
+    "allow_validation",
     "allow_exact_statistics",
 ]
 QuerySource = Literal["any", "synthetic", "schema"]
@@ -182,9 +183,15 @@ class PrivacyPolicy(BasePolicy):
     )
     allow_anchored_rounds: bool | None = Field(
         None,
-        description="Allow training teachers from each round's student, and reporting its held-out "
-        "loss. These replies can reveal as much as model updates. Defaults to true in a simulation "
-        "and false in a deployment, where the client then answers one round.",
+        description="Allow training teachers from each round's student. Their answers can reveal "
+        "as much as model updates. Defaults to true in a simulation and false in a deployment, "
+        "where the client then answers one round.",
+    )
+    allow_validation: bool | None = Field(
+        None,
+        description="Allow receiving each round's student, and reporting its loss on a tenth of "
+        "the training samples. Anchored rounds need this. Defaults to true in a simulation, and to "
+        "`allow_anchored_rounds` in a deployment.",
     )
     allow_pretraining: bool | None = Field(
         None,
@@ -367,6 +374,9 @@ class PrivacyOverride(BasePrivacyOverride):
     mechanism: MechanismSpec | None = Field(None, description="Privacy mechanism of these clients.")
     allow_anchored_rounds: bool | None = Field(
         None, description="Allow anchored rounds on these clients. If not, they answer one round."
+    )
+    allow_validation: bool | None = Field(
+        None, description="Allow these clients to report each student's held-out loss."
     )
     allow_pretraining: bool | None = Field(
         None, description="Allow pretraining these clients' teachers on the server's labeled data."

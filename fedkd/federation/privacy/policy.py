@@ -310,8 +310,20 @@ def check_accepts(policy: PrivacyPolicy, key: ConsentKey, *, deployed: bool) -> 
         raise PolicyError("This client declines because $key is off.", key=key, value=allowed)
 
 
+def accepts_validation(policy: PrivacyPolicy, *, deployed: bool) -> bool:
+    """Return whether a client receives each round's student, and reports its held-out loss.
+
+    Args:
+        policy: The client's policy for the job.
+        deployed: Whether it is deployed, and thus has to opt in to this or to anchored rounds.
+    """
+    allowed = policy.allow_validation
+    has_consent = bool(policy.allow_anchored_rounds or not deployed) if allowed is None else allowed
+    return has_consent and "anchor" in policy.effective_requests
+
+
 def accepts_anchored_rounds(policy: PrivacyPolicy, teacher: ModelSpec, *, deployed: bool) -> bool:
-    """Return whether a client takes part in a job's anchored rounds. If not, it answers one round.
+    """Return whether a client trains anchored teachers. If not, it answers one round.
 
     Args:
         policy: The client's policy for the job.
@@ -320,7 +332,8 @@ def accepts_anchored_rounds(policy: PrivacyPolicy, teacher: ModelSpec, *, deploy
     """
     allowed = policy.allow_anchored_rounds
     has_consent = not deployed if allowed is None else allowed
-    return has_consent and "anchor" in policy.effective_requests and is_trainable(teacher.model)
+    is_possible = accepts_validation(policy, deployed=deployed) and is_trainable(teacher.model)
+    return has_consent and is_possible
 
 
 def check_dp_consent(own: ClientPolicy, policy: PrivacyPolicy) -> None:

@@ -81,7 +81,6 @@ class TableKind(TableLayout):
     input_types: ClassVar[tuple[str, ...]] = ("table",)
     planned_fields: ClassVar[tuple[str, ...]] = ("num_bins", "moments")
     # It pools the evidence that small or one-class sites cannot learn from alone.
-    joins_teachers: ClassVar[bool] = True
     class_array: ClassVar[str] = "histograms"
     has_only_counts: ClassVar[bool] = True
 

@@ -185,12 +185,18 @@ class JobPlan:
         return not any(sends_only_statistics(policy) for policy in both)
 
     @property
+    def validates(self) -> bool:
+        """Whether the job sends each round's student, and the client reports its held-out loss."""
+        accepts = policies.accepts_validation(self.policy, deployed=True)
+        return accepts and self.seeds[0].config.anchored is not None
+
+    @property
     def anchors(self) -> bool:
         """Whether the job has anchored rounds, and the client takes part in them."""
-        accepts = policies.accepts_anchored_rounds(
-            self.policy, self.settings.teacher, deployed=True
-        )
-        return accepts and self.seeds[0].config.anchored is not None
+        rounds = self.seeds[0].config.anchored
+        teacher = self.settings.teacher
+        accepts = policies.accepts_anchored_rounds(self.policy, teacher, deployed=True)
+        return accepts and rounds is not None and rounds.count > 1
 
     @property
     def models(self) -> list[str]:
@@ -199,7 +205,7 @@ class JobPlan:
             encoder = self.scenario.topics.encoder
             return [] if re.fullmatch(r"lsa:\d+", encoder) else [encoder]
         evaluates = self.seeds[0].config.student and self.policy.allow_student_evaluation
-        values = self.scenario.student.settings if evaluates or self.anchors else {}
+        values = self.scenario.student.settings if evaluates or self.validates else {}
         keys = sorted(values.keys() - TrainableModel.model_fields.keys())
         return [", ".join(f"{key} = {values.get(key)}" for key in ("model", *keys))] if keys else []
 

@@ -105,7 +105,7 @@ def _describe_requests(plan: JobPlan) -> Iterator[str]:
     receives_student = config.student is not None and bool(policy.allow_student_evaluation)
     # `evaluate` is about the teacher. The student's test metrics are a statistic.
     scalar_replies = {"evaluate": _TEACHER_EVALUATION if plan.uses_teacher else ""}
-    if not plan.anchors:
+    if not plan.validates:
         scalar_replies["anchor"] = ""
     if not receives_student:
         scalar_replies["send_student"] = ""
@@ -127,6 +127,14 @@ def _describe_anchored_rounds(plan: JobPlan) -> Iterator[str]:
     rounds = plan.seeds[0].config.anchored
     if rounds is None:
         return
+    if plan.validates:
+        content = plan.policy.served_statistics[VALIDATION].describe_content(uses_dp=False)
+        yield Notice(f"  {VALIDATION}: {content}", code="release", kind=VALIDATION)
+    else:
+        text = f"  {VALIDATION}: declined. It needs allow_validation = true and no DP"
+        yield Notice(text, code="allow_validation", allowed=False)
+    if rounds.count == 1:
+        return
     if not plan.anchors:
         text = (
             "  anchored rounds: declined, so this client answers one round. They need "
@@ -134,8 +142,6 @@ def _describe_anchored_rounds(plan: JobPlan) -> Iterator[str]:
         )
         yield Notice(text, code="allow_anchored_rounds", allowed=False)
         return
-    content = plan.policy.served_statistics[VALIDATION].describe_content(uses_dp=False)
-    yield Notice(f"  {VALIDATION}: {content}", code="release", kind=VALIDATION)
     text = (
         f"  anchored rounds: allowed; up to {rounds.count} more teachers predict up to "
         f"{MAX_ROUND_QUERIES} transfer samples each. {ANCHORED_DISCLOSURE}"

@@ -134,7 +134,7 @@ class Settings:
         aggregation: The ``[aggregation]`` table.
         privacy: The ``[privacy]`` table, or its defaults.
         rounds: The ``[rounds]`` table if there are several rounds on a consensus, else None.
-        anchored: The same for anchored rounds.
+        anchored: The same for any number of rounds with the anchored protocol.
     """
 
     def __init__(self, scenario: BaseScenario, deployed: bool) -> None:
@@ -149,7 +149,7 @@ class Settings:
         rounds = scenario.rounds if scenario.rounds and scenario.rounds.count > 1 else None
         is_anchored = self.get("rounds.protocol") == "anchored"
         self.rounds = None if is_anchored else rounds
-        self.anchored = rounds if is_anchored else None
+        self.anchored = scenario.rounds if is_anchored else None
 
     def uses(self, feature: Feature) -> tuple[Use, ...]:
         """Return the settings that turn a feature on, which is off if there are none."""

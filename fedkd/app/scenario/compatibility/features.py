@@ -203,7 +203,7 @@ WEIGHT_CAP = Feature(
 ANCHORED = Feature(
     "anchored rounds",
     keys("rounds.protocol", given=lambda settings: settings.anchored),
-    remedy="Remove it, or set `rounds.count = 1`.",
+    remedy="Remove it, or set it to 'one-shot'.",
 )
 ANY_MECHANISM = Feature("a privacy mechanism", mechanisms(lambda mechanism: mechanism.protection))
 CONSENSUS_OPTIONS = Feature("options of consensus rounds", finders.consensus_options)
@@ -350,12 +350,7 @@ REAL_SAMPLES = Feature(
 )
 NO_GENERATOR = Feature("inputs that have no generator", finders.missing_generator)
 TRANSFER_SOURCE = Feature("a separate transfer set", keys("data.transfer.source"))
-GENERATOR_TEACHER = Feature(
-    "the generator's classifier as a teacher", keys("data.transfer.use_as_teacher")
-)
-GENERATOR_OPTIONS = Feature(
-    "options for a generator", keys("data.transfer.use_as_teacher", "data.transfer.generator")
-)
+GENERATOR_OPTIONS = Feature("a choice of generator", keys("data.transfer.generator"))
 CLASS_SUM_STATISTIC = Feature(
     "class sums", keys("privacy.statistics.*.name", where=lambda name: name == CLASS_SUMS)
 )

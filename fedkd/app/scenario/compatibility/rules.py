@@ -170,7 +170,6 @@ _SAMPLED = (
     Rule(f.SERVER_DATA, f.SYNTHETIC_EMBEDDINGS, "its model cannot mix them with real samples"),
     Rule(f.BACKDOOR, f.NO_WORDS, "its trigger is a word", "Choose another kind of attack."),
     Rule(f.GENERATOR_OPTIONS, f.NOT_SYNTHETIC, "no generator is fitted"),
-    Rule(f.GENERATOR_TEACHER, f.BIAS_WEIGHTS, "its bias vector is not estimated"),
     Rule(
         f.NO_SOURCE,
         f.SIMULATION,

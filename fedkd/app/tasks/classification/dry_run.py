@@ -187,7 +187,7 @@ def dry_run(scenario: Scenario) -> DryRun:
 def _anchored_bytes(scenario: Scenario, num_transfer: int, num_classes: int) -> dict[str, int]:
     """Return the upload size of all anchored rounds under a description, if there are any."""
     rounds = scenario.plan.anchored
-    if rounds is None:
+    if rounds is None or rounds.count == 1:
         return {}
     masked = scenario.plan.privacy.secure_aggregation
     sizes = (len(query_range(index + 1, num_transfer)) for index in range(rounds.count))
@@ -209,10 +209,11 @@ def _skips_independent_teachers(
     student = parse_model(scenario.student, "student")
     names = [client.name for client in federation.clients]
     policies = [resolved.policies.get(name, PrivacyPolicy()) for name in names]
+    roster = Roster({client.name: len(client.train) for client in federation.clients})
     return (
         all(accepts_anchored_rounds(p, scenario.student, deployed=False) for p in policies)
         and all(has_same_architecture(t, student) for t in parse_teachers(scenario.teacher, names))
-        and Roster({client.name: len(client.train) for client in federation.clients}).can_validate
+        and not roster.is_capped(scenario.aggregation.max_client_weight)
     )
 
 
@@ -367,10 +368,12 @@ def _describe_uploads(
             f"repeated in each of {rounds.count} rounds, with {sampling}; between rounds, "
             "teachers train on the consensus of all predictions",
         )
-    if anchored := scenario.plan.anchored:
+    anchored = scenario.plan.anchored
+    if anchored and anchored.count > 1:
         sampling = describe_client_sampling(anchored, scenario.clients.count)
         text = f"up to {anchored.count}, with {sampling}. {ANCHORED_DISCLOSURE}"
         yield "rounds", Notice(text, code="anchored_rounds", count=anchored.count)
+    if anchored:
         content = StudentValidation.describe_content(uses_dp=False)
         yield "statistic", Notice(f"{VALIDATION}: {content}", code="release", kind=VALIDATION)
     if scenario.plan.clients.evaluate_student:

@@ -29,7 +29,6 @@ from fedkd.app.tasks.classification.server_model import check_server_model
 from fedkd.app.tasks.classification.synthetic import (
     add_placeholders,
     build_empty_federation,
-    check_generator_weight,
     forecast_generator,
 )
 from fedkd.app.tasks.classification.transfer import augment_transfer_set
@@ -193,7 +192,6 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
     num_teachers = (len(names) if scenario.plan.has_teachers else 1) + has_server_teacher
     for method in methods:
         notes += check_student_loss(method, student)
-        notes += check_generator_weight(scenario, method)
         notes += method.limitations(
             num_classes=num_classes,
             num_teachers=num_teachers,

@@ -22,7 +22,7 @@ from fedkd.app.report.summary import AGREEMENT_SPECS, METRIC_SPECS
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.transfer import student_samples
 from fedkd.calibration import Calibration
-from fedkd.data.server_config import GENERATOR_TEACHER, SERVER
+from fedkd.data.server_config import SERVER
 from fedkd.data.server_data import ServerDataset
 from fedkd.federation.protocol.encoding import prediction_mask
 from fedkd.federation.protocol.predictions import TeacherPredictions
@@ -129,8 +129,7 @@ def _read_predictions(
 ) -> TeacherPredictions:
     """Read the stored transfer set predictions of all teachers but those on the server."""
     files = sorted(folder.transfer_predictions.glob("*/probs.npy"))
-    on_server = (SERVER, GENERATOR_TEACHER)
-    paths = {file.parent.name: file for file in files if file.parent.name not in on_server}
+    paths = {file.parent.name: file for file in files if file.parent.name != SERVER}
     clients = tuple(paths)
     mask = np.stack([prediction_mask(np.load(path, mmap_mode="r")) for path in paths.values()])
     return TeacherPredictions(

@@ -44,8 +44,6 @@ from fedkd.generators import (
     WordSketch,
 )
 from fedkd.generators.checks import NUM_TRIAL_SAMPLES, check_kind
-from fedkd.methods.base import Method
-from fedkd.methods.knot import KNOT
 
 ASSUMED_CLIENT_SIZE = 1000  # for forecasts, where only the deployed clients know their data
 
@@ -191,18 +189,6 @@ def _forecast_vocabulary(scenario: Scenario, data: Federation, query: Query) -> 
         private = PrivateData(train.inputs, train.label, scenario.student, groups=train.group)
         total += words.compute(private, query)["sketch"]
     return list(sketch.decode(total)[0])
-
-
-def check_generator_weight(scenario: Scenario, method: Method) -> Iterator[Notice]:
-    """Warn if the generator's classifier would decide a median that should follow the clients."""
-    is_median = isinstance(method, KNOT) and method.objective != "mixture"
-    if is_median and scenario.plan.has_teachers and scenario.plan.data.transfer.use_as_teacher:
-        text = (
-            f"{method.key}: the generator's classifier has half of the teachers' weight and pools "
-            "all clients' statistics, so it weakens the vote against a biased client. Set "
-            "`data.transfer.use_as_teacher = false`."
-        )
-        yield Notice(text, code="generator_outvotes_teachers", method=method.key)
 
 
 def describe_samples(scenario: Scenario) -> str:

@@ -22,10 +22,13 @@ class SecureAggregationPlan:
     Attributes:
         policy: The tolerance for collusion and dropout.
         weighting: The clients' weights and prior correction.
+        is_posterior: Whether the clients scale their predictions to their class counts, so that the
+            sum needs no prior correction.
     """
 
     policy: PrivacyConfig = field(compare=False)
     weighting: SumWeighting
+    is_posterior: bool = field(default=False, compare=False)
 
 
 def plan_secure_aggregation(
@@ -56,7 +59,8 @@ def plan_secure_aggregation(
     strength = client_prior_strength(table, privacy)
     allows_absentees = _protects_every_teacher(privacy)
     weighting = SumWeighting(methods[0].weights, strength, cap, server_teacher, allows_absentees)
-    return SecureAggregationPlan(privacy, weighting)
+    is_posterior = table.instance_weights == "open-set" and privacy.permits_instance_weights
+    return SecureAggregationPlan(privacy, weighting, is_posterior)
 
 
 def _protects_every_teacher(privacy: PrivacyConfig) -> bool:
@@ -86,10 +90,11 @@ def adapt_to_secure_aggregation(
     methods: Sequence[Method], config: AggregationConfig, plan: SecureAggregationPlan
 ) -> tuple[Method, ...]:
     """Copy the methods, disabling the weighting and prior correction already done by clients."""
-    update = {"prior_correction": "none"} if plan.weighting.prior_strength else {}
     adapted = []
     for method in methods:
-        table = config.for_method(method.aggregation).model_copy(update=update)
+        table = config.for_method(method.aggregation)
+        if plan.weighting.prior_strength or (plan.is_posterior and table.prior_strength == "tuned"):
+            table = table.model_copy(update={"prior_correction": "none"})
         settings = {"weights": "uniform", "display_name": method.key, "aggregation": table}
         adapted.append(method.model_copy(update=settings))
     return tuple(adapted)
