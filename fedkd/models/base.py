@@ -303,7 +303,7 @@ class TrainableModel(ModelConfig):
         """Return the length of a fixed schedule that fits ``num_samples`` samples."""
         return self.epochs * math.ceil(num_samples / self.batch_size)
 
-    def open_set_steps(self, num_samples: int, num_classes: int) -> int:
+    def open_set_steps(self, num_samples: int) -> int:
         """Return the length of an open-set model's schedule, too short to memorize its samples."""
         epochs = max(MIN_OPEN_SET_EPOCHS, self.epochs // 4)
         return epochs * math.ceil(num_samples / self.batch_size)

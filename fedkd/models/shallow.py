@@ -85,11 +85,11 @@ class ShallowModel(TrainableModel):
         divisor = STEPS_PER_ITERATION if self.uses_lbfgs else 1
         return super().with_steps(max(1, num_steps // divisor))
 
-    def open_set_steps(self, num_samples: int, num_classes: int) -> int:
+    def open_set_steps(self, num_samples: int) -> int:
         """Return the length of an open-set model's schedule."""
         if self.uses_lbfgs:
             return OPEN_SET_ITERATIONS
-        return super().open_set_steps(num_samples, num_classes)
+        return super().open_set_steps(num_samples)
 
 
 @dataclass(frozen=True)

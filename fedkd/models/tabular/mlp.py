@@ -16,7 +16,6 @@ from fedkd._utils.arrays import Float32Array
 from fedkd._utils.seeds import derive_seed
 from fedkd.config import PositiveInt
 from fedkd.models.base import (
-    MIN_OPEN_SET_EPOCHS,
     SPEC_KEY,
     BatchSize,
     Epochs,
@@ -30,6 +29,7 @@ from fedkd.models.features import FeatureClassifier, Head
 from fedkd.models.serialization import read_metadata, read_weights, save_classifier
 from fedkd.models.tabular.preprocessing import TableEncoder
 
+OPEN_SET_EPOCHS = 4
 MIN_OPEN_SET_STEPS = 50
 SMALL_CLIENT_STEPS_PER_CLASS = 15
 MAX_SMALL_CLIENT_STEPS = 150
@@ -69,10 +69,9 @@ class MLP(TrainableModel):
         steps = min(SMALL_CLIENT_STEPS_PER_CLASS * num_classes, MAX_SMALL_CLIENT_STEPS)
         return self.model_copy(update={"max_steps": steps})
 
-    def open_set_steps(self, num_samples: int, num_classes: int) -> int:
-        """Return the length of an open-set model's schedule: about one epoch per class."""
-        epochs = min(max(MIN_OPEN_SET_EPOCHS, num_classes), self.epochs // 2 + 1)
-        return max(MIN_OPEN_SET_STEPS, epochs * math.ceil(num_samples / self.batch_size))
+    def open_set_steps(self, num_samples: int) -> int:
+        """Return the length of an open-set model's schedule, too short to memorize its samples."""
+        return max(MIN_OPEN_SET_STEPS, OPEN_SET_EPOCHS * math.ceil(num_samples / self.batch_size))
 
     def build(self, num_classes: int, *, seed: int, public_inputs: Any, **_: Any) -> MLPClassifier:
         """Build an untrained MLP.

@@ -12,18 +12,23 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray, Float64Array
+from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
+from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.open_set import MAX_ODDS, MIN_ODDS
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
 from fedkd.models import parse_model
 from fedkd.models.base import Classifier, ModelConfig, TrainableModel
+from fedkd.models.inputs import VectorInputs
 from fedkd.models.spec import ModelSpec
+from fedkd.models.tabular.mlp import MLP
 from fedkd.models.training import trainer
 from fedkd.models.training.rare_features import drop_rare_features
 
 MIN_BACKGROUND = 500  # background samples in total
 BACKGROUND_RATIO = 4  # background samples per private sample
+MAX_TABLE_BACKGROUND = 8000
+TABLE_NOISE = 0.2  # standard deviation, on standardized and one-hot columns
 
 
 def open_set_config(teacher: ModelConfig, public: Inputs) -> TrainableModel:
@@ -63,7 +68,9 @@ def fit_open_set(
         A classifier with one output per class in ``np.unique(label)``, followed by the background.
     """
     private = drop_rare_features(model, private, min_document_frequency, groups)
-    size = min(len(public), max(MIN_BACKGROUND, BACKGROUND_RATIO * len(private)))
+    is_table = isinstance(model, MLP)
+    wanted = MAX_TABLE_BACKGROUND if is_table else MIN_BACKGROUND
+    size = min(len(public), max(wanted, BACKGROUND_RATIO * len(private)))
     rows = np.linspace(0, len(public), size, endpoint=False, dtype=int)
     if isinstance(public, Embedded):
         encoder = model.build(
@@ -72,15 +79,35 @@ def fit_open_set(
         private = Embedded(encoder.featurize(private).values)
     inputs = private.concat([public[rows]])
     classes, targets = np.unique(label, return_inverse=True)
-    loss = trainer.hard_label_loss(np.append(targets, np.full(size, len(classes))))
+    targets = np.append(targets, np.full(size, len(classes)))
     classifier = model.build(
         len(classes) + 1, seed=seed, public_inputs=public, fit_inputs=inputs, cache_dir=cache_dir
     )
+    features = trainer.as_inputs(classifier, inputs)
+    if is_table and isinstance(features, VectorInputs):
+        features, targets = _smooth(features, targets, len(private), seed)
     # The background overlaps the classes, so a validation loss is too noisy for early stopping.
-    steps = model.open_set_steps(len(inputs), len(classes))
+    steps = model.open_set_steps(len(features))
     settings = model.model_copy(update={"max_steps": steps})
-    trainer.fit(classifier, inputs, loss, settings, seed=seed, progress=progress)
+    loss = trainer.hard_label_loss(targets)
+    trainer.fit(classifier, features, loss, settings, seed=seed, progress=progress)
     return classifier
+
+
+def _smooth(
+    features: VectorInputs, targets: Int64Array, num_private: int, seed: int
+) -> tuple[VectorInputs, Int64Array]:
+    """Repeat the leading private rows until they balance the background, and add noise to all.
+
+    Synthetic rows lack a table's interactions, so the odds must be sharp to pick out the realistic
+    ones. The noise lets a model train that long without memorizing rows (Bishop, 1995).
+    """
+    background = np.arange(num_private, len(targets))
+    private = np.resize(np.arange(num_private), max(num_private, len(background)))
+    rows = np.concatenate([private, background])
+    values = features.values[rows]
+    noise = make_rng(seed, "", 0, "input noise").standard_normal(values.shape, np.float32)
+    return VectorInputs(values + TABLE_NOISE * noise), targets[rows]
 
 
 def predict_odds(classifier: Classifier, inputs: Sequence[Any]) -> Float64Array:
