@@ -96,11 +96,11 @@ class EncoderModel(ShallowModel):
         encoder = self.model_dump(include={"name", "max_length", "dtype", "eval_batch_tokens"})
         return EncoderModel(**encoder, l2_strength=OPEN_SET_L2_STRENGTH)
 
-    def open_set_steps(self, num_samples: int, num_classes: int) -> int:
+    def open_set_steps(self, num_samples: int) -> int:
         """Return the length of an open-set model's schedule, long enough to learn rare classes."""
         if self.uses_lbfgs:
             return OPEN_SET_ITERATIONS
-        return super().open_set_steps(num_samples, num_classes)
+        return super().open_set_steps(num_samples)
 
     def check_files(self) -> None:
         """Raise :class:`~fedkd.errors.ModelError` if the encoder cannot be loaded."""
