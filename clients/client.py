@@ -22,7 +22,6 @@ from fedkd._utils.files import (
     write_arrays,
 )
 from fedkd._utils.seeds import derive_seed, seed_material, teacher_seed
-from fedkd.calibration.validation import VALIDATION_FRACTION
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import StoredDataset, fingerprint, load_dataset
 from fedkd.errors import DataError, ReleaseError
@@ -45,6 +44,7 @@ from fedkd.models import is_pretrained, is_trainable, parse_model
 from fedkd.models.base import ModelConfig
 from fedkd.models.training.anchored import has_same_architecture
 from fedkd.models.training.rare_features import drop_rare_features
+from fedkd.pipeline.local_data import LocalData
 
 from .public_sets import PUBLIC_SETS, public_fingerprint, public_inputs
 
@@ -316,15 +316,22 @@ class Client:
         The training set lacks any samples that are held out for anchored rounds.
         """
         data = self._load(name)
-        return self._split(data)[0] if name == "private" and self.anchors else data
+        if name != "private" or not self.anchors:
+            return data
+        train, _ = self._as_local_data(data).split
+        return _select(data, train)
 
     def training_data(self, model: ModelConfig) -> StoredDataset:
         """Load the private training set for a model, without the features of too few people."""
-        return self._drop_rare_features(model, self.load_private_data("private"))
+        data = self.load_private_data("private")
+        groups = data.get("group", ())
+        minimum = self.min_document_frequency
+        inputs: Inputs = drop_rare_features(model, data["inputs"], minimum, groups)
+        return data | {"inputs": inputs}
 
-    def anchored_data(self, model: ModelConfig) -> tuple[StoredDataset, StoredDataset]:
-        """Load the training and the held-out samples, without the features of too few people."""
-        return self._split(self._drop_rare_features(model, self._load("private")))
+    def anchored_data(self) -> LocalData:
+        """Load all private samples for anchored rounds, including those that are held out."""
+        return self._as_local_data(self._load("private"))
 
     def _load(self, name: str) -> StoredDataset:
         file = self.folder / "test.jsonl" if name == "test" else self._private_file(name)
@@ -334,19 +341,12 @@ class Client:
             return columns | {"label": [own.groups[label] for label in columns["label"]]}
         return columns
 
-    def _drop_rare_features(self, model: ModelConfig, data: StoredDataset) -> StoredDataset:
-        groups = data.get("group", ())
-        minimum = self.min_document_frequency
-        inputs: Inputs = drop_rare_features(model, data["inputs"], minimum, groups)
-        return data | {"inputs": inputs}
-
-    def _split(self, data: StoredDataset) -> tuple[StoredDataset, StoredDataset]:
+    def _as_local_data(self, data: StoredDataset) -> LocalData:
         perturbation = self.perturbation
         assert perturbation is not None, "a client with DP declines anchored rounds"
         labels = np.array(data["label"], np.int64)
-        is_held_out = perturbation.held_out(labels, index_people(data), VALIDATION_FRACTION)
-        train, held_out = (np.flatnonzero(mask) for mask in (~is_held_out, is_held_out))
-        return _select(data, train), _select(data, held_out)
+        groups = data.get("group", ())
+        return LocalData(data["inputs"], labels, perturbation, groups, self.min_document_frequency)
 
     def public_inputs(self, name: str) -> Inputs:
         """Return the samples of a public set, "transfer" or "test"."""
@@ -390,11 +390,6 @@ class Client:
                 value=path.name,
             )
         return path
-
-
-def index_people(data: StoredDataset) -> Int64Array:
-    """Return the index of each sample's person, shape (num_samples,)."""
-    return np.unique(data.get("group") or range(len(data["label"])), return_inverse=True)[1]
 
 
 def _select(data: StoredDataset, rows: Int64Array) -> StoredDataset:

@@ -6,10 +6,9 @@ from dataclasses import asdict, dataclass, replace
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, GenericArray, softmax
+from fedkd._utils.arrays import Float64Array, GenericArray
 from fedkd._utils.files import read_json, read_json_or_none, write_array, write_arrays, write_json
 from fedkd._utils.seeds import derive_seed
-from fedkd.calibration.validation import ValidationSums, held_out_losses
 from fedkd.data.types.base import Inputs
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.secure_aggregation.terms import anchor_digest
@@ -18,16 +17,12 @@ from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import Metrics
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases.predictions import Probabilities
-from fedkd.generators.perturbation import sample_weight
 from fedkd.models import Classifier, TrainableModel, parse_model
 from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import single_thread
-from fedkd.models.training.anchored import AnchoredTask
-from fedkd.models.training.trainer import predict_logits
 from fedkd.pipeline.settings import query_range
 
 from ..anchoring import VALIDATION_FILE, RoundState
-from ..client import index_people
 from .stages import cached_anchored_teacher
 from .student import STUDENT_DIR, receive_student
 
@@ -141,22 +136,8 @@ class AnchoredClient:
         client = state.client
         if state.index > 1:
             _ = replace(state, index=1).student_hash  # Blends need student 0.
-        train, held_out = client.anchored_data(self._model)
-        inputs = train["inputs"].concat([held_out["inputs"]])
-        students = map(self._load_student, (state.index, 1))
-        # A visible failure could reveal the presence of a sample on which a student overflows.
-        logits = np.stack([predict_logits(student, inputs) for student in students])
-        logits = np.nan_to_num(logits, nan=0, posinf=0, neginf=0)
-        on_train, (current, first) = np.split(logits, [len(train["label"])], axis=1)
-        perturbation = client.perturbation
-        assert perturbation is not None, "a client with DP declines anchored rounds"
-        people = index_people(train)
-        sums = ValidationSums(
-            count=np.array([float(len(current))]),
-            losses=held_out_losses(current, first, np.array(held_out["label"], np.int64)),
-            observed=perturbation.class_sizes(np.array(train["label"]), people, logits.shape[2]),
-            expected=sample_weight(people) * softmax(on_train).sum(axis=1),
-        )
+        current, first = map(self._load_student, (state.index, 1))
+        sums = client.anchored_data().validate(current, first, self._model)
         write_arrays(state.folder / VALIDATION_FILE, asdict(sums))
         return {}
 
@@ -165,18 +146,12 @@ class AnchoredClient:
         state = self.state
         client = state.client
         config = client.config
-        settings = parse_model(config.teacher, "teacher")
-        student = self._load_student(state.index)
-        train, _ = client.anchored_data(settings)
-        task = AnchoredTask(
+        return client.anchored_data().teach(
+            self._load_student(state.index),
+            self._model,
+            parse_model(config.teacher, "teacher"),
             self._queries,
-            train["inputs"],
-            np.array(train["label"], np.int64),
             share=min(1.0, (client.num_teacher_samples or 1) / total_samples),
             seed=derive_seed(config.seed, config.name, state.index, "anchored teacher"),
+            cache_dir=client.cache_dir,
         )
-        if client.starts_from_student:
-            return task.teach_from_student(student, settings)
-        own, _ = client.anchored_data(self._model)
-        offsets = [predict_logits(student, inputs) for inputs in (task.queries, own["inputs"])]
-        return task.teach_correction(np.concatenate(offsets), settings, client.cache_dir)

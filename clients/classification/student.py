@@ -24,7 +24,7 @@ from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import Metrics
 from fedkd.models import Classifier, TrainableModel, classifier, parse_model
 from fedkd.models.determinism import single_thread
-from fedkd.models.safe_load import architecture_hash, load_untrusted_weights
+from fedkd.models.safe_load import check_architecture, load_untrusted_weights
 from fedkd.models.training import trainer
 
 from ..client import Client
@@ -126,10 +126,7 @@ def _build_student(client: Client, model: TrainableModel, file: Path, fields: Fi
     try:
         with single_thread():
             _build_untrained(client, model).save(staging, client.config.class_names)
-            if architecture_hash(staging) != fields["structure"]:
-                raise ReleaseError(
-                    "The student's architecture was not approved by the client.", key="structure"
-                )
+            check_architecture(staging, fields["structure"])
             load_untrusted_weights(staging, data, model.vocab_weight_names)
         InputSpec.of(client.public_inputs("transfer")).save(staging)
         shutil.rmtree(file.with_name(STUDENT_DIR), ignore_errors=True)

@@ -15,12 +15,16 @@ import scipy
 
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array, softmax
 from fedkd.calibration.intercepts import match_prior
+from fedkd.errors import ReleaseError
+from fedkd.generators.perturbation import COUNT_NOISE
 
 VALIDATION_FRACTION = 0.1
 SCALES = np.linspace(0, 1.8, 13)  # the values of a and of b
 TOTAL_SCALE_STD = 0.25  # Gaussian prior that keeps a + b near 1 on small samples
 MAX_LOSS = 10.0  # in nats per sample, so that one wrong label cannot decide
 MAX_MEAN_DIFFERENCE = 1.0  # the strict bound on a client's loss, in nats per held-out sample
+UNITS = 16  # per nat and per sample, to which clients round their sums
+_MAX_HELD_OUT_FRACTION = 5 * VALIDATION_FRACTION  # People with many samples can exceed the usual.
 
 _CURRENT, _FIRST = np.meshgrid(SCALES, SCALES, indexing="ij")
 _LOG_PRIOR = -np.square((_CURRENT + _FIRST - 1) / TOTAL_SCALE_STD) / 2
@@ -74,6 +78,31 @@ class ValidationSums:
         listed = list(parts)
         names = [field.name for field in fields(cls)]
         return cls(*(np.sum([getattr(part, name) for part in listed], axis=0) for name in names))
+
+    @staticmethod
+    def shapes(num_classes: int) -> dict[str, tuple[int, ...]]:
+        """Return the shape of each attribute, by name."""
+        return {
+            "count": (1,),
+            "losses": (len(SCALES), len(SCALES)),
+            "observed": (num_classes,),
+            "expected": (2, num_classes),
+        }
+
+    def check(self, num_samples: int) -> None:
+        """Raise ``ReleaseError`` for sums that a client with this many samples cannot have."""
+        count = self.count.item()
+        slack = 1 + len(self.observed) * 6 * COUNT_NOISE  # for rounding and noise
+        limits = {
+            "count": count <= max(_MAX_HELD_OUT_FRACTION * num_samples, min(num_samples, slack)),
+            "losses": 0 <= self.losses.min() <= self.losses.max() <= MAX_LOSS * count,
+            "observed": np.abs(self.observed).sum() <= num_samples + slack,
+            "expected": 0 <= self.expected.min() <= self.expected.sum() / 2 <= num_samples + slack,
+        }
+        for name, is_possible in limits.items():
+            if not is_possible:
+                message = "$key is impossible for the client's number of samples."
+                raise ReleaseError(message, key=name, code="impossible_sums")
 
     def bounded(self, first: ValidationSums) -> ValidationSums:
         """Limit how strongly one client can favor or oppose a blend.

@@ -39,6 +39,7 @@ from fedkd.distillation.inputs import (
 )
 from fedkd.distillation.options import FollowUp, label_space, local_follow_up, parse_method
 from fedkd.distillation.querying import query_teachers
+from fedkd.distillation.rounds import AnchoredRounds, run_locally
 from fedkd.distillation.students import (
     ModuleClassifier,
     parse_student,
@@ -63,7 +64,7 @@ from fedkd.models.standalone import make_standalone
 from fedkd.models.subclass_head import LAYOUT_FILE
 from fedkd.models.training.trainer import History
 from fedkd.pipeline.queries import Queries, QuerySource
-from fedkd.pipeline.run import Collector, LocalTrainer, run_pipeline
+from fedkd.pipeline.run import Collector
 from fedkd.pipeline.settings import PipelineSettings, choose_generator_teacher
 from fedkd.pipeline.student import (
     StudentSetup,
@@ -86,12 +87,17 @@ class DistillResult(TrainedClassifier):
         history: The ``val_loss`` before training and after each epoch, and the ``best_epoch``.
         method: The distillation method, with the hyperparameters that tuning selected.
         calibration: The temperature and intercepts that the student includes, and their sources.
+        held_out_losses: With anchored rounds, the clients' validation loss of student 0 and of each
+            later one, in nats per sample, or None where no client reported it.
+        best_round: The index of the one that was kept, or 0 without rounds.
     """
 
     soft_labels: Float32Array = field(repr=False)
     history: History = field(repr=False)
     method: Method = field(repr=False)
     calibration: Calibration = field(repr=False)
+    held_out_losses: tuple[float | None, ...] = field(default=(), repr=False)
+    best_round: int = field(default=0, repr=False)
 
     @property
     def student(self) -> Any:
@@ -158,6 +164,7 @@ def distill(
     embeddings: Any = None,
     head_weights: Any = None,
     follow_up: FollowUp | None = None,
+    rounds: AnchoredRounds | None = None,
     num_augmented: int = 0,
     epochs: int | None = None,
     learning_rate: float | None = None,
@@ -216,6 +223,7 @@ def distill(
             shape (num_classes, dim).
         follow_up: Instead of ``embeddings``, a function that maps a ``FollowUpQuery`` to a list of
             the teachers' responses. The Flower strategy uses it to leave embeddings on the clients.
+        rounds: Clients that correct the student in anchored rounds. The Flower strategy sets this.
         num_augmented: Number of samples that ``augment`` adds before the teachers predict.
         epochs: Maximum number of epochs. Training stops early based on held-out soft labels.
         learning_rate: Initial learning rate. Training defaults depend on the student.
@@ -322,7 +330,7 @@ def distill(
             config, len(classes), samples, student_seed(seed), roles, device=device
         )
         with rescope_error_key("model", "student"):
-            outcome = run_pipeline(source, settings, collector, LocalTrainer(setup))
+            outcome = run_locally(source, settings, collector, setup, rounds)
     trained = outcome.students[method.key]
     result = DistillResult(
         trained.classifier,
@@ -335,6 +343,8 @@ def distill(
         history=trained.history,
         method=trained.method,
         calibration=trained.calibration,
+        held_out_losses=tuple(r.loss for r in outcome.rounds.history) if outcome.rounds else (),
+        best_round=outcome.rounds.best if outcome.rounds else 0,
     )
     _warn([*collector.notices, *trained.warnings, *_check_trained(trained, result, samples)])
     return result

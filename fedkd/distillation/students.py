@@ -38,6 +38,16 @@ class RawInputs:
     def __len__(self) -> int:
         return len(self.values)
 
+    def __getitem__(self, rows: slice | Int64Array) -> RawInputs:
+        return RawInputs(self.batch(np.arange(len(self))[rows]))
+
+    def concat(self, others: Sequence[RawInputs]) -> RawInputs:
+        """Append other samples of the same form."""
+        parts = [part.values for part in (self, *others)]
+        if isinstance(self.values, list):
+            return RawInputs([sample for part in parts for sample in part])
+        return RawInputs(np.concatenate(parts))
+
     def batch(self, indices: Int64Array) -> Any:
         """Return a copy of the samples at ``indices``.
 
@@ -99,7 +109,19 @@ class ModuleClassifier:
 
     def featurize(self, inputs: Any) -> RawInputs:
         """Wrap the inputs without preprocessing, for a user-defined ``nn.Module`` student."""
-        return RawInputs(inputs)
+        return inputs if isinstance(inputs, RawInputs) else RawInputs(inputs)
+
+    @property
+    def weights(self) -> dict[str, Tensor]:
+        """The module's own parameters and buffers, named as if it were not compiled."""
+        weights = dict(self.module.state_dict())
+        _remove_compile_prefix(self.module, weights)
+        return weights
+
+    def load_weights(self, weights: Mapping[str, Tensor]) -> None:
+        """Overwrite :attr:`weights` with tensors of the same names and shapes."""
+        for name, tensor in self.weights.items():
+            tensor.copy_(weights[name])
 
     def logits(self, inputs: RawInputs, indices: Int64Array) -> Tensor:
         """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""

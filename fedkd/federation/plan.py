@@ -28,7 +28,7 @@ from fedkd.generators.base import GeneratorKind
 from fedkd.methods import Method, parse_methods
 from fedkd.methods.spec import MethodSpec
 from fedkd.models.spec import ModelSpec, TeacherSpec
-from fedkd.pipeline.settings import PipelineSettings, RoundSettings
+from fedkd.pipeline.settings import PipelineSettings, RoundSettings, needs_independent_teachers
 from fedkd.topics.config import TopicsConfig
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -154,8 +154,7 @@ class Plan(BasePlan):
     @property
     def starts_from_statistics(self) -> bool:
         """Whether anchored rounds skip the independent teachers, if all clients accept them."""
-        needs = (method.requirements for method in parse_methods(self.method))
-        needs_teachers = any(r.follow_ups or r.predictions == "individual" for r in needs)
+        needs_teachers = needs_independent_teachers(parse_methods(self.method))
         return self.anchored is not None and self.generator is not None and not needs_teachers
 
     @cached_property

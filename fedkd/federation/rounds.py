@@ -10,6 +10,7 @@ from pydantic import Field, model_validator
 from fedkd._utils.seeds import make_rng
 from fedkd.config import BaseConfig, PositiveInt
 from fedkd.errors import ScenarioError
+from fedkd.pipeline.settings import DEFAULT_NUM_ROUNDS
 
 
 class EarlyStoppingConfig(BaseConfig):
@@ -84,7 +85,9 @@ class RoundsConfig(BaseRoundsConfig):
     on each other's soft labels between rounds, as in FedMD, FedDF and DS-FL.
     """
 
-    count: PositiveInt = Field(5, description="Largest number of rounds; 1 is one-shot.")
+    count: PositiveInt = Field(
+        DEFAULT_NUM_ROUNDS, description="Largest number of rounds; 1 is one-shot."
+    )
     protocol: Literal["anchored", "consensus"] | None = Field(
         None,
         description="How teachers learn between rounds. The default is `anchored` with a "

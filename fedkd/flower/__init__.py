@@ -1,12 +1,14 @@
 """Federated distillation in your own Flower app, using only Flower's public API."""
 
 from fedkd.flower.follow_ups import reply_to_follow_up
+from fedkd.flower.node import AnchoredNode
 from fedkd.flower.replies import reply_with_predictions
 from fedkd.flower.statistics import reply_with_statistics
 from fedkd.flower.strategy import DistillationStrategy
 from fedkd.flower.synthetic import sample_transfer_set
 
 __all__ = [
+    "AnchoredNode",
     "DistillationStrategy",
     "reply_to_follow_up",
     "reply_with_predictions",

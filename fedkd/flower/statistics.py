@@ -13,6 +13,7 @@ import pandas as pd
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 
 from fedkd._utils.arrays import AnyArray, Int64Array
+from fedkd.data.types.table import TableRows
 from fedkd.distillation.inputs import default_columns, read_declared, read_inputs
 from fedkd.distillation.teachers import as_names
 from fedkd.errors import ArgumentError, Notice, ReleaseError
@@ -74,12 +75,10 @@ def reply_with_statistics(
         classes = as_names(class_names, "class_names")
         task = describe_statistics(kind, classes)
         check_task(message, task)
-        if not isinstance(perturbation, Perturbation):
-            text = "$key must be a `Perturbation`, got $value."
-            raise ArgumentError(text, key="perturbation", value=type(perturbation).__name__)
-        samples = _read_private(inputs, kind, input_column)
+        check_perturbation(perturbation)
+        samples = read_private(inputs, kind, input_column)
         people = [] if groups is None else list(map(str, groups))
-        arrays = kind.compute(samples, _encode_labels(labels, classes), perturbation, people)
+        arrays = kind.compute(samples, encode_labels(labels, classes), perturbation, people)
     except Exception as error:
         return error_reply(message, error)
     record = ArrayRecord({name: Array(array) for name, array in arrays.items()})
@@ -151,17 +150,27 @@ class NodeStatistics(StatisticsCollector):
         logger.warning("%s", notice)
 
 
-def _read_private(inputs: Any, kind: GeneratorKind, input_column: str) -> Any:
+def check_perturbation(perturbation: object) -> None:
+    """Raise ``ArgumentError`` unless a client has a source of noise."""
+    if not isinstance(perturbation, Perturbation):
+        text = "$key must be a `Perturbation`, got $value."
+        raise ArgumentError(text, key="perturbation", value=type(perturbation).__name__)
+
+
+def read_private(inputs: Any, kind: GeneratorKind, input_column: str | Sequence[str]) -> Any:
+    """Return private samples as a kind reads them: table rows, a list of texts or an array."""
     schema = getattr(kind, "schema", None)
     if schema is None:
         return read_inputs(inputs, default_columns(inputs, input_column), "inputs")
+    if isinstance(inputs, TableRows) and inputs.data_schema:
+        return inputs
     names = list(schema.names)
     if isinstance(inputs, np.ndarray):
         inputs = pd.DataFrame(inputs, columns=names)
     return read_declared(inputs, names, schema, "inputs")
 
 
-def _encode_labels(labels: Any, classes: Sequence[str]) -> Int64Array:
+def encode_labels(labels: Any, classes: Sequence[str]) -> Int64Array:
     """Return the class index of each label, shape (num_samples,)."""
     distinct, inverse = np.unique(np.asarray(labels), return_inverse=True)
     names = as_names(distinct, "labels")

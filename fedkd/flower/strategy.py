@@ -8,7 +8,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import deepcopy
 from functools import partial
-from inspect import getfullargspec
 from typing import Any, TypeVar
 
 import numpy as np
@@ -24,17 +23,18 @@ from fedkd.data.types.base import Inputs
 from fedkd.distillation.api import DistillResult, distill
 from fedkd.distillation.augmentation import AugmentedSet, unwrap
 from fedkd.distillation.inputs import default_columns, read_inputs
-from fedkd.distillation.options import parse_method
 from fedkd.distillation.students import parse_student
 from fedkd.distillation.teachers import as_names
 from fedkd.errors import ArgumentError, QuorumError, ReleaseError, StructuredError
+from fedkd.flower.arguments import check_options, teacher_arguments
 from fedkd.flower.follow_ups import (
-    check_num_subclasses,
     follow_up_request,
     missing_follow_up,
     read_follow_up,
 )
+from fedkd.flower.local_models import is_module
 from fedkd.flower.replies import Reply, check_count, describe_task, logger, read_reply
+from fedkd.flower.rounds import RoundPlanner
 from fedkd.flower.statistics import (
     MESSAGE_TYPE,
     ClientStatistics,
@@ -44,24 +44,13 @@ from fedkd.flower.statistics import (
 )
 from fedkd.flower.synthetic import RECORD, SyntheticSet
 from fedkd.generators import Generator, GeneratorKind
-from fedkd.methods import Method
 from fedkd.methods.subclass.query import FollowUpQuery
-from fedkd.pipeline.queries import QuerySource, draw_queries
+from fedkd.pipeline.queries import Queries, QuerySource, draw_queries
+from fedkd.pipeline.settings import (
+    DEFAULT_NUM_ROUNDS,
+)
 
 TRIAL_SAMPLES = 16
-# Arguments of `distill` that describe the teachers.
-FROM_REPLIES = (
-    "sizes",
-    "bias",
-    "odds",
-    "class_counts",
-    "label_maps",
-    "label_sets",
-    "embeddings",
-    "head_weights",
-    "follow_up",
-    "generator",
-)
 T = TypeVar("T")
 
 
@@ -76,6 +65,10 @@ class DistillationStrategy(Strategy):
     a ``query.statistics`` message for :func:`reply_with_statistics`. Later requests carry the
     fitted generator and a seed, from which the clients regenerate the samples.
 
+    Nodes that reply through an :class:`AnchoredNode` then correct the student in anchored rounds,
+    until their held-out loss stops falling. If all do and there are statistics, the student starts
+    from the generator's classifier, and no node is asked for an independent teacher.
+
     Args:
         transfer: Public texts, an array of shape (num_samples, ...), a DataFrame, a Dataset or
             the result of ``fedkd.augment``. For a synthetic transfer set, a ``GeneratorKind`` or an
@@ -86,13 +79,15 @@ class DistillationStrategy(Strategy):
         min_available_nodes: Number of nodes to wait for, if more than ``min_replies``.
         input_column: The input column of a DataFrame or Dataset, or a list for pairs or tables.
         num_samples: Size of a synthetic transfer set, 8,000 by default.
+        bounded: Whether to strictly limit each node's influence on anchored rounds, which stops
+            backdoors but slows learning. By default, only with ``robust`` or ``max_client_weight``.
         options: Further arguments of ``distill``, such as ``method``, ``cost`` and ``epochs``.
 
     Attributes:
         distilled: The ``DistillResult`` of the last completed round, or None before the first.
         generator: The generator of a synthetic transfer set once it is fitted, and otherwise None.
         failures: The error of each node with a missing or invalid reply in the last round, by node
-            ID. If only its statistics or follow-up failed, its predictions were still used.
+            ID. Its other replies were still used.
 
     Raises:
         ValueError: If ``distill`` rejects an argument, or needs something that clients do not send.
@@ -115,24 +110,21 @@ class DistillationStrategy(Strategy):
         min_available_nodes: int = 1,
         input_column: str | Sequence[str] = "text",
         num_samples: int | None = None,
+        bounded: bool | None = None,
         **options: Any,
     ) -> None:
-        method = _check_options(options)
+        method, aggregation = check_options(options)
         self._needs = method.requirements
         self.min_replies = check_count("min_replies", min_replies)
         self.min_available_nodes = check_count("min_available_nodes", min_available_nodes)
-        self.distilled: DistillResult | None = None
         self.failures: dict[int, StructuredError] = {}
         self.generator = transfer if isinstance(transfer, Generator) else None
         self._classes = classes = as_names(class_names, "class_names")
         self._kind = transfer if isinstance(transfer, GeneratorKind) else None
         self._seed = options.get("seed", 0)
         self._recipe: dict[str, ConfigRecord] = {}  # of a synthetic transfer set, for each request
-        self._node_ids: list[int] = []
-        self._grid: Grid | None = None
-        self._timeout = 3600.0
-        model = student.get("model") if isinstance(student, Mapping) else student
-        self._has_raw_inputs = isinstance(model, nn.Module)
+        self._reset(timeout=3600, max_rounds=DEFAULT_NUM_ROUNDS)
+        self._has_raw_inputs = is_module(student)
         if isinstance(transfer, GeneratorKind | Generator):
             input_column = self._plan_synthetic(transfer, num_samples)
         elif num_samples is not None:
@@ -149,6 +141,8 @@ class DistillationStrategy(Strategy):
         inputs = self._transfer.samples
         config, *_ = parse_student(student, inputs, input_column, epochs=options.get("epochs"))
         self._model = config.model
+        is_portable = config.is_portable or self._has_raw_inputs
+        self._planner = RoundPlanner(method, aggregation, bounded=bounded, is_portable=is_portable)
         if isinstance(self._model, nn.Module) and not self._needs.one_output_per_class:
             message = f"$key must be built in for {method.name}, which has outputs for each reply."
             raise ArgumentError(message, key="student", hint="Use a model type such as 'mlp'.")
@@ -171,7 +165,7 @@ class DistillationStrategy(Strategy):
         self,
         grid: Grid,
         initial_arrays: ArrayRecord | None = None,
-        num_rounds: int = 1,
+        num_rounds: int | None = None,
         timeout: float = 3600,
         train_config: ConfigRecord | None = None,
         evaluate_config: ConfigRecord | None = None,
@@ -182,16 +176,18 @@ class DistillationStrategy(Strategy):
         Args:
             grid: Flower's connection to the nodes.
             initial_arrays: Initial weights of an ``nn.Module`` student.
-            num_rounds: Number of rounds.
-            timeout: Seconds to wait for the nodes and for their replies in each round.
+            num_rounds: The largest number of anchored rounds, 5 by default, which all take place
+                in Flower's first round. Without them, the number of rounds, 1 by default.
+            timeout: Seconds to wait for the nodes and for their replies to each request.
             train_config: Values to send to the nodes with each request.
-            evaluate_config: Not supported, since the student stays on the server.
+            evaluate_config: Not supported. Nodes only validate the students of anchored rounds.
             evaluate_fn: Evaluates the student's weights on the server, given the round number.
 
         Raises:
             QuorumError: If a round has fewer than ``min_replies`` valid replies.
         """
-        check_count("num_rounds", num_rounds)
+        if num_rounds is not None:
+            check_count("num_rounds", num_rounds)
         if evaluate_config:
             raise ArgumentError("$key is not supported. Use `evaluate_fn`.", key="evaluate_config")
         arrays = ArrayRecord()
@@ -201,15 +197,15 @@ class DistillationStrategy(Strategy):
             arrays = _weights(self._model)
         elif initial_arrays:
             raise ArgumentError("$key requires an `nn.Module` student.", key="initial_arrays")
-        self.distilled = None
-        self._timeout = timeout
+        self._reset(timeout, num_rounds or DEFAULT_NUM_ROUNDS)
 
         def evaluate(server_round: int, weights: ArrayRecord) -> MetricRecord | None:
             # A built-in student does not exist before the first round.
-            return evaluate_fn(server_round, weights) if evaluate_fn and weights else None
+            is_new = bool(weights) and not (self._is_finished and server_round > 1)
+            return evaluate_fn(server_round, weights) if evaluate_fn and is_new else None
 
         hook = evaluate if evaluate_fn else None
-        return super().start(grid, arrays, num_rounds, timeout, train_config, None, hook)
+        return super().start(grid, arrays, num_rounds or 1, timeout, train_config, None, hook)
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
@@ -222,6 +218,8 @@ class DistillationStrategy(Strategy):
             config: Values to send with each request.
             grid: Flower's connection to the nodes.
         """
+        if self._is_finished:
+            return []
         expected = max(self.min_replies, self.min_available_nodes if server_round == 1 else 0)
         deadline = time.monotonic() + self._timeout
         while len(nodes := sorted(grid.get_node_ids())) < expected and time.monotonic() < deadline:
@@ -231,13 +229,19 @@ class DistillationStrategy(Strategy):
         self._node_ids = nodes
         self.failures = {}
         self._check_quorum(len(nodes))
-        config = ConfigRecord({**config, "server-round": server_round})
+        self._planner.begin(self._max_rounds if server_round == 1 else 1)
+        self._has_teachers = True
+        self._config = config = ConfigRecord({**config, "server-round": server_round})
         if self._kind is not None and server_round == 1:
             source = QuerySource(self._classes, None, self._kind, self._shape[0], self._seed)
             collector = NodeStatistics(partial(self._request_statistics, grid, config))
-            self.generator = draw_queries(source, collector).generator
+            self._queries = draw_queries(source, collector)
+            self.generator = self._queries.generator
             assert self.generator is not None
             self._use(SyntheticSet(self.generator, self._shape[0], self._seed))
+            self._has_teachers = self._planner.needs_teachers(self._queries, nodes)
+        if not self._has_teachers:
+            return []
         content = RecordDict({"config": config, "task": self._task, **self._recipe})
         if self.distilled is not None:
             content["arrays"] = ArrayRecord({"soft-labels": Array(self.distilled.soft_labels)})
@@ -245,24 +249,41 @@ class DistillationStrategy(Strategy):
 
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
-    ) -> tuple[ArrayRecord, MetricRecord]:
-        """Distill the valid replies, and return the student's weights and the round's metrics."""
-        read = partial(read_reply, task=self._task, shape=self._shape)
-        # Rounding depends on the teachers' order, and node IDs are random, so sort by content.
-        valid = sorted(self._read(replies, self._node_ids, read).values(), key=lambda r: r.sort_key)
-        arguments = _teacher_arguments(valid)
+    ) -> tuple[ArrayRecord | None, MetricRecord | None]:
+        """Distill the valid replies and run any anchored rounds; return weights and metrics."""
+        if self._is_finished:
+            return None, None
+        valid: list[Reply] = []
+        if self._has_teachers:
+            read = self._planner.noting_offers(
+                partial(read_reply, task=self._task, shape=self._shape)
+            )
+            # Rounding depends on the teachers' order, and node IDs are random, so sort by content.
+            by_node = self._read(replies, self._node_ids, read)
+            valid = sorted(by_node.values(), key=lambda reply: reply.sort_key)
+            arguments = teacher_arguments(valid)
+        else:
+            queries = self._queries
+            assert queries is not None, "only statistics replace the teachers"
+            probs = queries.classify(queries.samples)
+            arguments = {"teachers": {"generator": probs}, "sizes": [queries.num_private]}
         if self.generator is not None and self.generator.has_classifier:
             arguments["generator"] = self.generator
         if self._needs.follow_ups:
             arguments["follow_up"] = partial(self._follow_up, [reply.node_id for reply in valid])
-        self.distilled = self._distill(transfer=self._transfer, **arguments)
-        metrics = MetricRecord({"num-teachers": len(valid), "num-failures": len(self.failures)})
+        rounds = self._planner.plan(valid, self._exchange, self._task, len(self._classes))
+        self.distilled = self._distill(transfer=self._transfer, rounds=rounds, **arguments)
+        self._is_finished = rounds is not None
+        num_teachers = len({*self._planner.offers, *(reply.node_id for reply in valid)})
+        metrics = MetricRecord({"num-teachers": num_teachers, "num-failures": len(self.failures)})
+        if rounds is not None:
+            metrics["best-round"] = self.distilled.best_round
         return _weights(self.distilled.model.module), metrics
 
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        """Return no messages, since the student stays on the server.
+        """Return no messages. Anchored rounds send their own for validation.
 
         Args:
             server_round: Number of the round, from 1.
@@ -273,11 +294,23 @@ class DistillationStrategy(Strategy):
         return []
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> None:
-        """Return no metrics, since clients do not evaluate the student."""
+        """Return no metrics, since there is no such request."""
 
     def summary(self) -> None:
         """Log the size of the transfer set."""
         logger.info("\t└──> Transfer set: %d samples, %d classes", *self._shape)
+
+    def _reset(self, timeout: float, max_rounds: int) -> None:
+        """Forget the state of any earlier run."""
+        self.distilled: DistillResult | None = None
+        self._timeout = timeout
+        self._max_rounds = max_rounds
+        self._grid: Grid | None = None
+        self._config = ConfigRecord()
+        self._node_ids: list[int] = []
+        self._queries: Queries | None = None  # drawn from the nodes' statistics
+        self._has_teachers = True
+        self._is_finished = False  # Anchored rounds leave nothing for Flower's later rounds.
 
     def _plan_synthetic(self, source: GeneratorKind | Generator, size: int | None) -> list[str]:
         """Use a fitted generator, or placeholders until there is one. Return the input columns."""
@@ -308,8 +341,23 @@ class DistillationStrategy(Strategy):
         content = RecordDict({"config": config, "task": task})
         messages = [Message(content, node, MESSAGE_TYPE) for node in self._node_ids]
         replies = grid.send_and_receive(messages, timeout=self._timeout)
-        valid = self._read(replies, self._node_ids, partial(read_statistics, task=task, kind=kind))
-        return valid.values()
+        read = self._planner.noting_offers(partial(read_statistics, task=task, kind=kind))
+        return self._read(replies, self._node_ids, read).values()
+
+    def _exchange(
+        self, message_type: str, contents: Mapping[int, RecordDict], read: Callable[[Message], T]
+    ) -> dict[int, T]:
+        """Send a request of an anchored round, which needs no quorum; return the valid replies."""
+        assert self._grid is not None, "set by configure_train"
+        connected = set(self._grid.get_node_ids())  # Each absence would cost a whole timeout.
+        shared = {"config": self._config, "task": self._task, **self._recipe}
+        messages = [
+            Message(RecordDict({**content, **shared}), node, message_type)
+            for node, content in contents.items()
+            if node in connected
+        ]
+        replies = self._grid.send_and_receive(messages, timeout=self._timeout)
+        return self._read_valid(replies, list(contents), read)
 
     def _follow_up(self, nodes: Sequence[int], query: FollowUpQuery) -> list[AnyArray]:
         """Send a query to the nodes that made predictions, and return their arrays in order."""
@@ -328,6 +376,13 @@ class DistillationStrategy(Strategy):
         self, replies: Iterable[Message], nodes: Sequence[int], read: Callable[[Message], T]
     ) -> dict[int, T]:
         """Return the valid replies by node, record the failures and check the quorum."""
+        valid = self._read_valid(replies, nodes, read)
+        self._check_quorum(len(valid))
+        return valid
+
+    def _read_valid(
+        self, replies: Iterable[Message], nodes: Sequence[int], read: Callable[[Message], T]
+    ) -> dict[int, T]:
         by_node = defaultdict(list)
         valid = {}
         for reply in replies:
@@ -342,7 +397,6 @@ class DistillationStrategy(Strategy):
             except StructuredError as error:
                 self.failures[node] = error
                 logger.warning("Skipping the reply of node %d. %s", node, error)
-        self._check_quorum(len(valid))
         return valid
 
     def _check_quorum(self, count: int) -> None:
@@ -350,54 +404,6 @@ class DistillationStrategy(Strategy):
             message = f"$key is $value, but the number of usable nodes is {count}."
             hint = " ".join(f"Node {node}: {error}" for node, error in self.failures.items())
             raise QuorumError(message, key="min_replies", value=self.min_replies, hint=hint)
-
-
-def _check_options(options: Mapping[str, Any]) -> Method:
-    """Refuse the arguments of ``distill`` that do not work with clients; return the method."""
-    for key in options:
-        if key in FROM_REPLIES:
-            message = "Unsupported $key: per-teacher values only come from the replies."
-            raise ArgumentError(message, key=key)
-    count = options.get("num_augmented")
-    if count:
-        message = "Unsupported $key: clients must predict the augmented samples too."
-        hint = "Pass `fedkd.augment(transfer)` as the transfer set of the server and all clients."
-        raise ArgumentError(message, key="num_augmented", value=count, hint=hint)
-    names = getfullargspec(distill).kwonlyargs
-    settings = {key: value for key, value in options.items() if key not in names}
-    method, aggregation = parse_method(
-        options.get("method", "knot"),
-        settings,
-        plugins=options.get("plugins", ()),
-        other_names=names,
-    )
-    if method.weights == "bias":
-        message = "$key cannot be $value, since clients send no bias."
-        raise ArgumentError(message, key="weights", value="bias")
-    for _, split in method.requirements.follow_ups:
-        check_num_subclasses(split.subclasses)
-    given = {*settings, *(method.aggregation.model_fields_set if method.aggregation else ())}
-    if aggregation.robust != "none" and "max_client_weight" not in given:
-        message = "`robust` requires $key, or one client can overstate its size and dominate."
-        raise ArgumentError(message, key="max_client_weight", hint="Try 1 / num_clients.")
-    return method
-
-
-def _teacher_arguments(replies: Sequence[Reply]) -> dict[str, Any]:
-    """Convert the replies to arguments of ``distill``."""
-    num_samples, num_classes = replies[0].probs.shape
-    arguments: dict[str, Any] = {
-        "teachers": [reply.probs for reply in replies],
-        "sizes": [reply.size for reply in replies],
-        "label_sets": {k: r.groups for k, r in enumerate(replies) if r.groups is not None},
-    }
-    if any(reply.odds is not None or reply.class_counts is not None for reply in replies):
-        odds = [np.ones(num_samples) if r.odds is None else r.odds for r in replies]
-        counts = [
-            np.zeros(num_classes) if r.class_counts is None else r.class_counts for r in replies
-        ]
-        arguments |= {"odds": np.stack(odds, axis=1), "class_counts": np.stack(counts)}
-    return arguments
 
 
 def _weights(module: nn.Module) -> ArrayRecord:

@@ -34,6 +34,37 @@ def architecture_hash(folder: Path) -> str:
     return hashlib.sha256(json.dumps(structure, sort_keys=True).encode()).hexdigest()
 
 
+def check_architecture(folder: Path, structure: object) -> None:
+    """Raise ``ReleaseError`` unless a peer's :func:`architecture_hash` is that of ``folder``."""
+    if architecture_hash(folder) != structure:
+        message = "The student's architecture was not approved by the client."
+        raise ReleaseError(message, key="structure")
+
+
+def read_untrusted_weights(
+    data: bytes, local: Mapping[str, Tensor], vocab_weight_names: Sequence[str] = ()
+) -> dict[str, Tensor]:
+    """Parse received weights, which must be finite and match the local ones.
+
+    Args:
+        data: Contents of the peer's ``model.safetensors``.
+        local: The receiver's own tensors, of any shapes, by name.
+        vocab_weight_names: Tensors whose first dimension may differ from the local one.
+
+    Raises:
+        ReleaseError: If the data are malformed, or a name, dtype, shape or value is invalid.
+    """
+    try:
+        weights: dict[str, Tensor] = safetensors.torch.load(data)
+    except _LOAD_ERRORS as error:
+        message = "The received weights are not a valid safetensors file ($value)."
+        raise ReleaseError(
+            message, key="weights", value=type(error).__name__, code="invalid_safetensors"
+        ) from error
+    _check_weights(weights, local, vocab_weight_names)
+    return weights
+
+
 def load_untrusted_weights(folder: Path, data: bytes, vocab_weight_names: Sequence[str]) -> None:
     """Validate received weights and write them into a locally saved classifier.
 
@@ -45,15 +76,7 @@ def load_untrusted_weights(folder: Path, data: bytes, vocab_weight_names: Sequen
     Raises:
         ReleaseError: If the data are not valid weights for this classifier.
     """
-    try:
-        weights: dict[str, Tensor] = safetensors.torch.load(data)
-    except _LOAD_ERRORS as error:
-        message = "The received weights are not a valid safetensors file ($value)."
-        raise ReleaseError(
-            message, key="weights", value=type(error).__name__, code="invalid_safetensors"
-        ) from error
-    _check_weights(weights, read_weights(folder), vocab_weight_names)
-    write_weights(folder, weights)
+    write_weights(folder, read_untrusted_weights(data, read_weights(folder), vocab_weight_names))
     try:
         classifier.load_classifier(folder)
     except (ModelError, *_LOAD_ERRORS) as error:

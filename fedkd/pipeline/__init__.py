@@ -6,6 +6,7 @@
 :mod:`~fedkd.pipeline.queries`      statistics, the generator and the queries
 :mod:`~fedkd.pipeline.targets`      the teachers of each method, and their aggregation
 :mod:`~fedkd.pipeline.rounds`       anchored rounds, selected by the clients' validation
+:mod:`~fedkd.pipeline.local_data`   a client's side of them: its split, sums and teacher
 :mod:`~fedkd.pipeline.calibration`  the student's temperature and intercepts
 :mod:`~fedkd.pipeline.student`      tuning and training of one student
 ==================================  ======================================================

@@ -75,7 +75,7 @@ class Trainer(Protocol[EnsembleT_contra, StudentT_co]):
 
 @dataclass(frozen=True)
 class LocalTrainer:
-    """A :class:`Trainer` in this process. Only ``setup.init_from`` can give it a warm start."""
+    """A :class:`Trainer` in this process. It can only warm-start from a directory."""
 
     setup: StudentSetup
 
@@ -95,10 +95,10 @@ class LocalTrainer:
             views: Each one's ensemble, by its key.
             spaces: Each one's classes and ground cost.
             positive: Index of the positive class.
-            start: Must be None.
+            start: The directory of a classifier to continue training, if any.
         """
-        assert start is None, "only a scenario has class prototypes"
-        setup = replace(self.setup, positive=positive)
+        assert start is None or isinstance(start, Path), "only a scenario has class prototypes"
+        setup = replace(self.setup, positive=positive, init_from=start or self.setup.init_from)
         return {m.key: train_student(m, views[m.key], spaces[m.key], setup) for m in methods}
 
 

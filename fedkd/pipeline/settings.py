@@ -12,6 +12,7 @@ from fedkd.generators.base import GeneratorKind
 from fedkd.methods.base import Method
 from fedkd.transport.ground_cost import LabelSpace
 
+DEFAULT_NUM_ROUNDS = 5
 MAX_ROUND_QUERIES = 4000
 
 
@@ -74,6 +75,12 @@ class PipelineSettings:
     protection: str | None = None
     positive: int | None = None
     rounds: RoundSettings | None = None
+
+
+def needs_independent_teachers(methods: Sequence[Method]) -> bool:
+    """Return whether any method reads the teachers one by one, which statistics cannot replace."""
+    requirements = (method.requirements for method in methods)
+    return any(needs.follow_ups or needs.predictions == "individual" for needs in requirements)
 
 
 def choose_generator_teacher(

@@ -10,14 +10,10 @@ from typing import ClassVar, Literal
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray
-from fedkd.calibration.validation import MAX_LOSS, SCALES, VALIDATION_FRACTION, ValidationSums
-from fedkd.errors import ReleaseError
+from fedkd.calibration.validation import MAX_LOSS, SCALES, UNITS, ValidationSums
 from fedkd.federation.releases.base import WITHOUT_MECHANISM, Arrays, Protections
 from fedkd.federation.releases.statistic import PrivateData, Query, Shapes, Statistic
 from fedkd.generators.perturbation import COUNT_NOISE
-
-UNITS = 16  # per nat and per sample
-_MAX_HELD_OUT_FRACTION = 5 * VALIDATION_FRACTION  # People with many samples can exceed the usual.
 
 
 class StudentValidation(Statistic):
@@ -39,12 +35,7 @@ class StudentValidation(Statistic):
 
     def shapes(self, query: Query) -> Shapes:
         """Declare the attributes of ``ValidationSums``."""
-        return {
-            "count": (1,),
-            "losses": (len(SCALES), len(SCALES)),
-            "observed": (query.num_classes,),
-            "expected": (2, query.num_classes),
-        }
+        return ValidationSums.shapes(query.num_classes)
 
     def sensitivity(self, query: Query) -> float:
         """Return the norm per sample that the server accepts. No DP guarantee rests on it."""
@@ -58,19 +49,7 @@ class StudentValidation(Statistic):
 
     def check(self, arrays: Arrays, query: Query, num_samples: int) -> None:
         """Reject sums that this many samples cannot give."""
-        sums = self.decode(arrays, self.resolution(query))
-        count = sums.count.item()
-        slack = 1 + query.num_classes * 6 * COUNT_NOISE  # for rounding and noise
-        limits = {
-            "count": count <= max(_MAX_HELD_OUT_FRACTION * num_samples, min(num_samples, slack)),
-            "losses": 0 <= sums.losses.min() <= sums.losses.max() <= MAX_LOSS * count,
-            "observed": np.abs(sums.observed).sum() <= num_samples + slack,
-            "expected": 0 <= sums.expected.min() <= sums.expected.sum() / 2 <= num_samples + slack,
-        }
-        for name, is_possible in limits.items():
-            if not is_possible:
-                message = "$key is impossible for the client's number of samples."
-                raise ReleaseError(message, key=name, code="impossible_sums")
+        self.decode(arrays, self.resolution(query)).check(num_samples)
 
     @staticmethod
     def decode(arrays: Mapping[str, AnyArray], resolution: int = 1) -> ValidationSums:

@@ -1,0 +1,129 @@
+"""A client's side of anchored rounds, without files or messages: hold out, validate and teach."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array, Int64Array, softmax
+from fedkd.calibration.validation import VALIDATION_FRACTION, ValidationSums, held_out_losses
+from fedkd.generators.perturbation import Perturbation, sample_weight
+from fedkd.models import Classifier, TrainableModel
+from fedkd.models.determinism import single_thread
+from fedkd.models.training.anchored import AnchoredTask, has_same_architecture
+from fedkd.models.training.rare_features import drop_rare_features
+from fedkd.models.training.trainer import predict_logits
+
+
+@dataclass(frozen=True, eq=False)
+class LocalData:
+    """One client's labeled samples, and the protections that apply to them.
+
+    Attributes:
+        inputs: All samples, as ``Inputs`` or in any form that an index array can select from.
+        labels: Their class indices, shape (num_samples,).
+        perturbation: The secret source of the held-out split, and of the noise in class sizes.
+        groups: The ID of each sample's person. If empty, each sample is another person.
+        min_frequency: Number of people who must have a word or category for a model to see it.
+    """
+
+    inputs: Any
+    labels: Int64Array
+    perturbation: Perturbation
+    groups: Sequence[str]
+    min_frequency: int
+
+    @cached_property
+    def split(self) -> tuple[Int64Array, Int64Array]:
+        """The indices of the training samples and of the held-out ones. No person is in both."""
+        people = self._people(np.arange(len(self.labels)))
+        is_held_out = self.perturbation.held_out(self.labels, people, VALIDATION_FRACTION)
+        return np.flatnonzero(~is_held_out), np.flatnonzero(is_held_out)
+
+    @property
+    def training_labels(self) -> Int64Array:
+        """The class indices of the training samples, shape (num_train,)."""
+        train, _ = self.split
+        return self.labels[train]
+
+    @property
+    def training_groups(self) -> list[str]:
+        """The ID of each training sample's person, if there are ``groups``."""
+        train, _ = self.split
+        return [self.groups[row] for row in train] if self.groups else []
+
+    def training_inputs(self, model: TrainableModel) -> Any:
+        """Return the training samples, without the features of too few people."""
+        train, _ = self.split
+        return self._common_features(model)[train]
+
+    @single_thread()
+    def validate(
+        self, current: Classifier, first: Classifier, model: TrainableModel
+    ) -> ValidationSums:
+        """Return what the client reports about a student.
+
+        Args:
+            current: The student.
+            first: Student 0.
+            model: The settings of both.
+        """
+        train, held_out = self.split
+        inputs = self._common_features(model)
+        logits = np.stack([predict_logits(student, inputs) for student in (current, first)])
+        # A visible failure could reveal the presence of a sample on which a student overflows.
+        logits = np.nan_to_num(logits, nan=0, posinf=0, neginf=0)
+        people = self._people(train)
+        return ValidationSums(
+            count=np.array([float(len(held_out))]),
+            losses=held_out_losses(logits[0, held_out], logits[1, held_out], self.labels[held_out]),
+            observed=self.perturbation.class_sizes(self.training_labels, people, logits.shape[2]),
+            expected=sample_weight(people) * softmax(logits[:, train]).sum(axis=1),
+        )
+
+    @single_thread()
+    def teach(
+        self,
+        student: Classifier,
+        model: TrainableModel,
+        teacher: TrainableModel,
+        queries: Any,
+        *,
+        share: float,
+        seed: int,
+        cache_dir: Path | None = None,
+    ) -> Float64Array:
+        """Train an anchored teacher on the training samples.
+
+        Args:
+            student: The current student. A teacher of the same architecture trains it in place.
+            model: The student's settings.
+            teacher: The teacher's settings.
+            queries: The round's queries.
+            share: The client's fraction of the samples of all clients in the round.
+            seed: Seed for batches, dropout and any new weights.
+            cache_dir: Directory for the features of frozen encoders.
+
+        Returns:
+            Probabilities at ``ANCHOR_TEMPERATURE``, shape (num_queries, num_classes).
+        """
+        private = self.training_inputs(teacher)
+        task = AnchoredTask(queries, private, self.training_labels, share, seed)
+        if has_same_architecture(teacher, model):
+            return task.teach_from_student(student, teacher)
+        parts = (queries, self.training_inputs(model))
+        offsets = np.concatenate([predict_logits(student, inputs) for inputs in parts])
+        return task.teach_correction(offsets, teacher, cache_dir)
+
+    def _common_features(self, model: TrainableModel) -> Any:
+        return drop_rare_features(model, self.inputs, self.min_frequency, self.groups)
+
+    def _people(self, rows: Int64Array) -> Int64Array:
+        """Number the people of some samples consecutively, shape (len(rows),)."""
+        names = np.asarray(self.groups)[rows] if self.groups else rows
+        return np.unique(names, return_inverse=True)[1]
