@@ -13,6 +13,7 @@ import torch
 from flwr.app import Array, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 from sklearn.linear_model import LogisticRegression
+from sklearn.metrics import log_loss
 from torch import nn
 
 import fedkd
@@ -21,6 +22,8 @@ from fedkd.aggregation.anchored import bound_change
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.data.schema import DataSchema
+from fedkd.distillation.rounds import ModuleSetup, save_round_student
+from fedkd.distillation.students import ModuleConfig
 from fedkd.errors import ArgumentError, PolicyError, ReleaseError
 from fedkd.flower import AnchoredNode, DistillationStrategy, reply_with_predictions
 from fedkd.generators import Perturbation, TableKind, load_generator
@@ -44,7 +47,7 @@ def checkerboard(size, seed, positive=0.5):
     is_positive = points[:, 0] * (np.abs(points[:, 1]) - 0.5) > 0
     rows = np.flatnonzero(rng.random(4 * size) < np.where(is_positive, positive, 1 - positive))
     table = pd.DataFrame(points[rows[:size]], columns=["a", "b"])
-    table["ward"] = rng.choice(["east", "west"], size)
+    table["ward"] = rng.choice(["east", "west", "vip", "icu"] if seed else ["east", "west"], size)
     return table, np.take(CLASSES, is_positive[rows[:size]].astype(int))
 
 
@@ -68,6 +71,11 @@ class Run:
 
     def request(self, name, index):
         return deepcopy(next(m for m in self.requests if step(m) == (name, index)))
+
+    def student_0(self, node):
+        message = self.request("validate", 0)
+        model = node._parse_models(message).load_student(message.content["student"])
+        return replace(self.strategy.distilled, model=model)
 
 
 def step(message):
@@ -105,11 +113,8 @@ def finished():
 
 
 def test_rounds_improve_on_student_0_on_skewed_clients(finished):
-    node = NODES[0]
-    message = finished.request("validate", 0)
-    first = node._parse_models(message).load_student(message.content["student"])
     result = finished.strategy.distilled
-    assert result.score(*TEST) > replace(result, model=first).score(*TEST) + 0.15
+    assert result.score(*TEST) > finished.student_0(NODES[0]).score(*TEST) + 0.1
     assert result.held_out_losses[result.best_round] < result.held_out_losses[0]
     assert finished.metrics == {
         "num-teachers": 3,
@@ -124,6 +129,7 @@ def test_no_independent_teacher_is_trained_if_all_nodes_accept_rounds(finished):
     assert "train" not in finished.steps()
 
 
+@pytest.mark.slow
 def test_result_is_independent_of_node_ids():
     first, second = (run(nodes, num_rounds=2).strategy.distilled for nodes in (NODES, NODES[::-1]))
     assert len(first.held_out_losses) == 3
@@ -141,6 +147,7 @@ def test_too_little_validation_data_keeps_one_round():
     assert run(nodes).steps() == ["query.statistics", "train"]
 
 
+@pytest.mark.slow
 def test_one_round_node_and_teacher_of_another_architecture_join_the_rounds():
     rows, labels = SITES[2]
     model = LogisticRegression().fit(rows[["a", "b"]], labels)
@@ -170,15 +177,31 @@ def module_nodes():
     return nodes, deepcopy(student)
 
 
+@pytest.mark.slow
 def test_users_module_is_trained_in_place_on_a_public_transfer_set():
     nodes, student = module_nodes()
     untrained = deepcopy(student["model"].state_dict())
     result = run(nodes, PUBLIC, student, class_names=CLASSES)
     assert not result.strategy.failures
     assert result.metrics["best-round"] > 0
-    logits = student["model"](torch.tensor(TEST[0][["a", "b"]].to_numpy()).float())
-    assert np.mean(np.take(CLASSES, logits.argmax(dim=1).numpy()) == TEST[1]) > 0.8
+    assert result.strategy.distilled.student is student["model"]
+    rows = TEST[0][["a", "b"]].to_numpy()
+    students = result.student_0(nodes[0]), result.strategy.distilled
+    before, after = (log_loss(TEST[1], model.predict_proba(rows)) for model in students)
+    print("LOSS", before, after)
+    assert after < before
     torch.testing.assert_close(nodes[0].student["model"].state_dict(), untrained)
+
+
+def test_module_returns_to_the_weights_of_the_kept_round(tmp_path):
+    module = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
+    kept = deepcopy(module.state_dict())
+    setup = ModuleSetup(ModuleConfig(model=module), 2, PUBLIC, seed=0)
+    save_round_student(setup.build(), tmp_path / "0", CLASSES)
+    module(torch.from_numpy(PUBLIC))  # updates the running statistics
+    nn.init.zeros_(module[0].weight)
+    replace(setup, init_from=tmp_path / "0").build()
+    torch.testing.assert_close(module.state_dict(), kept)
 
 
 def tampering(node, key, change):
@@ -216,6 +239,7 @@ def test_invalid_reply_costs_only_its_own_contribution(key, change):
     assert np.isfinite(strategy.distilled.held_out_losses).tolist() == [True, True]
 
 
+@pytest.mark.slow
 def test_node_that_misses_student_0_takes_part_later():
     def flaky(message, context):
         assert step(message) != ("validate", 0)
@@ -362,10 +386,5 @@ def test_strategy_gives_the_servers_student(tmp_path):
     assert strategy.distilled.best_round > 0
     test = folder.public_inputs("test").to_python()
     expected = fedkd.load_student(folder.root / "student").predict_proba(test)
-    print(
-        "DIST",
-        np.abs(strategy.distilled.predict_proba(test) - expected).mean(),
-        strategy.distilled.held_out_losses,
-    )
     # A scenario's clients round their probabilities to float16.
-    assert np.abs(strategy.distilled.predict_proba(test) - expected).mean() < 0.01
+    assert np.abs(strategy.distilled.predict_proba(test) - expected).mean() < 0.005

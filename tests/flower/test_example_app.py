@@ -13,7 +13,6 @@ import httpx
 import psutil
 import pytest
 import torch
-from torch import nn
 
 from fedkd._utils.processes import terminate_tree
 from tests.system.deployment import free_ports
@@ -73,12 +72,14 @@ def test_example_app_trains_an_accurate_student(runtime, start, tmp_path, monkey
             *("flower-supernode", "--insecure", f"--superlink={address}", f"--port={node_port}"),
             f"--node-config=partition-id={index} num-partitions=2",
         )
-    assert start(".", "flwr", "run", APP, "loopback", "--stream").wait(TIMEOUT) == 0
+    command = ["flwr", "run", APP, "loopback", "--stream", "--run-config=num-rounds=2"]
+    assert start(".", *command).wait(TIMEOUT) == 0
 
     monkeypatch.syspath_prepend(APP)
     from digits.data import load_test
+    from digits.student import build_student
 
-    student = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
+    student = build_student()
     student.load_state_dict(torch.load(tmp_path / "student.pt"))
     images, labels = load_test()
     assert (student(torch.from_numpy(images)).argmax(dim=1).numpy() == labels).mean() > 0.9

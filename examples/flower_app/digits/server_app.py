@@ -5,9 +5,9 @@ from pathlib import Path
 import torch
 from flwr.app import Context
 from flwr.serverapp import Grid, ServerApp
-from torch import nn
 
 from digits.data import CLASS_NAMES, load_test, load_transfer
+from digits.student import build_student
 from fedkd.flower import DistillationStrategy
 
 app = ServerApp()
@@ -15,9 +15,9 @@ app = ServerApp()
 
 @app.main()
 def main(grid: Grid, context: Context) -> None:
-    """Run one round of distillation, then evaluate and save the student."""
+    """Run the rounds of distillation, then evaluate and save the student."""
     torch.manual_seed(0)
-    student = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
+    student = build_student()
     strategy = DistillationStrategy(
         load_transfer(),
         student,
@@ -26,7 +26,7 @@ def main(grid: Grid, context: Context) -> None:
         epochs=context.run_config["epochs"],
         learning_rate=0.01,
     )
-    result = strategy.start(grid)
+    result = strategy.start(grid, num_rounds=context.run_config["num-rounds"])
     student.load_state_dict(result.arrays.to_torch_state_dict())
 
     images, labels = load_test()
