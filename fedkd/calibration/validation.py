@@ -16,7 +16,6 @@ import scipy
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array, softmax
 from fedkd.calibration.intercepts import match_prior
 from fedkd.errors import ReleaseError
-from fedkd.generators.perturbation import COUNT_NOISE
 
 VALIDATION_FRACTION = 0.1
 SCALES = np.linspace(0, 1.8, 13)  # the values of a and of b
@@ -89,10 +88,15 @@ class ValidationSums:
             "expected": (2, num_classes),
         }
 
-    def check(self, num_samples: int) -> None:
-        """Raise ``ReleaseError`` for sums that a client with this many samples cannot have."""
+    def check(self, num_samples: int, noise: float) -> None:
+        """Raise ``ReleaseError`` for sums that one client cannot have.
+
+        Args:
+            num_samples: The client's number of samples.
+            noise: Standard deviation of the noise in each of ``observed``.
+        """
         count = self.count.item()
-        slack = 1 + len(self.observed) * 6 * COUNT_NOISE  # for rounding and noise
+        slack = 1 + len(self.observed) * 6 * noise  # for rounding and noise
         limits = {
             "count": count <= max(_MAX_HELD_OUT_FRACTION * num_samples, min(num_samples, slack)),
             "losses": 0 <= self.losses.min() <= self.losses.max() <= MAX_LOSS * count,

@@ -18,6 +18,7 @@ from fedkd.distillation.rounds import AnchoredRounds
 from fedkd.errors import ArgumentError, Notice, ReleaseError
 from fedkd.flower.replies import Reply as TeacherReply
 from fedkd.flower.replies import check_count, check_task, logger, read_array
+from fedkd.generators.perturbation import COUNT_NOISE
 from fedkd.methods import Method
 from fedkd.models.safe_load import architecture_hash
 from fedkd.models.serialization import METADATA_FILE, WEIGHTS_FILE
@@ -85,14 +86,12 @@ class NodeRounds:
         task: The class order and transfer set hash that replies must have.
         num_classes: Number of classes.
         offers: The nodes that take part, by ID.
-        weights: The weight of each one's samples, from 0 to 1.
     """
 
     exchange: Exchange
     task: ConfigRecord
     num_classes: int
     offers: Mapping[int, Offer]
-    weights: Mapping[int, float]
 
     def __post_init__(self) -> None:
         self._students: list[ConfigRecord] = []  # student 0, and then the latest
@@ -127,7 +126,6 @@ class NodeRounds:
 
     def _read_sums(self, reply: Message) -> ValidationSums:
         check_task(reply, self.task)
-        node = reply.metadata.src_node_id
         arrays = {}
         for name, shape in ValidationSums.shapes(self.num_classes).items():
             array = as_array(name, read_array(reply, name)).astype(np.float64)
@@ -137,8 +135,9 @@ class NodeRounds:
             if not np.isfinite(array).all():
                 raise ReleaseError("$key contains NaN or infinity.", key=name, code="not_finite")
             arrays[name] = array
-        ValidationSums(**arrays).check(self.offers[node].size)
-        return ValidationSums(**{name: self.weights[node] * a for name, a in arrays.items()})
+        sums = ValidationSums(**arrays)
+        sums.check(self.offers[reply.metadata.src_node_id].size, COUNT_NOISE)
+        return sums
 
     def _read_probs(self, reply: Message, num_queries: int) -> Float64Array:
         check_task(reply, self.task)
@@ -172,15 +171,16 @@ class RoundPlanner:
         if not (bounded is None or isinstance(bounded, bool)):
             message = "$key must be True, False or None, got $value."
             raise ArgumentError(message, key="bounded", value=bounded)
-        is_limited = aggregation.robust != "none" or aggregation.max_client_weight < 1
+        is_robust = aggregation.robust != "none"
+        is_limited = is_robust or aggregation.max_client_weight < 1
         self.offers: dict[int, Offer] = {}
         self._pipeline = PipelineSettings([method], aggregation, {})
         self._is_portable = is_portable
         self._settings = RoundSettings(
             DEFAULT_NUM_ROUNDS,
             bounded=is_limited if bounded is None else bounded,
-            # The statistics count every node in full, so they would bypass a limit.
-            starts_from_statistics=not (is_limited or needs_independent_teachers([method])),
+            # One node can falsify the statistics, which would bypass a robust rule.
+            starts_from_statistics=not (is_robust or needs_independent_teachers([method])),
         )
 
     def begin(self, max_rounds: int) -> None:
@@ -202,9 +202,9 @@ class RoundPlanner:
 
     def needs_teachers(self, queries: Queries, nodes: Sequence[int]) -> bool:
         """Return whether to ask for independent teachers, once the statistics have arrived."""
-        if not self._is_portable:
-            return True
         roster = self._roster([_name(node) for node in nodes if node not in self.offers])
+        if self._obstacle(roster):
+            return True
         settings = replace(self._pipeline, rounds=self._settings)
         return choose_first_round(settings, queries, roster).has_teachers
 
@@ -228,34 +228,30 @@ class RoundPlanner:
         # `distill` names the teachers by their position.
         others = [str(k) for k, reply in enumerate(teachers) if reply.node_id not in self.offers]
         roster = self._roster(others)
-        obstacle = ""
-        if not self._is_portable:
-            obstacle = "nodes cannot rebuild this student from its weights"
-        elif any(reply.groups is not None for reply in teachers):
-            obstacle = "a node has its own label set"
-        elif not roster.can_validate:
-            obstacle = f"the nodes hold out fewer than {MIN_HELD_OUT_SAMPLES} samples"
+        has_label_sets = any(reply.groups is not None for reply in teachers)
+        obstacle = "a node has its own label set" if has_label_sets else self._obstacle(roster)
         if obstacle:
             logger.warning("There are no anchored rounds, because %s.", obstacle)
             return None
         logger.info("Anchored rounds: %d nodes accept, %d decline.", len(self.offers), len(others))
-        collector = NodeRounds(exchange, task, num_classes, self.offers, self._weights())
+        collector = NodeRounds(exchange, task, num_classes, self.offers)
         settings = replace(self._settings, starts_from_statistics=not teachers)
         return AnchoredRounds(settings, Anchoring(roster, collector))
 
     def _roster(self, others: Sequence[str]) -> Roster:
-        offers = self.offers
-        sizes = {_name(k): max(1, round(w * offers[k].size)) for k, w in self._weights().items()}
-        return Roster(sizes, others, any(offer.is_correction for offer in offers.values()))
+        sizes = {_name(node): offer.size for node, offer in self.offers.items()}
+        return Roster(sizes, others, any(offer.is_correction for offer in self.offers.values()))
 
-    def _weights(self) -> dict[int, float]:
-        """Return the weight of each node's samples, below 1 where ``max_client_weight`` binds."""
-        if not self.offers:
-            return {}
-        nodes = sorted(self.offers, key=lambda node: self.offers[node].size)
-        sizes = np.array([self.offers[node].size for node in nodes], np.float64)
-        ratios = cap_client_sizes(sizes, self._pipeline.aggregation.max_client_weight) / sizes
-        return dict(zip(nodes, (ratios / ratios.max()).tolist(), strict=True))
+    def _obstacle(self, roster: Roster) -> str:
+        """Return why these nodes cannot have anchored rounds, or ""."""
+        if not self._is_portable:
+            return "nodes cannot rebuild this student from its weights"
+        if not roster.can_validate:
+            return f"the nodes hold out fewer than {MIN_HELD_OUT_SAMPLES} samples"
+        sizes = np.array(list(roster.sizes.values()), np.float64)
+        if (cap_client_sizes(sizes, self._pipeline.aggregation.max_client_weight) < sizes).any():
+            return "they would count a node for more than `max_client_weight`"
+        return ""
 
 
 def _name(node: int) -> str:

@@ -136,6 +136,12 @@ def test_result_is_independent_of_node_ids():
     np.testing.assert_array_equal(first.soft_labels, second.soft_labels)
 
 
+def test_flowers_later_rounds_are_idle():
+    nodes, student = module_nodes(max_steps=2)
+    result = run(nodes, PUBLIC, student, num_rounds=2, class_names=CLASSES)
+    assert result.steps() == ["train", ("validate", 0), ("teach", 1), ("validate", 1)]
+
+
 def test_one_round_sends_no_student():
     result = run(NODES, num_rounds=1)
     assert result.steps() == ["query.statistics", "train"]
@@ -166,10 +172,10 @@ def test_one_round_node_and_teacher_of_another_architecture_join_the_rounds():
     assert result.metrics["best-round"] > 0
 
 
-def module_nodes():
+def module_nodes(max_steps=40):
     torch.manual_seed(0)
     module = nn.Sequential(nn.Linear(2, 16), nn.ReLU(), nn.Linear(16, 2))
-    student = {"model": module, "max_steps": 40, "learning_rate": 0.05}
+    student = {"model": module, "max_steps": max_steps, "learning_rate": 0.05}
     nodes = [
         replace(n, transfer=PUBLIC, inputs=n.inputs[["a", "b"]].to_numpy(), student=student)
         for n in NODES
@@ -188,7 +194,6 @@ def test_users_module_is_trained_in_place_on_a_public_transfer_set():
     rows = TEST[0][["a", "b"]].to_numpy()
     students = result.student_0(nodes[0]), result.strategy.distilled
     before, after = (log_loss(TEST[1], model.predict_proba(rows)) for model in students)
-    print("LOSS", before, after)
     assert after < before
     torch.testing.assert_close(nodes[0].student["model"].state_dict(), untrained)
 
@@ -229,9 +234,7 @@ def tampering(node, key, change):
     ],
 )
 def test_invalid_reply_costs_only_its_own_contribution(key, change):
-    nodes, student = module_nodes()
-    student["max_steps"] = 2
-    nodes = [replace(node, student=student | {"model": node.student["model"]}) for node in nodes]
+    nodes, student = module_nodes(max_steps=2)
     nodes[2] = tampering(nodes[2], key, change)
     strategy = run(nodes, PUBLIC, student, num_rounds=2, class_names=CLASSES).strategy
     assert list(strategy.failures) == [12]
@@ -260,25 +263,28 @@ def test_student_0_is_kept_if_all_nodes_stop_replying():
 
 
 @pytest.mark.parametrize(
-    ("options", "shares"),
-    [({}, []), ({"bounded": True}, [0, 0, 1]), ({"max_client_weight": 0.4}, [0.3, 0.3, 0.4])],
+    ("options", "count"), [({}, 0), ({"bounded": True}, 3), ({"max_client_weight": 0.4}, 3)]
 )
-def test_strict_bound_uses_capped_shares(options, shares, monkeypatch):
+def test_strict_bound_applies_on_request_or_with_a_cap(options, count, monkeypatch):
     def bound(anchor, change, share):
-        bounded.append(share)
+        shares.append(share)
         return bound_change(anchor, change, share)
 
+    shares = []
+    monkeypatch.setattr("fedkd.pipeline.rounds.bound_change", bound)
+    nodes, student = module_nodes(max_steps=2)
+    run(nodes, PUBLIC, student, num_rounds=2, class_names=CLASSES, **options)
+    assert shares == pytest.approx([1 / 3] * count)
+
+
+def test_overstated_size_cannot_bypass_the_cap_through_rounds():
     def overstating(message, context):
-        answer = honest.reply(message, context)
-        if "metrics" in answer.content:
-            answer.content["metrics"]["num-examples"] = 10**9
+        answer = NODES[2].reply(message, context)
+        answer.content["metrics"]["num-examples"] = 10**9
         return answer
 
-    bounded = []
-    monkeypatch.setattr("fedkd.pipeline.rounds.bound_change", bound)
-    (*nodes, honest), student = module_nodes()
-    run([*nodes, overstating], PUBLIC, student, num_rounds=2, class_names=CLASSES, **options)
-    assert sorted(bounded) == pytest.approx(shares, abs=0.01)
+    result = run([*NODES[:2], overstating], max_client_weight=0.4)
+    assert result.steps() == ["query.statistics", "train"]
 
 
 def test_bounded_must_be_a_boolean():

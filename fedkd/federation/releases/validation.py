@@ -49,7 +49,7 @@ class StudentValidation(Statistic):
 
     def check(self, arrays: Arrays, query: Query, num_samples: int) -> None:
         """Reject sums that this many samples cannot give."""
-        self.decode(arrays, self.resolution(query)).check(num_samples)
+        self.decode(arrays, self.resolution(query)).check(num_samples, COUNT_NOISE)
 
     @staticmethod
     def decode(arrays: Mapping[str, AnyArray], resolution: int = 1) -> ValidationSums:
