@@ -10,6 +10,7 @@ from pydantic import Field, model_validator
 from fedkd._utils.seeds import make_rng
 from fedkd.config import BaseConfig, PositiveInt
 from fedkd.errors import ScenarioError
+from fedkd.pipeline.settings import DEFAULT_NUM_ROUNDS
 
 
 class EarlyStoppingConfig(BaseConfig):
@@ -86,7 +87,9 @@ class RoundsConfig(BaseRoundsConfig):
     clients receive nothing.
     """
 
-    count: PositiveInt = Field(5, description="Largest number of rounds in which teachers answer.")
+    count: PositiveInt = Field(
+        DEFAULT_NUM_ROUNDS, description="Largest number of rounds in which teachers answer."
+    )
     protocol: Literal["anchored", "consensus", "one-shot"] | None = Field(
         None,
         description="What clients receive between rounds: the student, soft labels or nothing. The "

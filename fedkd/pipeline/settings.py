@@ -11,6 +11,7 @@ from fedkd.aggregation.config import AggregationConfig
 from fedkd.methods.base import Method
 from fedkd.transport.ground_cost import LabelSpace
 
+DEFAULT_NUM_ROUNDS = 5
 MAX_ROUND_QUERIES = 4000
 
 
@@ -69,3 +70,9 @@ class PipelineSettings:
     has_teachers: bool = True
     positive: int | None = None
     rounds: RoundSettings | None = None
+
+
+def needs_independent_teachers(methods: Sequence[Method]) -> bool:
+    """Return whether any method reads the teachers one by one, which statistics cannot replace."""
+    requirements = (method.requirements for method in methods)
+    return any(needs.follow_ups or needs.predictions == "individual" for needs in requirements)
