@@ -34,15 +34,16 @@ def test_kind_of_a_non_prediction_request_does_not_depend_on_the_dataset_split(k
     ("mechanism", "refused"),
     [
         ({"name": "none"}, set()),
-        ({"name": "hard-labels"}, {"statistic", "send_consensus", "follow_up"}),
-        ({"name": "dp-sgd"}, {"statistic", "evaluate"}),
+        ({"name": "hard-labels"}, {"statistic", "anchor", "send_consensus", "follow_up"}),
+        ({"name": "dp-sgd"}, {"statistic", "anchor", "evaluate"}),
         (
             {"name": "pate"},
-            {"statistic", "predict_test", "bias", "send_consensus", "follow_up", "evaluate"},
+            {"statistic", "anchor", "predict_test", "bias"}
+            | {"send_consensus", "follow_up", "evaluate"},
         ),
         (
             {"name": "gaussian"},
-            {"train", "codistill", "predict_transfer", "predict_test", "bias"}
+            {"train", "anchor", "codistill", "predict_transfer", "predict_test", "bias"}
             | {"send_consensus", "follow_up", "evaluate"},
         ),
     ],

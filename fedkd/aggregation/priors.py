@@ -12,12 +12,12 @@ from typing import Literal
 
 import numpy as np
 
-from fedkd._utils.arrays import Float32Array, Float64Array
+from fedkd._utils.arrays import BoolArray, Float32Array, Float64Array
 from fedkd.aggregation.chunks import chunk_slices, read_teachers
 from fedkd.aggregation.config import RobustRule
 from fedkd.aggregation.ensemble import Ensemble, EnsembleT
 from fedkd.aggregation.means import mixture
-from fedkd.aggregation.open_set import fit_instance_weights, reported_priors
+from fedkd.aggregation.open_set import apply_class_scales, fit_instance_weights, reported_priors
 from fedkd.aggregation.robust import AgreementScores, compute_agreement_scores
 
 PSEUDO_COUNT = 1.0  # additive smoothing of the prior, per class
@@ -75,11 +75,22 @@ def fit_ensemble(
     if not strength:
         return predictions
     factors = prior_correction_factors(priors, strength, predictions.num_samples)
-    if predictions.class_scales is not None:
-        pooled_prior = mixture(predictions).mean(axis=0, dtype=np.float64)
-        pooled = prior_correction_factors(pooled_prior, strength, predictions.num_samples)
-        factors = np.where(is_counted, predictions.class_scales * pooled, factors)
+    if is_counted.any():
+        predictions = _correct_pooled_prior(predictions, is_counted, strength)
+        factors = np.where(is_counted, predictions.class_scales, factors)
     return replace(predictions, prior_factors=factors, prior_strength=strength)
+
+
+def _correct_pooled_prior(
+    predictions: EnsembleT, is_counted: BoolArray, strength: float
+) -> EnsembleT:
+    """Remove the pooled prior from the teachers that are scaled to their class counts."""
+    assert predictions.class_scales is not None
+    size = predictions.num_samples - predictions.num_augmented
+    prior = mixture(replace(predictions, num_samples=size)).mean(axis=0, dtype=np.float64)
+    factors = prior_correction_factors(prior, strength, size)
+    scales = predictions.class_scales * np.where(is_counted, factors / (factors @ prior), 1)
+    return apply_class_scales(predictions, scales)
 
 
 def mean_predictions(predictions: Ensemble) -> Float64Array:

@@ -44,7 +44,7 @@ class Choice(NamedTuple):
     """
 
     key: str
-    value: str | bool
+    value: str | int
     reason: str
     cause: str = ""
 

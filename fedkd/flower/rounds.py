@@ -12,7 +12,6 @@ from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict
 from fedkd._utils.array_checks import as_array, as_non_negative, check_distributions
 from fedkd._utils.arrays import Float64Array
 from fedkd.aggregation.config import AggregationConfig
-from fedkd.aggregation.priors import cap_client_sizes
 from fedkd.calibration.validation import ValidationSums
 from fedkd.distillation.rounds import AnchoredRounds
 from fedkd.errors import ArgumentError, Notice, ReleaseError
@@ -24,12 +23,12 @@ from fedkd.models.safe_load import architecture_hash
 from fedkd.models.serialization import METADATA_FILE, WEIGHTS_FILE
 from fedkd.pipeline.queries import Queries
 from fedkd.pipeline.rounds import (
-    MIN_HELD_OUT_SAMPLES,
     Anchoring,
     Reply,
     Roster,
     RoundStudent,
     Validation,
+    check_roster,
     choose_first_round,
 )
 from fedkd.pipeline.settings import (
@@ -153,7 +152,7 @@ class RoundPlanner:
     Args:
         method: The distillation method.
         aggregation: Its aggregation settings.
-        bounded: Whether to limit each node's influence, or None to do so if ``aggregation`` does.
+        bounded: Whether to limit each node's influence, or None for only a robust rule.
         is_portable: Whether nodes can rebuild the student from its weights.
 
     Attributes:
@@ -172,21 +171,19 @@ class RoundPlanner:
             message = "$key must be True, False or None, got $value."
             raise ArgumentError(message, key="bounded", value=bounded)
         is_robust = aggregation.robust != "none"
-        is_limited = is_robust or aggregation.max_client_weight < 1
         self.offers: dict[int, Offer] = {}
         self._pipeline = PipelineSettings([method], aggregation, {})
         self._is_portable = is_portable
-        self._settings = RoundSettings(
-            DEFAULT_NUM_ROUNDS,
-            bounded=is_limited if bounded is None else bounded,
-            # One node can falsify the statistics, which would bypass a robust rule.
-            starts_from_statistics=not (is_robust or needs_independent_teachers([method])),
-        )
+        # One node can falsify the statistics, which would bypass a robust rule.
+        self._needs_teachers = is_robust or needs_independent_teachers([method])
+        is_bounded = is_robust if bounded is None else bounded
+        self._settings = RoundSettings(DEFAULT_NUM_ROUNDS, bounded=is_bounded)
 
     def begin(self, max_rounds: int) -> None:
-        """Forget all offers. With one round, no new ones are recorded."""
+        """Forget all offers. With ``max_rounds`` = 0, no new ones are recorded."""
         self.offers = {}
-        self._settings = replace(self._settings, count=max_rounds)
+        can_skip = max_rounds > 1 and not self._needs_teachers
+        self._settings = replace(self._settings, count=max_rounds, starts_from_statistics=can_skip)
 
     def noting_offers(self, read: Callable[[Message], T]) -> Callable[[Message], T]:
         """Extend a reader of statistics or predictions to record the offer of each valid reply."""
@@ -194,7 +191,7 @@ class RoundPlanner:
         def read_and_note(reply: Message) -> T:
             result = read(reply)
             offer = Offer.read(reply)
-            if offer is not None and self._settings.count > 1:
+            if offer is not None and self._settings.count:
                 self.offers[reply.metadata.src_node_id] = offer
             return result
 
@@ -233,7 +230,8 @@ class RoundPlanner:
         if obstacle:
             logger.warning("There are no anchored rounds, because %s.", obstacle)
             return None
-        logger.info("Anchored rounds: %d nodes accept, %d decline.", len(self.offers), len(others))
+        for notice in check_roster(roster, replace(self._pipeline, rounds=self._settings)):
+            logger.warning("%s", notice)
         collector = NodeRounds(exchange, task, num_classes, self.offers)
         settings = replace(self._settings, starts_from_statistics=not teachers)
         return AnchoredRounds(settings, Anchoring(roster, collector))
@@ -246,10 +244,9 @@ class RoundPlanner:
         """Return why these nodes cannot have anchored rounds, or ""."""
         if not self._is_portable:
             return "nodes cannot rebuild this student from its weights"
-        if not roster.can_validate:
-            return f"the nodes hold out fewer than {MIN_HELD_OUT_SAMPLES} samples"
-        sizes = np.array(list(roster.sizes.values()), np.float64)
-        if (cap_client_sizes(sizes, self._pipeline.aggregation.max_client_weight) < sizes).any():
+        if not roster.sizes:
+            return "no node offers them"
+        if roster.is_capped(self._pipeline.aggregation.max_client_weight):
             return "they would count a node for more than `max_client_weight`"
         return ""
 

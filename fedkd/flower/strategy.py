@@ -227,7 +227,7 @@ class DistillationStrategy(Strategy):
         self._node_ids = nodes
         self.failures = {}
         self._check_quorum(len(nodes))
-        self._planner.begin(self._max_rounds if server_round == 1 else 1)
+        self._planner.begin(self._max_rounds if server_round == 1 else 0)
         self._has_teachers = True
         self._config = config = ConfigRecord({**config, "server-round": server_round})
         if self._kind is not None and server_round == 1:

@@ -293,8 +293,8 @@ def _with_change(
 
 def _interruption(best: int) -> Notice:
     text = (
-        f"The rounds ended early because clients did not reply, so student {best} is kept. See "
-        "events.jsonl for their failures."
+        f"The rounds ended early because clients did not reply, so student {best} is kept. "
+        "The log lists their failures."
     )
     return Notice(text, code="rounds_interrupted", num_rounds=best)
 

@@ -155,12 +155,12 @@ def test_soft_labels_equal_distillation_targets_of_a_federated_run(tmp_path, mon
         return calls[-1][1]
 
     monkeypatch.setattr(KNOT, "build_targets", record)
-    run(small(tmp_path, method=[{"name": "knot"}]))
+    run(small(tmp_path, method=[{"name": "knot"}], rounds={"protocol": "one-shot"}))
     stored, targets = calls[0]
     probs = np.stack([np.load(stored.path(name)) for name in stored.clients], axis=1)
     open_set = {"odds": stored.odds.T, "class_counts": stored.class_counts}
     actual = soft_labels(probs.astype(np.float32), sizes=stored.client_sizes, **open_set)
-    assert stored.prior_strength > 0
+    assert stored.instance_weights is not None
     np.testing.assert_allclose(actual, targets.probs.numpy(), atol=1e-6)
 
 

@@ -177,11 +177,9 @@ def test_clients_with_five_samples_of_one_class_teach_a_student():
 
 @pytest.mark.usefixtures("unlimited_mean_weights")
 def test_secure_aggregation_matches_plain_instance_weights(tmp_path):
-    methods = [{"name": "cross-entropy"}]
-    plain = run(small(tmp_path, clients=SHARDS, method=methods))
-    masked = run(
-        small(tmp_path, clients=SHARDS, method=methods, privacy={"secure_aggregation": True})
-    )
+    tables = {"clients": SHARDS, "method": [{"name": "cross-entropy"}], "rounds": {"count": 1}}
+    plain = run(small(tmp_path, **tables))
+    masked = run(small(tmp_path, **tables, privacy={"secure_aggregation": True}))
     clients = read_json(plain.result)["clients"]
     probs, log_odds, priors = (
         np.stack([np.load(plain.transfer_predictions / c / f"{name}.npy") for c in clients], axis=1)
@@ -189,7 +187,7 @@ def test_secure_aggregation_matches_plain_instance_weights(tmp_path):
     )
     sizes = [client["num_samples"] for client in clients.values()]
     odds = np.exp(log_odds.astype(float))
-    labels = soft_labels(probs, sizes=sizes, odds=odds, class_counts=priors.T, prior_strength=0)
+    labels = soft_labels(probs, sizes=sizes, odds=odds, class_counts=priors.T)
     total = np.load(masked.transfer_predictions / "sum" / "probs.npy")
     np.testing.assert_allclose(total, labels, atol=1e-3)
 
@@ -211,7 +209,8 @@ def test_refusing_and_private_clients_send_only_probabilities(tmp_path):
 
 def test_class_of_an_absent_client_is_reported(tmp_path):
     privacy = {"override": [{"clients": [0, 1], "min_train_samples": 10**6}]}
-    folder = run(small(tmp_path, clients=SHARDS | {"quorum": 2}, privacy=privacy))
+    clients = SHARDS | {"quorum": 2}
+    folder = run(small(tmp_path, clients=clients, privacy=privacy, rounds={"count": 1}))
     assert "untaught_classes" in {event.get("code") for event in folder.records("events")}
 
 

@@ -142,7 +142,7 @@ EXEMPT = {
     "no teacher depends on them": "privacy.statistics.* privacy.spare_clients",
     "tested with two classes": "labels.pos_label",
     "tested with a continuous target": "labels.bins",
-    "tested with a synthetic transfer set": "data.transfer.use_as_teacher privacy.statistics_only",
+    "tested with a synthetic transfer set": "privacy.statistics_only",
     "tested with a plugin": "data.transfer.generator",
     "tested with an endpoint": "data.labeled",
     "they have no other valid value": "topics:method.0.name student.loss student.*classes",

@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+import scipy
 import torch
 from torch import nn
 
@@ -24,7 +25,6 @@ from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training.calibration import apply_calibration
 from fedkd.models.training.trainer import predict_proba
 from fedkd.pipeline.calibration import Population, fit_calibration
-from fedkd.transport.ground_cost import LabelSpace
 from tests.errors import raises
 from tests.models.conftest import sentences
 
@@ -64,43 +64,27 @@ def test_class_counts_override_a_biased_teacher_and_are_saved(counts, tmp_path):
     assert calibration.describe() in (tmp_path / "README.md").read_text()
 
 
-def calibrate_on_synthetic_samples(log_odds, prior):
-    probs = np.stack([1 / (1 + np.exp(log_odds)), 1 / (1 + np.exp(-log_odds))], axis=1)
-    facts = {"class_prior": np.array(prior), "is_synthetic": True}
-    ensemble = ArrayEnsemble(len(probs), 2, np.ones(1), probs=probs[:, None], **facts)
-    population = Population(ensemble, np.arange(len(probs)))
-    space = LabelSpace(("a", "b"), "onehot", 1 - np.eye(2), None)
-    return fit_calibration(probs, population, method=KNOT(), space=space), probs
-
-
-def test_bias_on_synthetic_samples_does_not_overturn_confident_predictions():
-    log_odds = np.where(np.arange(4000) < 2400, 4.0, -4.0)  # 60% of a class that is 50% of the data
-    calibration, _ = calibrate_on_synthetic_samples(log_odds, [0.5, 0.5])
-    real = np.array([[0.25, 0.75], [0.75, 0.25]])
-    assert calibration.apply(real).argmax(axis=1).tolist() == [1, 0]
-
-
-def test_prior_correction_of_a_rare_class_is_undone_on_synthetic_samples():
+def test_intercepts_undo_a_large_bias_against_a_rare_class():
     log_odds = np.random.default_rng(0).normal(-5, 2, 20_000)
-    rate = (1 / (1 + np.exp(-log_odds))).mean()
-    calibration, probs = calibrate_on_synthetic_samples(log_odds + 3, [1 - rate, rate])
+    rate = scipy.special.expit(log_odds).mean()
+    probs = scipy.special.expit(np.stack([-log_odds - 3, log_odds + 3], axis=1))
+    prior = np.array([1 - rate, rate])
+    ensemble = ArrayEnsemble(len(probs), 2, np.ones(1), probs=probs[:, None], class_prior=prior)
+    population = Population(ensemble, np.arange(len(probs)))
+    calibration = fit_calibration(probs, population, method=KNOT())
     assert calibration.apply(probs)[:, 1].mean() == pytest.approx(rate, rel=0.05)
 
 
-@pytest.mark.parametrize("kind", ["texts", "rows"])
-def test_text_student_is_as_confident_as_teachers_that_err_independently(kind):
+def test_student_keeps_the_confidence_of_teachers_that_nobody_validates():
     label = np.arange(300) % 5
     words = np.array(["apple", "river", "stone", "cloud", "tiger"])
     votes = np.tile(label, (5, 1))
     votes[np.arange(300) // 60, np.arange(300)] = (label + 1 + np.arange(300) // 5 % 4) % 5
     teachers = list(0.01 + 0.95 * np.eye(5)[votes])  # Their mean gives the true class 0.77.
-    inputs = words[label].tolist() if kind == "texts" else np.eye(5, dtype=np.float32)[label]
+    inputs = words[label].tolist()
     result = fedkd.distill(teachers, inputs, method="cross-entropy", num_augmented=0)
-    if kind == "rows":
-        assert result.calibration.temperature == 1
-    else:
-        assert result.calibration.temperature_source == "ensemble"
-        assert result.predict_proba(inputs).max(axis=1).mean() == pytest.approx(0.96, abs=0.03)
+    assert result.calibration.temperature_source == "none"
+    assert result.predict_proba(inputs).max(axis=1).mean() == pytest.approx(0.77, abs=0.03)
 
 
 @pytest.mark.parametrize("prior", [[1, 2, 3], [0, 0], [-1, 2]])
@@ -168,8 +152,10 @@ def test_decision_scores_by_hand():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("privacy", [{}, {"privacy": {"epsilon": 8.0}}], ids=["exact", "dp"])
-def test_run_without_public_data_matches_the_class_frequencies(privacy, tmp_path):
+@pytest.mark.parametrize(
+    ("privacy", "source"), [({}, "validation"), ({"privacy": {"epsilon": 8.0}}, "class-counts")]
+)
+def test_run_without_public_data_matches_the_class_frequencies(privacy, source, tmp_path):
     rng = np.random.default_rng(0)
     x = rng.normal(size=(3000, 2)).round(2)
     label = rng.random(len(x)) < risks(x, -2.5)[:, 1]
@@ -193,7 +179,7 @@ def test_run_without_public_data_matches_the_class_frequencies(privacy, tmp_path
     }
     results = fedkd.run(scenario | privacy)
     result = read_json(results.seeds[0].result)
-    assert result["calibration"]["cross-entropy"]["prior_source"] == "class-counts"
+    assert result["calibration"]["cross-entropy"]["prior_source"] == source
     scores = result["methods"]["cross-entropy"]
     assert scores["balanced_macro_f1"] > scores["macro_f1"]
     risk = fedkd.load_student(results.folder).predict_proba(x)[:, 1]

@@ -18,7 +18,6 @@ from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.results import read_result
 from fedkd.app.scenario.load import dump_scenario, load_scenario
 from fedkd.app.tasks.classification.schema import schema_warnings
-from fedkd.app.tasks.classification.synthetic import uses_generator_teacher
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.calibration import Calibration
 from fedkd.data.types.table import TableRows
@@ -91,15 +90,14 @@ def test_saved_statistics_describe_the_private_data(finished):
     ("objective", "changes", "expected"),
     [
         ("mixture", {}, set()),
-        ("sum", {}, {"generator_outvotes_teachers"}),
-        ("sum", {"data.transfer.use_as_teacher": False}, set()),
+        ("sum", {}, set()),
         ("sum", {"privacy.epsilon": 3.0}, {"no_majority"}),
     ],
 )
 def test_check_warns_if_knot_cannot_follow_the_majority(tmp_path, objective, changes, expected):
     scenario = hospitals(tmp_path, method=[{"name": "knot", "objective": objective}], **changes)
     found = set(notices(make_plan(scenario)))
-    assert found & {"generator_outvotes_teachers", "no_majority"} == expected
+    assert found & {"no_majority"} == expected
 
 
 @pytest.mark.parametrize("bins", [None, [0.0, 1.0, 2.0]])
@@ -200,30 +198,6 @@ def test_one_message_is_enough_without_teachers(tmp_path):
     assert accuracy(result) > 0.83
 
 
-def test_generator_can_leave_the_teachers_of_a_finished_run(finished):
-    folder = finished[1].folder
-    scenario = load_scenario(folder.scenario, ["data.transfer.use_as_teacher=false"])
-    result = read_result(redistill_run([folder], scenario, ()).seeds[0])
-    assert result.hashes["teacher_predictions"] == finished[1].hashes["teacher_predictions"]
-    assert result.hashes["student"] != finished[1].hashes["student"]
-    assert accuracy(result) > 0.83
-
-
-@pytest.mark.parametrize(
-    ("make", "changes", "expected"),
-    [
-        (hospitals, {}, True),
-        (hospitals, {"aggregation.robust": "median"}, False),
-        (hospitals, {"privacy.secure_aggregation": True}, False),
-        (hospitals, {"data.transfer.from": "schema"}, False),
-        (shops, {}, False),
-        (shops, {"data.transfer.use_as_teacher": True}, True),
-    ],
-)
-def test_generator_joins_the_teachers_of_tables_by_default(tmp_path, make, changes, expected):
-    assert uses_generator_teacher(make(tmp_path, **changes)) == expected
-
-
 def test_run_says_when_teachers_add_nothing(tmp_path):
     flipped = {"adversary": [{"kind": "flip", "clients": [0, 1, 2]}], "run.baselines": False}
     result = run(hospitals(tmp_path, **flipped))
@@ -313,7 +287,7 @@ def test_dp_needs_declared_ranges_and_warns_about_noise(tmp_path):
         {"method": [{"name": "lelp"}, {"name": "embedding-distillation"}, {"name": "feddf"}]},
         {"method": [{"name": "knot", "weights": "bias"}], "baseline": [{"name": "fedavg"}]},
         {"teacher.model": "sklearn", "teacher.epochs": None, "clients.evaluate_student": True},
-        {"rounds.count": 2, "rounds.samples_per_round": 200, "data.transfer.use_as_teacher": True},
+        {"rounds.count": 2, "rounds.samples_per_round": 200},
         {"server.max_samples": 60, "server.pretrain_teachers": True},
         {"privacy.statistics_only": True, "clients.evaluate_student": True},
     ],

@@ -142,15 +142,15 @@ def test_flowers_later_rounds_are_idle():
     assert result.steps() == ["train", ("validate", 0), ("teach", 1), ("validate", 1)]
 
 
-def test_one_round_sends_no_student():
+def test_one_round_has_independent_teachers_and_validation():
     result = run(NODES, num_rounds=1)
-    assert result.steps() == ["query.statistics", "train"]
+    assert result.steps() == ["query.statistics", "train", "validate", "validate"]
     assert not result.strategy.failures
 
 
-def test_too_little_validation_data_keeps_one_round():
+def test_too_little_validation_data_keeps_student_0():
     nodes = [replace(n, inputs=n.inputs[:40], labels=n.labels[:40]) for n in NODES]
-    assert run(nodes).steps() == ["query.statistics", "train"]
+    assert run(nodes).steps() == ["query.statistics", "validate"]
 
 
 @pytest.mark.slow
@@ -263,9 +263,9 @@ def test_student_0_is_kept_if_all_nodes_stop_replying():
 
 
 @pytest.mark.parametrize(
-    ("options", "count"), [({}, 0), ({"bounded": True}, 3), ({"max_client_weight": 0.4}, 3)]
+    ("options", "count"), [({}, 0), ({"bounded": True}, 3), ({"robust": "median"}, 3)]
 )
-def test_strict_bound_applies_on_request_or_with_a_cap(options, count, monkeypatch):
+def test_strict_bound_applies_on_request_or_with_a_robust_rule(options, count, monkeypatch):
     def bound(anchor, change, share):
         shares.append(share)
         return bound_change(anchor, change, share)

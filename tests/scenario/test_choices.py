@@ -44,24 +44,47 @@ def test_copy_with_other_settings_gets_its_own_plan():
 
 
 def test_writing_out_the_choices_changes_nothing(tmp_path):
-    default = hospitals(tmp_path, **UNSET)
-    explicit = hospitals(tmp_path, **choices(default))
-    assert choices(default)["data.transfer.use_as_teacher"] is True
+    default = hospitals(tmp_path, **UNSET, **{"teacher.epochs": None})
+    explicit = hospitals(tmp_path, **choices(default), **{"teacher.epochs": None})
+    assert choices(default)["rounds.protocol"] == "anchored"
     assert not explicit.plan.choices
     assert explicit.config_hash == default.config_hash
 
 
 @pytest.mark.parametrize(
-    ("changes", "joins"),
+    ("changes", "validated", "on_consensus"),
     [
-        ({"privacy.secure_aggregation": True}, True),
-        ({"aggregation.max_client_weight": 0.9}, True),
-        ({"aggregation.robust": "median"}, False),
-        ({"method": [{"name": "knot", "weights": "bias"}]}, False),
+        ({}, 5, 1),
+        ({"data.transfer.from": "train"}, 5, 1),
+        ({"privacy.secure_aggregation": True}, 5, 1),
+        ({"aggregation.max_client_weight": 0.9}, 5, 1),
+        ({"aggregation.instance_weights": "open-set"}, 5, 1),
+        ({"rounds.count": 1}, 1, 1),
+        ({"aggregation.robust": "median"}, 1, 1),
+        ({"method": [{"name": "knot", "weights": "bias"}]}, 1, 1),
+        ({"method": [{"name": "knot"}, {"name": "kd", "weights": "uniform"}]}, None, 1),
+        ({"rounds.protocol": "one-shot"}, None, 1),
+        ({"privacy.epsilon": 3}, None, 1),
+        ({"method": [{"name": "fedmd"}]}, None, 1),
+        ({"method": [{"name": "fedmd"}], "rounds.count": 3}, None, 3),
     ],
 )
-def test_plan_says_whether_the_generator_teaches(tmp_path, changes, joins):
-    assert choices(hospitals(tmp_path, **changes))["data.transfer.use_as_teacher"] is joins
+def test_plan_chooses_the_rounds(tmp_path, changes, validated, on_consensus):
+    plan = hospitals(tmp_path, **changes).plan
+    assert (plan.anchored and plan.anchored.count, plan.rounds.count) == (validated, on_consensus)
+
+
+@pytest.mark.parametrize(
+    ("changes", "key"),
+    [
+        ({"rounds.protocol": "one-shot", "rounds.count": 3}, "rounds.count"),
+        ({"data.transfer.use_as_teacher": True}, "data.transfer.use_as_teacher"),
+        ({"method": [{"name": "knot", "calibration": "full"}]}, "method.0.calibration"),
+    ],
+)
+def test_contradictory_and_removed_settings_are_refused(tmp_path, changes, key):
+    with raises(ScenarioError, key=key):
+        make_plan(hospitals(tmp_path, **changes))
 
 
 @pytest.mark.parametrize("secure", [False, True])

@@ -42,7 +42,7 @@ MAIN = {
     **{name: {"privacy.mechanism.name": name} for name in ("dp-sgd", "pate", "hard-labels")},
     "prototypes": {"privacy.mechanism.name": "gaussian"},
     "secure": {"privacy.secure_aggregation": True},
-    "rounds": rounds(),
+    "rounds": rounds(protocol="consensus"),
     "labels": {"labels.override": first_client(label_map={"x": ["y", "z"]})},
     "median": {"aggregation.robust": "median"},
     "cap": {"aggregation.max_client_weight": 0.3},
@@ -120,7 +120,10 @@ OPTIONS = {
     "schema": {"data.transfer.from": "schema"},
     "images": {"data.input_type": "image"},
     "encoder": {role: {"model": "encoder", "name": "a/b"} for role in ("teacher", "student")},
-    "generator-teacher": {"data.transfer.use_as_teacher": True},
+    "generator": {"data.transfer.generator": "text"},
+    "anchored": {"rounds.protocol": "anchored"},
+    "bounded": {"rounds.bounded": True},
+    "top-k": {"release.encoding": "top-k"},
     "statistics-only": {"privacy.statistics_only": True},
     "client-level": {"privacy.mechanism.name": "gaussian", "privacy.unit": "client"},
     "person-level": {"privacy.unit": "person"},
@@ -211,6 +214,15 @@ EXPECTED = {
     "exact-sums lelp": ["privacy.statistics"],
     "exact-sums dp-sgd": [MECHANISM],
     "one-prototypes": ["privacy.override"],
+    # Anchored rounds
+    **{f"anchored {name}": [] for name in ("secure", "fraction", "median", "lelp", "deployed")},
+    **{
+        f"anchored {name}": ["rounds.protocol"]
+        for name in ("dp-sgd", "labels", "server", "top-k", "slices", "sklearn")
+    },
+    "anchored synthetic statistics-only": ["rounds.protocol"],
+    "anchored bounded secure": ["rounds.bounded"],
+    "rounds bounded": ["rounds.bounded"],
     # Rounds and the server's data
     "rounds subclasses": ["teacher.num_subclasses"],
     "pretraining subclasses": ["teacher.num_subclasses"],
@@ -288,9 +300,7 @@ EXPECTED = {
     "synthetic oracle": ["data.transfer.from"],
     "synthetic exact-sums": ["privacy.statistics.2.name"],
     "synthetic encoder server": ["server"],
-    "generator-teacher": ["data.transfer.use_as_teacher"],
-    "synthetic generator-teacher secure": [],
-    "synthetic generator-teacher bias-weights": ["data.transfer.use_as_teacher"],
+    "generator": ["data.transfer.generator"],
     "no-source": ["data.source"],
     "no-source deployed": [],
     "no-source deployed transfer-split": ["data.source"],

@@ -67,7 +67,6 @@ def test_valid_keys_at_resolves_list_indices_and_aliases():
         "generator",
         "source",
         "num_augmented",
-        "use_as_teacher",
     ]
     assert valid_keys_at(Shape, ["color", "0"]) == ["name"]
     assert valid_keys_at(Shape, ["sides"]) == []

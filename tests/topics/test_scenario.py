@@ -36,7 +36,6 @@ CLASSIFICATION_KEYS = {
     "data.transfer.source": "public",
     "data.transfer.generator": "text",
     "data.transfer.num_augmented": "10",
-    "data.transfer.use_as_teacher": "true",
     "clients.label_shifts": "[0, 0, 1]",
     "clients.evaluate_student": "true",
     "aggregation.robust": "median",

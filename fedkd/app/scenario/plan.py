@@ -55,7 +55,7 @@ class _Draft(Generic[TablesT]):
 
         self.tables = updated(self.tables, *key.split("."))
 
-    def choose(self, key: str, value: str | bool, reason: str, cause: str = "") -> None:
+    def choose(self, key: str, value: str | int, reason: str, cause: str = "") -> None:
         """Set a key that the user left open, and record why."""
         self.set(key, value)
         self.choices.append(Choice(key.removesuffix("_"), value, reason, cause))
@@ -233,7 +233,7 @@ def _choose_rounds(draft: _Draft[ClassificationTables]) -> None:
         return
     if tables.rounds is None and (reason := _reason_for_one_round(tables)):
         rounds = RoundsConfig(count=1)
-        draft.choices.append(Choice("teachers", "answer one round", reason))
+        draft.choices.append(Choice("rounds.count", 1, reason))
     draft.set("rounds", rounds)
     reason = f"up to {rounds.count} rounds can correct the student's errors"
     if rounds.count == 1:
@@ -267,7 +267,7 @@ def _reason_for_one_round(tables: ClassificationTables) -> str:
     teacher = tables.teacher
     models = {teacher.model, *(override.model for override in teacher.override if override.model)}
     if tables.run.backend != "remote" and not any(map(is_trainable, models)):
-        return "none of them learns by gradient descent"
+        return "no teacher learns by gradient descent"
     # A default or a cap on the weights means the same in anchored rounds.
     changed = tables.aggregation.model_dump(exclude_defaults=True, exclude={"max_client_weight"})
     written = [f"aggregation.{key}" for key in changed]
@@ -292,6 +292,15 @@ def _choose_bound(draft: _Draft[ClassificationTables]) -> None:
     elif rounds.count > 1:
         reason = "simulated clients are trusted; without the bound, one can plant a backdoor"
         draft.choose("rounds.bounded", False, reason)
+
+
+def _explain_teacher_schedule(draft: _Draft[ClassificationTables]) -> None:
+    """Say if keys for independent teachers are set, since anchored ones do not read them."""
+    tables = draft.tables
+    keys = [key for key in ("epochs", "patience") if key in tables.teacher.settings]
+    if keys and draft.is_anchored and tables.rounds is not None and tables.rounds.count > 1:
+        reason = f"`teacher.{keys[0]}` is for independent ones; `teacher.max_steps` changes both"
+        draft.choices.append(Choice("anchored teachers", "take a fixed number of steps", reason))
 
 
 def _explain_defenses(draft: _Draft[ClassificationTables]) -> None:
@@ -363,6 +372,7 @@ _CLASSIFICATION_STEPS: tuple[Callable[[_Draft[ClassificationTables]], None], ...
     _choose_mechanism,
     _choose_rounds,
     _choose_bound,
+    _explain_teacher_schedule,
     _choose_teachers,
     _choose_instance_weights,
     _explain_defenses,

@@ -20,6 +20,7 @@ from fedkd.app.sweep.points import (
     iter_grid,
     iter_one_at_a_time,
 )
+from fedkd.app.tasks.classification.selection import HELD_OUT_LOSS
 from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import ScenarioError, closest
 from fedkd.federation.plan import Plan
@@ -169,10 +170,12 @@ def _select_metrics(scenarios: Sequence[AnyScenario], settings: SweepConfig) -> 
     if any(isinstance(scenario, TopicScenario) for scenario in scenarios):
         del costs["epsilon"]  # Topic model releases have no DP guarantee.
     available = {n: m for n, m in first.items() if all(n in other for other in others)} | costs
+    if settings.scored_method:  # Clients only validate the first method's students.
+        available.pop(HELD_OUT_LOSS, None)
     objective = settings.objective or next(iter(available))
     if settings.objective is None and objective.startswith("test/"):
         raise ScenarioError(
-            "$key is required because no public samples are available for validation.",
+            "$key is required because no validation data scores this student in every trial.",
             key="sweep.objective",
             hint="Set `server.max_samples` to get validation data, or use 'test/accuracy'.",
         )

@@ -213,7 +213,7 @@ def _skips_independent_teachers(
     return (
         all(accepts_anchored_rounds(p, scenario.student, deployed=False) for p in policies)
         and all(has_same_architecture(t, student) for t in parse_teachers(scenario.teacher, names))
-        and not roster.is_capped(scenario.aggregation.max_client_weight)
+        and not roster.is_capped(scenario.plan.aggregation.max_client_weight)
     )
 
 

@@ -34,6 +34,7 @@ from fedkd.models.determinism import single_thread
 from fedkd.models.training import trainer
 from fedkd.pipeline.student import student_seed
 
+HELD_OUT_LOSS = "clients/loss"
 _TRANSFER_METRICS = {
     "transfer/agreement": Metric(
         "Agreement with the teachers", True, "agreement", "agreement with the teachers"
@@ -47,12 +48,15 @@ _TRANSFER_METRICS = {
 def selection_metrics(scenario: Scenario) -> dict[str, Metric]:
     """Return the metrics available for model selection, in order of preference.
 
-    ``server/*`` metrics use the server's validation set, ``transfer/*`` the validation split of the
-    transfer set, and ``test/*`` the test set, or the held-out transfer samples if there is none.
+    ``server/*`` metrics use the server's validation set, ``clients/loss`` the clients' held-out
+    samples, ``transfer/*`` the validation split of the transfer set, and ``test/*`` the test set,
+    or the held-out transfer samples if there is none.
     """
     metrics: dict[str, Metric] = {}
     if scenario.server is not None:
         metrics |= {f"server/{name}": METRIC_SPECS[name] for name in METRIC_NAMES}
+    if scenario.plan.anchored:
+        metrics[HELD_OUT_LOSS] = Metric("Held-out loss", False, "loss", "held-out loss")
     student = parse_model(scenario.student, "student")
     selects_on_server = scenario.server is not None and scenario.server.select_on_validation
     one_shot = scenario.plan.rounds.count == 1 and not scenario.plan.anchored
@@ -77,6 +81,9 @@ def evaluate_students(
     if "test" in splits:
         for key, values in metrics.items():
             values.update({f"test/{name}": value for name, value in result.methods[key].items()})
+    for record in result.rounds:
+        if record.get("kept"):  # The clients validate only the first method's students.
+            metrics[scenario.plan.methods[0].key][HELD_OUT_LOSS] = record["held_out_loss"]
     if "transfer" in splits:
         sizes = {name: client["num_samples"] for name, client in result.clients.items()}
         inputs, teachers = _validation_targets(scenario, seed, folder, sizes)
