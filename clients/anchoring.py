@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from fedkd._utils.files import read_arrays, read_json_or_none
 from fedkd.calibration.validation import ValidationSums
 from fedkd.errors import PolicyError, ReleaseError
+from fedkd.federation.privacy.secure_aggregation.terms import validation_digest
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import ROUND
 
 from .client import Client
 from .evaluation import STUDENT_METRICS_FILE
+from .public_sets import public_fingerprint
 
 # Not below `rounds`, which a new teacher deletes: the server could then send a second student.
 ANCHORED_DIR = "anchored"
@@ -63,8 +65,11 @@ class RoundState:
             raise ReleaseError(message, key="student", value=self.index)
         return str(received["sha256"])
 
-    def validation(self, student_hash: object) -> ValidationSums:
-        """Return the sums for the round's student, or raise ``ReleaseError`` for another one."""
-        if student_hash != self.student_hash:
-            raise ReleaseError("This client received another $key in this round.", key="student")
+    def validation(self, digest: object) -> ValidationSums:
+        """Return the round's sums, or raise ``ReleaseError`` for another ``validation_digest``."""
+        first = replace(self, index=1)
+        transfer_id = public_fingerprint(self.client.folder, self.client.config, "transfer")
+        if digest != validation_digest(self.student_hash, first.student_hash, transfer_id):
+            message = "This client received another $key, student 0 or transfer set."
+            raise ReleaseError(message, key="student")
         return ValidationSums(**read_arrays(self.folder / VALIDATION_FILE))  # type: ignore[arg-type]

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import GenericArray, Int64Array
+from fedkd._utils.arrays import BoolArray, GenericArray, Int64Array
 from fedkd._utils.cache.stages import StageCache
 from fedkd._utils.files import (
     count_rows,
@@ -326,6 +326,10 @@ class Client:
         """Load the training and the held-out samples, without the features of too few people."""
         return self._split(self._drop_rare_features(model, self._load("private")))
 
+    def held_out_mask(self) -> BoolArray:
+        """Return which samples of the private file only validate rounds, shape (num_samples,)."""
+        return self._held_out(self._load("private"))
+
     def _load(self, name: str) -> StoredDataset:
         file = self.folder / "test.jsonl" if name == "test" else self._private_file(name)
         columns = load_dataset(file, missing_ok=name == "test")
@@ -340,11 +344,16 @@ class Client:
         inputs: Inputs = drop_rare_features(model, data["inputs"], minimum, groups)
         return data | {"inputs": inputs}
 
-    def _split(self, data: StoredDataset) -> tuple[StoredDataset, StoredDataset]:
+    def _held_out(self, data: StoredDataset) -> BoolArray:
+        if not self.anchors:
+            return np.zeros(len(data["label"]), bool)
         perturbation = self.perturbation
         assert perturbation is not None, "a client with DP declines anchored rounds"
         labels = np.array(data["label"], np.int64)
-        is_held_out = perturbation.held_out(labels, index_people(data), VALIDATION_FRACTION)
+        return perturbation.held_out(labels, index_people(data), VALIDATION_FRACTION)
+
+    def _split(self, data: StoredDataset) -> tuple[StoredDataset, StoredDataset]:
+        is_held_out = self._held_out(data)
         train, held_out = (np.flatnonzero(mask) for mask in (~is_held_out, is_held_out))
         return _select(data, train), _select(data, held_out)
 

@@ -9,9 +9,10 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array, GenericArray, softmax
 from fedkd._utils.files import read_json, read_json_or_none, write_array, write_arrays, write_json
 from fedkd._utils.seeds import derive_seed
+from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE
 from fedkd.calibration.validation import ValidationSums, held_out_losses
 from fedkd.data.types.base import Inputs
-from fedkd.errors import PolicyError, ReleaseError
+from fedkd.errors import ModelError, PolicyError, ReleaseError
 from fedkd.federation.privacy.secure_aggregation.terms import anchor_digest
 from fedkd.federation.protocol.encoding import probability_dtype
 from fedkd.federation.protocol.fields import Fields
@@ -28,6 +29,7 @@ from fedkd.pipeline.settings import query_range
 
 from ..anchoring import VALIDATION_FILE, RoundState
 from ..client import index_people
+from ..refusals import log_error
 from .stages import cached_anchored_teacher
 from .student import STUDENT_DIR, receive_student
 
@@ -176,7 +178,20 @@ class AnchoredClient:
             seed=derive_seed(config.seed, config.name, state.index, "anchored teacher"),
         )
         if client.starts_from_student:
-            return task.teach_from_student(student, settings)
-        own, _ = client.anchored_data(self._model)
-        offsets = [predict_logits(student, inputs) for inputs in (task.queries, own["inputs"])]
-        return task.teach_correction(np.concatenate(offsets), settings, client.cache_dir)
+            probs = task.teach_from_student(student, settings)
+        else:
+            own, _ = client.anchored_data(self._model)
+            offsets = [predict_logits(student, inputs) for inputs in (task.queries, own["inputs"])]
+            probs = task.teach_correction(np.concatenate(offsets), settings, client.cache_dir)
+        return probs if np.isfinite(probs).all() else self._unchanged_probabilities()
+
+    def _unchanged_probabilities(self) -> Float64Array:
+        """Return the student's own probabilities in place of those of a diverged teacher.
+
+        NaN would corrupt a secure sum, and a visible failure could reveal the presence of a sample.
+        """
+        client = self.state.client
+        message = f"The teacher of round {self.state.index} diverged. Lower $key."
+        log_error(client, ModelError(message, key="teacher.learning_rate"))
+        logits = predict_logits(self._load_student(self.state.index), self._queries)
+        return softmax(np.nan_to_num(logits, nan=0, posinf=0, neginf=0), ANCHOR_TEMPERATURE)

@@ -10,13 +10,18 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, GenericArray, Int64Array
+from fedkd.data.types import concat_inputs
+from fedkd.data.types.base import Inputs
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.protocol.encoding import encode_top_k, quantize_sqrt, value_dtype
 from fedkd.losses.subclass.assignment import SubclassConfig, project_embeddings
 from fedkd.methods.subclass.query import FollowUpKind, FollowUpQuery
+from fedkd.models import parse_model
 from fedkd.models.determinism import single_thread
+from fedkd.models.training.anchored import AnchoredTask
 from fedkd.models.training.embeddings import embed, head_weights
+from fedkd.models.training.trainer import predict_proba
 
 from ..client import load_latest_client
 from .client import ClassifierClient
@@ -46,11 +51,40 @@ def probe_odds(folder: Path, inputs: Sequence[Any]) -> Float64Array:
 
 
 def validation_indices(folder: Path) -> Int64Array:
-    """Return the indices of a client's private samples that were used only for early stopping."""
+    """Return the indices of a client's private samples that no teacher was fitted to."""
     client = load_latest_client(folder)
     data = client.load_private_data("private")
     setup = replace(client.teacher_setup, groups=data.get("group", ()))
-    return get_mechanism(client.policy).validation_indices(setup, data["inputs"])
+    early_stopping = get_mechanism(client.policy).validation_indices(setup, data["inputs"])
+    is_unseen = client.held_out_mask()
+    is_unseen[np.flatnonzero(~is_unseen)[early_stopping]] = True
+    return np.flatnonzero(is_unseen)
+
+
+@single_thread()
+def probe_anchored(
+    start: Path, folders: Sequence[Path], queries: Inputs, inputs: Inputs
+) -> Float64Array:
+    """Train one anchored teacher with the largest share that a server can ask for.
+
+    Args:
+        start: The directory of a client whose teacher stands in for the student.
+        folders: The clients to train on. Their pooled data stands in for a secure sum.
+        queries: The round's queries.
+        inputs: The samples to predict.
+
+    Returns:
+        The anchored teacher's probabilities, shape (num_samples, num_classes).
+    """
+    client = load_latest_client(start)
+    settings = parse_model(client.config.teacher, "teacher")
+    parts = [load_latest_client(folder).training_data(settings) for folder in folders]
+    private = concat_inputs(part["inputs"] for part in parts)
+    labels = np.array([label for part in parts for label in part["label"]], np.int64)
+    model = ClassifierClient(client).teacher()
+    task = AnchoredTask(queries, private, labels, share=1.0, seed=client.config.seed)
+    task.teach_from_student(model, settings)
+    return predict_proba(model, inputs)
 
 
 def few_shot_indices(folder: Path) -> Int64Array:

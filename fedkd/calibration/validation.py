@@ -24,6 +24,7 @@ MAX_MEAN_DIFFERENCE = 1.0  # the strict bound on a client's loss, in nats per he
 
 _CURRENT, _FIRST = np.meshgrid(SCALES, SCALES, indexing="ij")
 _LOG_PRIOR = -np.square((_CURRENT + _FIRST - 1) / TOTAL_SCALE_STD) / 2
+_LOG_PRIOR[0, 0] = -np.inf  # or a lying client could select a model that predicts nothing
 
 
 def held_out_losses(current: FloatArray, first: FloatArray, labels: Int64Array) -> Float64Array:
@@ -75,16 +76,20 @@ class ValidationSums:
         names = [field.name for field in fields(cls)]
         return cls(*(np.sum([getattr(part, name) for part in listed], axis=0) for name in names))
 
-    def bounded(self, first: ValidationSums) -> ValidationSums:
+    def bounded(self, first: ValidationSums, num_samples: int) -> ValidationSums:
         """Limit how strongly one client can favor or oppose a blend.
 
         Args:
             first: The same client's sums for student 0, from which the losses may differ by
                 ``MAX_MEAN_DIFFERENCE`` per sample.
+            num_samples: The client's size. Claiming to hold out more than the usual fraction of it
+                gains no influence.
         """
         reference = first.losses[np.abs(SCALES - 1).argmin(), 0]
-        limit = MAX_MEAN_DIFFERENCE * self.count
-        return replace(self, losses=self.losses.clip(reference - limit, reference + limit))
+        limit = MAX_MEAN_DIFFERENCE * first.count
+        losses = self.losses.clip(reference - limit, reference + limit)
+        weight = min(1.0, VALIDATION_FRACTION * num_samples / max(first.count.item(), 1))
+        return replace(self, count=weight * first.count, losses=weight * losses)
 
     @property
     def loss(self) -> float:

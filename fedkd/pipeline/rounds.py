@@ -200,7 +200,7 @@ def run_rounds(
     roster = anchoring.roster
     first = refit(0, view, None, None)
     first_sums = collector.validate(0, first)
-    validations = [_bounded(first_sums, first_sums, settings)]
+    validations = [_bounded(first_sums, first_sums, settings, roster)]
     history = [Round(first, _loss(validations[0], roster=validations[0]))]
     best = 0
     for index in range(1, settings.count + 1):
@@ -220,7 +220,7 @@ def run_rounds(
         targets = view.with_soft_labels(softmax(logits).astype(np.float32))
         student = refit(index, targets, np.array(rows), student)
 
-        sums = _bounded(collector.validate(index, student), first_sums, settings)
+        sums = _bounded(collector.validate(index, student), first_sums, settings, roster)
         validations.append(sums)
         history.append(Round(student, _loss(sums, roster=sums)))
         # Compare on the same clients, since losses differ more between clients than rounds.
@@ -245,10 +245,13 @@ def _interruption(best: int) -> Notice:
     return Notice(text, code="rounds_interrupted", num_rounds=best)
 
 
-def _bounded(sums: Validation, first: Validation, settings: RoundSettings) -> Validation:
+def _bounded(
+    sums: Validation, first: Validation, settings: RoundSettings, roster: Roster
+) -> Validation:
     if not settings.bounded:
         return sums
-    return {name: part.bounded(first[name]) for name, part in sums.items() if name in first}
+    names = [name for name in sums if name in first]
+    return {name: sums[name].bounded(first[name], roster.sizes[name]) for name in names}
 
 
 def _loss(sums: Validation, *, roster: Collection[str]) -> float | None:

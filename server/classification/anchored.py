@@ -6,7 +6,7 @@ for nothing twice, and trains the same students.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, fields, replace
 
@@ -17,7 +17,7 @@ from fedkd.calibration.validation import ValidationSums
 from fedkd.errors import Notice, PolicyError, QuorumError
 from fedkd.federation.privacy.secure_aggregation.fixed_point import fixed_point_scale
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
-from fedkd.federation.privacy.secure_aggregation.terms import anchor_digest
+from fedkd.federation.privacy.secure_aggregation.terms import anchor_digest, validation_digest
 from fedkd.federation.protocol.encoding import probability_dtype
 from fedkd.federation.protocol.fields import Scalar
 from fedkd.federation.releases.statistic import Query
@@ -68,7 +68,7 @@ class RoundsCollector:
     """Implements :class:`fedkd.pipeline.rounds.AnchoredCollector` with the run's clients.
 
     Round r has the directory ``rounds/r``, and starts by validating student r − 1. A client that
-    fails is left out of that round, and asked again in the next.
+    fails is left out of that round, and can rejoin in the next if it has received student 0.
 
     Attributes:
         context: The run.
@@ -82,11 +82,14 @@ class RoundsCollector:
 
     def __post_init__(self) -> None:
         self._student_hash = ""
+        self._first_hash = ""
 
     def validate(self, index: int, student: RoundStudent) -> Validation:
         """Send student ``index`` to the clients, and return the sums of those that reply."""
         folder = self.context.folder.at_round(index + 1)
         self._student_hash = hash_file(student.folder / WEIGHTS_FILE)
+        if not index:
+            self._first_hash = self._student_hash
         if not folder.validation.is_file():
             sums: Validation = {}
             with self._requesting(folder, "validation"):
@@ -144,22 +147,24 @@ class RoundsCollector:
         finally:
             dispatcher.folder = context.folder
 
-    def _require(self, completed: Sequence[str]) -> None:
-        """Stop before a secure sum that would lack one of the job's clients."""
+    def _members(self, clients: Iterable[str]) -> list[str]:
+        """Return those that may answer, or raise ``QuorumError`` if a secure sum would lack one."""
         if self._is_secure:
-            eligible_members(self.context.folder, dict.fromkeys(completed, 0))
+            return list(eligible_members(self.context.folder, dict.fromkeys(clients, 0)))
+        return list(clients)
 
     def _collect_validation(self, student: RoundStudent, *, is_first: bool) -> Validation:
         context = optional_statistic_context(self.context)
         sizes = self.roster.sizes
         generator = self.settings.generator if is_first else {}
+        members = self._members(sizes)
         received = send_student(
-            context.dispatcher, student.folder, list(sizes), generator, "train.round_student"
+            context.dispatcher, student.folder, members, generator, "train.round_student"
         )
-        self._require(received)
         statistic = StudentValidation()
-        query = Query(len(self.settings.class_names), (), {"sha256": self._student_hash})
-        asked = {name: sizes[name] for name in received}
+        digest = validation_digest(self._student_hash, self._first_hash, self.settings.transfer.id)
+        query = Query(len(self.settings.class_names), (), {"sha256": digest})
+        asked = {name: sizes[name] for name in self._members(received)}
         total = collect(context, statistic, query, asked, secure=self._is_secure)
         parts = total.parts or {AGGREGATE_NAME: total.arrays}
         return {name: statistic.decode(arrays) for name, arrays in parts.items()}
@@ -167,14 +172,15 @@ class RoundsCollector:
     def _collect_predictions(self, store: PredictionStore, sizes: Mapping[str, int]) -> list[str]:
         """Train the teachers, store their predictions, and return who delivered all of them."""
         dispatcher = self.context.dispatcher
+        sizes = {name: sizes[name] for name in self._members(sizes)}
         total = sum(sizes.values())
         task: dict[str, Scalar] = {"total_samples": total}
         requests = [Request(name, "train.anchored", f"anchor/{name}", task) for name in sizes]
         title = f"round {dispatcher.folder.round}"
         trained = dispatcher.send(requests, accept_metrics, f"{title}: training teachers")
-        self._require(trained)
         if self._is_secure:
-            return self._sum_securely(store, trained, anchor_digest(self._student_hash, total))
+            digest = anchor_digest(self._student_hash, total)
+            return self._sum_securely(store, self._members(trained), digest)
         requests = [Request(name, "query.anchored", f"predict/transfer/{name}") for name in trained]
         collect_chunks(dispatcher, store, requests, f"{title}: predicting samples")
         delivered = [name for name in trained if not store.missing_chunks(name)]

@@ -51,7 +51,8 @@ from fedkd.generators.discriminant import normalize
 from fedkd.generators.registry import find_by_statistic
 from fedkd.generators.texts import is_word
 from fedkd.losses.subclass.assignment import SubclassConfig
-from fedkd.models import is_pretrained, is_trainable, parse_teacher
+from fedkd.models import is_pretrained, is_trainable, parse_model, parse_teacher
+from fedkd.models.training.anchored import has_same_architecture
 from fedkd.models.training.open_set import MIN_BACKGROUND, open_set_config
 
 MAX_TEXT_VOCABULARY = 8000
@@ -89,17 +90,34 @@ class ClientAudit:
         return self.config.sampling is None or self.config.sampling.statistic in ("", *_STATISTICS)
 
     @property
+    def anchors(self) -> bool:
+        """Whether the job has anchored rounds, and the client takes part in them."""
+        config = self.config
+        accepts = accepts_anchored_rounds(self.policy, config.teacher, deployed=config.deployed)
+        return accepts and config.anchored is not None
+
+    @property
+    def attacks_anchored_teacher(self) -> bool:
+        """Whether :meth:`attack` covers a round, which needs a teacher built like the student."""
+        rounds = self.config.anchored
+        if rounds is None or not (self.anchors and self.predicts and self.can_draw_queries):
+            return False
+        teacher = parse_model(self.config.teacher, "teacher")
+        return has_same_architecture(teacher, parse_model(rounds.student, "student"))
+
+    @property
     def gaps(self) -> list[str]:
         """The releases from the training set that :meth:`attack` leaves out, as noun phrases."""
         config = self.config
         known = {*_STATISTICS, WORDS, EVALUATION}
         gaps = [f"the statistic {n!r}" for n in self.policy.released_statistics if n not in known]
+        if self.anchors:
+            rounds = "later anchored rounds" if self.attacks_anchored_teacher else "anchored rounds"
+            gaps += [rounds, "the validation of each round's student"]
         if not self.predicts:
             return gaps
         has_rounds = config.rounds is not None and config.rounds.count > 1
-        anchors = accepts_anchored_rounds(self.policy, config.teacher, deployed=config.deployed)
         conditions = {
-            "anchored rounds and their validation": config.anchored and anchors,
             "the predictions of a pretrained teacher": is_pretrained(config.teacher.model),
             "predictions for samples of this kind of generator": not self.can_draw_queries,
             "embeddings of synthetic samples": self.follow_ups and config.sampling,
@@ -191,7 +209,7 @@ class _Attacker:
             scores["word-probes"] = word_probe_scores(
                 seen.select(single), expected.select(single), indices, candidates.label
             )
-        return scores
+        return scores | self._attack_anchored(target, reference, public)
 
     def _attack_drawn_queries(self, template: Template) -> dict[str, Float64Array]:
         """Distill copies of the teacher and the reference model, which can be asked anything."""
@@ -222,7 +240,26 @@ class _Attacker:
                 self._query(reference, transfer),
             )
         )
-        return {"distilled-copy": own, "reference-model": own - expected}
+        scores = {"distilled-copy": own, "reference-model": own - expected}
+        return scores | self._attack_anchored(target, reference, transfer)
+
+    def _attack_anchored(
+        self, target: Path, reference: Path, queries: Inputs
+    ) -> dict[str, Float64Array]:
+        """Send the reference model as the student, and see which candidates its teacher learns.
+
+        The server is assumed to recover the teacher from its answers, which least squares does
+        exactly for a linear model.
+        """
+        if not self.job.attacks_anchored_teacher:
+            return {}
+        candidates = self._candidates
+        before = self._query(reference, candidates.inputs).probs
+        after = import_app_module(PROBE_MODULE).probe_anchored(
+            reference, [target, *self.job.peers], queries, candidates.inputs
+        )
+        own, expected = (confidence_scores(probs, candidates.label) for probs in (after, before))
+        return {"anchored-update": own - expected}
 
     def _write_replicas(self, transfer: Inputs) -> tuple[Path, Path]:
         """Return the directories of the attacked client and of the reference model."""
@@ -233,7 +270,8 @@ class _Attacker:
             allow_instance_weights=has_odds,
         )
         reference = self._write_client("reference", self.trial.reference, transfer, plain)
-        if job.trained and not (has_odds or job.config.sampling):
+        # With anchored rounds, the simulated teacher has not seen the held-out members.
+        if job.trained and not (has_odds or job.config.sampling or job.anchors):
             return job.trained, reference  # Only the open-set model learns from the queries.
         return self._write_client("target", self.trial.train, transfer, job.policy), reference
 

@@ -52,8 +52,9 @@ AUDIT_FILE = "audit.json"
 DELTA = 1e-5
 MAX_SAMPLES = 2000
 _ANCHORED_NOTE = (
-    "The attacks on predictions use teachers trained on a client's data alone, which a server can "
-    "also ask for. They do not cover the replies of anchored rounds."
+    "Only `anchored-update` attacks anchored rounds: one round, and only if the teacher has the "
+    "student's architecture. The other attacks on predictions use independent teachers, which a "
+    "server can also ask for."
 )
 _AGGREGATE_NOTE = "Secure aggregation was used, so all attacks target the aggregate of all clients."
 

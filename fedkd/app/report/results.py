@@ -89,6 +89,11 @@ class SeedResult:
         return len([record for record in self.rounds if record.get("teachers") != "none"]) or 1
 
     @property
+    def has_anchored_rounds(self) -> bool:
+        """Whether ``rounds`` describes anchored rounds, rather than rounds on a consensus."""
+        return any("held_out_loss" in record for record in self.rounds)
+
+    @property
     def has_independent_teachers(self) -> bool:
         """Whether clients sent the predictions of teachers that learned from their data alone."""
         return self.has_teachers and not (self.rounds and self.rounds[0].get("teachers") == "none")

@@ -54,7 +54,7 @@ REQUEST_FIELDS: Mapping[str, RequestField] = {
     "last": RequestField(int, "derived", "the end of that round's samples"),
     "probs": RequestField(str, "pinned", "one consensus per round; `allow_codistillation`"),
     # Anchored rounds. Their students arrive like the one for federated evaluation.
-    "total_samples": RequestField(int, "pinned", "one per round, and at least the client's size"),
+    "total_samples": RequestField(int, "pinned", "one per round; the client's share is at most 1"),
     # Follow-up queries.
     "kind": RequestField(str, "derived", "a query of the job's methods"),
     "subclasses": RequestField(int, "derived", "as for kind"),

@@ -23,7 +23,7 @@ _MAX_HELD_OUT_FRACTION = 5 * VALIDATION_FRACTION  # People with many samples can
 class StudentValidation(Statistic):
     """The :class:`~fedkd.calibration.validation.ValidationSums` of one round's student.
 
-    Its parameter is the hash of the student's weights, so that a masked sum is over one student.
+    Its parameter is a ``validation_digest``, so that a masked sum is over the same students.
     """
 
     name: Literal["validation"] = "validation"

@@ -141,6 +141,9 @@ def _describe_anchored_rounds(plan: JobPlan) -> Iterator[str]:
         f"{MAX_ROUND_QUERIES} transfer samples each. {ANCHORED_DISCLOSURE}"
     )
     yield Notice(text, code="allow_anchored_rounds", allowed=True)
+    if plan.own_policy.approval.max_membership_auc:
+        text = "  max_membership_auc covers at most one of these rounds, and no validation"
+        yield Notice(text, code="partly_measured", key="approval.max_membership_auc")
 
 
 def _sends_test_metrics(policy: PrivacyPolicy) -> bool:

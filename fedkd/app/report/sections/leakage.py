@@ -62,6 +62,11 @@ def describe_audit(results: Sequence[SeedResult]) -> tuple[str, ...]:
         sentences.append(
             f"The strongest membership inference attack ({attack}) has AUC {auc:.2f} (chance 0.50)."
         )
+    if audits and any(result.has_anchored_rounds for result in results):
+        sentences.append(
+            "The audit covers at most one anchored round and no validation, so the run may reveal "
+            "more."
+        )
     estimates = [m for audit in audits for m in (audit.get("label_inference") or {}).values()]
     if estimates:
         attack_tv = fmean(m["tv"] for m in estimates)

@@ -28,7 +28,7 @@ def rounds_section(results: Sequence[SeedResult], metrics: Sequence[str] = ("acc
     rounds = list(zip(*(result.rounds for result in results if result.rounds), strict=False))
     if not rounds:
         return ""
-    if "held_out_loss" in rounds[0][0]:
+    if any(result.has_anchored_rounds for result in results):
         return _anchored_section(results, metrics[0])
     rows = list(_client_rows(results))
     histories = {metric: _histories(rounds, metric) for metric in metrics}

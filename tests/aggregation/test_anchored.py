@@ -1,0 +1,55 @@
+"""The sum of anchored teachers' changes, and the strict bound on each."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from fedkd.aggregation.anchored import anchored_targets, bound_change
+
+
+def distributions(seed: int, concentration: float = 0.3) -> np.ndarray:
+    return np.random.default_rng(seed).dirichlet(np.full(5, concentration), 300)
+
+
+def test_target_of_one_teacher_is_halfway_between_it_and_the_student():
+    student, teacher = distributions(0), distributions(1)
+    np.testing.assert_allclose(
+        anchored_targets(student, teacher - student), (student + teacher) / 2
+    )
+
+
+def test_target_keeps_a_fifth_of_a_probability_that_the_sum_would_make_negative():
+    targets = anchored_targets(np.array([[0.5, 0.5]]), np.array([[2.0, -2.0]]))
+    np.testing.assert_allclose(targets, [[1.5 / 1.6, 0.1 / 1.6]])
+
+
+def test_targets_of_many_extreme_teachers_are_positive_distributions():
+    student = distributions(0, 1.0)
+    change = sum(distributions(seed, 0.01) - student for seed in range(1, 100))
+    targets = anchored_targets(student, change)
+    assert (targets > 0).all()
+    np.testing.assert_allclose(targets.sum(axis=1), 1)
+
+
+@pytest.mark.parametrize("share", [0.01, 0.1, 1.0])
+def test_bounded_change_keeps_its_signs_within_the_ratio_and_the_norm(share):
+    student = distributions(0)
+    change = distributions(1, 0.01) - student
+    bounded = bound_change(student, change, share)
+    ratios = (student + bounded) / student
+    assert np.abs(np.log(ratios)).max() <= np.log1p(5 * share) + 1e-9
+    assert np.abs(bounded).sum(axis=1).max() == pytest.approx(share / 2)
+    assert (bounded * change >= 0).all()
+    np.testing.assert_allclose(bounded.sum(axis=1), 0, atol=1e-12)
+
+
+def test_bound_leaves_a_small_change_alone():
+    student = distributions(0, 50.0)
+    change = 0.01 * (distributions(1) - student)
+    np.testing.assert_allclose(bound_change(student, change, 0.1), change, atol=1e-12)
+
+
+def test_bounded_client_cannot_move_mass_to_a_class_that_the_student_rules_out():
+    student = np.array([[1.0, 0.0]])
+    np.testing.assert_array_equal(bound_change(student, np.array([[-1.0, 1.0]]), 0.5), 0)

@@ -1,0 +1,87 @@
+"""Anchored teachers of a linear model, against pooled logistic regression."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+
+import numpy as np
+import pytest
+import torch
+from scipy.special import softmax
+from sklearn.linear_model import LogisticRegression
+from torch.nn import functional
+
+from fedkd.aggregation.anchored import anchored_targets
+from fedkd.data.types import to_inputs
+from fedkd.models.tabular.mlp import MLP
+from fedkd.models.training.anchored import AnchoredTask
+from fedkd.models.training.linear import fit_linear
+from fedkd.models.training.trainer import predict_logits
+
+LINEAR = MLP(hidden_sizes=(), solver="lbfgs", l2_strength=1e-3)
+RNG = np.random.default_rng(0)
+X, QUERY_X = RNG.uniform(-1, 1, (2, 600, 4))
+Y = (X @ RNG.normal(size=(4, 3)) + RNG.gumbel(size=(600, 3))).argmax(axis=1)
+QUERIES = to_inputs(QUERY_X)
+CLIENTS = np.split(np.argsort(Y, kind="stable"), [60, 200, 380])  # one or two classes each
+POOLED = LogisticRegression(C=1e6).fit(X, Y).decision_function(QUERY_X)
+
+
+def distill(logits: np.ndarray):
+    """Return the linear student that is closest to these logits on the queries."""
+    student = LINEAR.build(3, seed=0, public_inputs=QUERIES, fit_inputs=QUERIES, cache_dir=None)
+    targets = torch.from_numpy(softmax(logits / 2, axis=1)).float()
+
+    def loss(outputs, rows):
+        return functional.cross_entropy(outputs / 2, targets[rows])
+
+    inputs = student.featurize(QUERIES)
+    fit_linear(student, inputs, loss, np.arange(600), LINEAR.with_steps(60), val_loss_fn=float)
+    return student
+
+
+def anchor(student) -> np.ndarray:
+    return softmax(predict_logits(student, QUERIES) / 2, axis=1)
+
+
+def task(rows: np.ndarray, step: float = 1.0) -> AnchoredTask:
+    return AnchoredTask(QUERIES, to_inputs(X[rows]), Y[rows], step * len(rows) / len(Y), seed=0)
+
+
+def changes(student, step: float = 1.0) -> np.ndarray:
+    teachers = [task(rows, step).teach_from_student(deepcopy(student), LINEAR) for rows in CLIENTS]
+    return np.array(teachers) - anchor(student)
+
+
+def remainder(parts: np.ndarray) -> float:
+    """Return the size of a sum relative to the mean size of its terms."""
+    return np.abs(parts.sum(axis=0)).mean() / np.abs(parts).mean()
+
+
+def test_small_changes_of_skewed_clients_cancel_only_at_the_pooled_optimum():
+    assert remainder(changes(distill(POOLED), step=0.05)) < 0.05
+    assert remainder(changes(distill(-POOLED), step=0.05)) > 1
+
+
+def test_rounds_of_skewed_clients_converge_to_pooled_logistic_regression():
+    def distance(student) -> float:
+        probs = softmax(predict_logits(student, QUERIES), axis=1)
+        return np.abs(probs - softmax(POOLED, axis=1)).mean()
+
+    student = distill(-POOLED)
+    assert distance(student) > 0.25
+    for _ in range(8):
+        targets = anchored_targets(anchor(student), changes(student).sum(axis=0))
+        student = distill(2 * np.log(targets))
+    assert distance(student) < 0.02
+
+
+@pytest.mark.parametrize("model", [LINEAR, MLP(hidden_sizes=(16,), learning_rate=0.01)])
+def test_correction_changes_the_student_like_a_teacher_that_starts_from_it(model):
+    student = distill(-POOLED)
+    own = task(CLIENTS[2])
+    offsets = predict_logits(student, QUERIES.concat([own.private]))
+    correction = own.teach_correction(offsets, model) - anchor(student)
+    continued = own.teach_from_student(deepcopy(student), LINEAR) - anchor(student)
+    assert np.corrcoef(correction.ravel(), continued.ravel())[0, 1] > 0.9
+    assert np.abs(correction).mean() == pytest.approx(np.abs(continued).mean(), rel=0.2)
