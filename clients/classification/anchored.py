@@ -62,7 +62,8 @@ class AnchoredClient:
         client = state.client
         assert client.config.anchored is not None
         if state.index > client.config.anchored.count:
-            raise ReleaseError("The job has no anchored round $value.", value=state.index)
+            message = "The job has no anchored round $value."
+            raise ReleaseError(message, key="round", value=state.index)
         total = int(fields["total_samples"])
         if total < 1:
             raise ReleaseError(

@@ -150,7 +150,8 @@ class RoundsCollector:
     def _members(self, clients: Iterable[str]) -> list[str]:
         """Return those that may answer, or raise ``QuorumError`` if a secure sum would lack one."""
         if self._is_secure:
-            return list(eligible_members(self.context.folder, dict.fromkeys(clients, 0)))
+            folder = self.context.dispatcher.folder  # A round also looks at the teachers' sums.
+            return list(eligible_members(folder, dict.fromkeys(clients, 0)))
         return list(clients)
 
     def _collect_validation(self, student: RoundStudent, *, is_first: bool) -> Validation:

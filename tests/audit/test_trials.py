@@ -89,4 +89,5 @@ def test_audit_attacks_a_run_on_synthetic_embeddings(run, tmp_path):
         "second-moments",
         "distilled-copy",
         "reference-model",
+        "anchored-update",
     }

@@ -49,5 +49,5 @@ def test_class_sizes_count_people_and_are_unbiased_for_rare_and_absent_classes()
 def test_class_sizes_have_the_noise_of_the_statistics_so_that_it_cannot_be_averaged_away():
     labels, people = np.repeat([0, 1], [30, 10]), np.arange(40)
     weights = KEYS[0].weights(labels, people, 2)
-    in_statistics = np.bincount(labels, weights.weights)
+    in_statistics = np.bincount(labels, weights.own)
     np.testing.assert_allclose(KEYS[0].class_sizes(labels, people, 2), in_statistics)

@@ -20,6 +20,8 @@ ROOT = Path(clients.__file__).parent
 # Keys that are not literals, with the fields that they can stand for.
 COMPUTED_KEYS = {
     ("app.py", "ROUND"): ["round_number"],
+    ("anchoring.py", "ROUND"): ["round_number"],
+    ("classification/secure_aggregation.py", "ROUND"): ["round_number"],
     ("app.py", "GENERATOR_FIELD"): ["generator"],
     ("decode_generator", "GENERATOR_FIELD"): ["generator"],
     ("classification/codistillation.py", "name"): ["start", "first", "last"],

@@ -10,7 +10,7 @@ import numpy as np
 from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 
-from clients.app import app
+from clients.simulation.app import app
 from clients.simulation.faults import ClientCrashError
 from fedkd._utils.files import read_json
 from fedkd.app.report.results import read_result
@@ -71,6 +71,11 @@ def teachers(folder: RunDirectory, index: int) -> list[str]:
 def validators(folder: RunDirectory, index: int) -> list[str]:
     """Return the clients whose validation of a round's student counts."""
     return np.load(folder.at_round(index + 1).validation)["clients"].tolist()
+
+
+def anchoring_clients(folder: RunDirectory) -> set[str]:
+    """Return the clients that trained an anchored teacher in any round."""
+    return {e["client"] for e in folder.records("ledger") if e["request"].startswith("anchor/")}
 
 
 def warned(folder: RunDirectory, code: str, **fields: Any) -> bool:

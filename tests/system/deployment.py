@@ -13,6 +13,7 @@ from typing import Any
 
 import psutil
 
+from clients.client import load_client
 from fedkd.app.deploy import daemon
 from fedkd.app.deploy.approval.data_version import refresh_data
 from fedkd.app.deploy.demo import imitate_client
@@ -42,7 +43,9 @@ class Deployment:
         for index, folder in enumerate(self.clients):
             imitate_client(folder, scenario, inline, index)
             share_noise(folder, inline.client(index))
-            set_policy(folder, f"{consents}[approval]\nautomatic = true\n")
+            anchors = load_client(inline.client(index)).anchors
+            rounds = "allow_anchored_rounds = true\n" if anchors else ""
+            set_policy(folder, f"{consents}{rounds}[approval]\nautomatic = true\n")
             refresh_data(folder)
 
     def finish(self, job: str) -> RunDirectory:

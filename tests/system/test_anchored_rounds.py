@@ -11,6 +11,7 @@ import fedkd
 from fedkd.app.report.page import write_report
 from fedkd.app.report.results import read_result
 from fedkd.federation._flower.serde import decode_content
+from fedkd.federation.protocol.messages import ROUND
 from fedkd.federation.run_directory import RunDirectory
 from tests.errors import events
 from tests.system.anchored import (
@@ -20,6 +21,7 @@ from tests.system.anchored import (
     SECURE,
     FaultyClient,
     accuracy,
+    anchoring_clients,
     held_out_losses,
     kept_round,
     round_accuracies,
@@ -35,6 +37,8 @@ pytestmark = pytest.mark.usefixtures("blank_charts")
 
 NAMES = [f"client-{index}" for index in range(4)]
 GAIN = 0.05  # in accuracy over student 0, about half of what two rounds give
+RELEASES = ("query.statistic", "query.anchored", "query.secagg_masked")
+STAGES = ("train.round_student", "train.anchored", *RELEASES)
 
 
 @pytest.fixture(scope="module")
@@ -80,7 +84,7 @@ def test_harmful_useless_or_diverged_teachers_leave_student_0_in_place(
 def test_too_little_validation_data_gives_no_anchored_round(tmp_path):
     folder = run(skewed(tmp_path, data=DATA | {"max_samples": 120}, clients={"count": 2}))
     assert warned(folder, "too_little_validation")
-    assert not [entry for entry in folder.records("ledger") if "anchor/" in entry["request"]]
+    assert not anchoring_clients(folder)
     assert accuracy(folder) > 0.6
 
 
@@ -139,19 +143,11 @@ class CrashAtEachStage:
     def __call__(self, direction, message, data) -> None:
         if direction == "down":
             fields = decode_content(data).config_records["request"]
-            stage = message.metadata.message_type, fields.get("round", 0)
-            if stage[0] in self.TYPES and stage[1] and stage not in self.stages:
+            stage = message.metadata.message_type, fields.get(ROUND, 0)
+            if stage[0] in STAGES and stage[1] and stage not in self.stages:
                 self.stages.add(stage)
                 raise PowerCutError
             self.requests.append((*stage, fields["request_id"]))
-
-    TYPES = (
-        "train.round_student",
-        "query.statistic",
-        "train.anchored",
-        "query.anchored",
-        "query.secagg_masked",
-    )
 
 
 @pytest.mark.slow
@@ -169,8 +165,7 @@ def test_run_resumed_at_each_stage_has_the_same_student_and_repeats_no_release(
             num_crashes += 1
     assert num_crashes >= 8
     assert same_result(RunDirectory(scenario.folder(0)), request.getfixturevalue(reference))
-    releases = ("query.statistic", "query.anchored", "query.secagg_masked")
-    assert max(Counter(r for r in tap.requests if r[0] in releases).values()) == 1
+    assert max(Counter(r for r in tap.requests if r[0] in RELEASES).values()) == 1
 
 
 @pytest.mark.slow
@@ -184,8 +179,7 @@ def test_federation_mixes_a_declining_client_a_correction_and_anchored_teachers(
     folder = run(scenario)
     assert warned(folder, "rounds_declined", clients=NAMES[:1])
     assert read_result(folder).has_independent_teachers
-    sent = [(e["client"], e["request"]) for e in folder.records("ledger")]
-    assert {client for client, request in sent if "anchor/" in request} == set(NAMES[1:])
+    assert anchoring_clients(folder) == set(NAMES[1:])
     assert not list(folder.client(0).glob("anchored/*"))
     assert accuracy(folder) > round_accuracies(folder)[0] + GAIN / 2
 
@@ -195,7 +189,7 @@ def test_one_declining_client_rules_out_secure_rounds_for_all(tmp_path):
     privacy = SECURE | {"override": [{"clients": [0], "allow_anchored_rounds": False}]}
     folder = run(skewed(tmp_path, privacy=privacy))
     assert warned(folder, "rounds_declined", clients=NAMES)
-    assert not [entry for entry in folder.records("ledger") if "anchor/" in entry["request"]]
+    assert not anchoring_clients(folder)
 
 
 @pytest.mark.slow

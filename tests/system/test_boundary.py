@@ -31,7 +31,7 @@ from tests.deploy.reviews import reviews, write_csv
 from tests.patients import patients
 from tests.system.small import Recorder, run
 
-NUM_RECORDS = 240
+NUM_RECORDS = 300  # enough to validate anchored rounds
 RNG = np.random.default_rng(0)
 NAMES = ["".join(RNG.choice([*ascii_lowercase], 12)) for _ in range(NUM_RECORDS)]
 REVIEWS = reviews(NUM_RECORDS, seed=0)
@@ -43,11 +43,15 @@ PUBLIC = {
     "data.transfer.from": "train",
     "method": [{"name": "knot", "weights": "bias"}, {"name": "cross-entropy"}],
 }
+ONE_ROUND = {"rounds.count": 1}
+ANCHORED = {"rounds.count": 2, "teacher.max_steps": 5, "teacher.epochs": None}
 ROUTES = {
-    "text": ("text", {}),
-    "table": ("table", {}),
-    "secure text": ("text", SECURE),
-    "secure table": ("table", SECURE),
+    "text": ("text", ONE_ROUND),
+    "table": ("table", ONE_ROUND),
+    "secure text": ("text", SECURE | ONE_ROUND),
+    "secure table": ("table", SECURE | ONE_ROUND),
+    "anchored text": ("text", ANCHORED),
+    "anchored secure table": ("table", SECURE | ANCHORED),
     "public": ("text", PUBLIC),
 }
 
@@ -59,7 +63,12 @@ PLAIN_REPLIES = TRAINING_REPLIES | {
     "query.predict": {"probs", "log_odds", "class_prior"},
     "evaluate.teacher": {"num_samples", "accuracy", "nll"},
 }
-MASKED_REPLIES = TRAINING_REPLIES | {
+ANCHORED_REPLIES = {
+    "query.describe": TRAINING_REPLIES["query.describe"] | {"anchoring"},
+    "train.round_student": {"bytes"},
+    "train.anchored": {"num_samples"},
+}
+MASKED_REPLIES = {
     "query.secagg_keys": {"mask", "seal", "confirm"},
     "query.secagg_shares": {"dealings", "messages"},
     "query.secagg_verify": {"complaints"},
@@ -70,8 +79,14 @@ MASKED_REPLIES = TRAINING_REPLIES | {
 EXPECTED_REPLIES = {
     "text": PLAIN_REPLIES | {"query.statistic": {"sketch", "counts"}},
     "table": PLAIN_REPLIES | {"query.statistic": {"histograms", "sums", "moments"}},
-    "secure text": MASKED_REPLIES,
-    "secure table": MASKED_REPLIES,
+    "secure text": TRAINING_REPLIES | MASKED_REPLIES,
+    "secure table": TRAINING_REPLIES | MASKED_REPLIES,
+    "anchored text": ANCHORED_REPLIES
+    | {
+        "query.statistic": {"sketch", "counts", "count", "losses", "observed", "expected"},
+        "query.anchored": {"probs"},
+    },
+    "anchored secure table": ANCHORED_REPLIES | MASKED_REPLIES,
 }
 
 

@@ -23,6 +23,7 @@ from fedkd.app.scenario.config import Scenario
 from fedkd.errors import EngineError
 from fedkd.federation.run_directory import RunDirectory
 from tests.errors import raises
+from tests.system.anchored import held_out_losses, kept_round
 from tests.system.small import COMMAND, small, write_scenario
 
 pytestmark = pytest.mark.usefixtures("blank_charts")
@@ -85,15 +86,13 @@ def assert_same_run(expected: RunDirectory, actual: RunDirectory) -> None:
     first, second = read_json(expected.result), read_json(actual.result)
     for key in ("hashes", "methods", "baselines"):
         assert first[key] == second[key]
+    assert held_out_losses(actual) == held_out_losses(expected) and kept_round(actual) > 0
     sent = [{p: count["up"] for p, count in r["bytes"].items()} for r in (first, second)]
     assert sent[0] == sent[1]
-    for file in sorted(expected.transfer_predictions.rglob("*.npy")):
-        assert (
-            file.read_bytes()
-            == (
-                actual.transfer_predictions / file.relative_to(expected.transfer_predictions)
-            ).read_bytes()
-        )
+    for index in (0, 1):
+        predictions = expected.at_round(index).transfer_predictions
+        for file in sorted(predictions.rglob("*.npy")):
+            assert file.read_bytes() == (actual.root / file.relative_to(expected.root)).read_bytes()
 
 
 def test_ray_matches_inline_backend_despite_shadowing_packages_and_stale_ray_address(

@@ -26,6 +26,7 @@ from fedkd.federation.privacy.ledger_comparison import check_signatures, compare
 from tests.deploy.federation import enroll
 from tests.deploy.topic_deployment import NAMES, topic_scenario
 from tests.errors import events, raises
+from tests.system.anchored import anchoring_clients, held_out_losses
 from tests.system.deployment import Deployment, free_ports, processes_of, running, wait_for
 from tests.system.small import MIXED_TEACHERS, run, small, write_server_csv
 
@@ -167,6 +168,24 @@ def test_rounds_pretraining_and_federated_evaluation_match_inline(deployment, tm
     actual, expected = (read_json(folder.result)["clients"] for folder in (remote, inline))
     assert all(actual[name]["student"] == expected[name]["student"] for name in NAMES)
     assert sum("refused" in entry["metric_names"] for entry in remote.records("ledger")) == 2
+
+
+@pytest.mark.slow
+def test_anchored_rounds_match_inline_and_skip_a_client_without_consent(deployment, tmp_path):
+    tables = {
+        "public": True,
+        "method": [{"name": "cross-entropy"}],
+        "rounds": {"count": 2, "protocol": "anchored", "bounded": True},
+        "clients": CLIENTS,
+        "run": {"output_dir": str(tmp_path)},
+    }
+    declines = {"override": [{"clients": [NAMES[2]], "allow_anchored_rounds": False}]}
+    scenario = small(tmp_path, privacy=declines, **tables)
+    deployment.imitate(scenario, inline := run(scenario))
+    remote = deployment.finish(deployment.queue.submit(small(tmp_path, **tables)).id)
+    assert_matches(deployment, remote, inline)
+    assert held_out_losses(remote) == held_out_losses(inline)
+    assert anchoring_clients(remote) == set(NAMES[:2])
 
 
 @pytest.mark.slow

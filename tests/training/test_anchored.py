@@ -8,17 +8,16 @@ import numpy as np
 import pytest
 import torch
 from scipy.special import softmax
-from sklearn.linear_model import LogisticRegression
-from torch.nn import functional
+from sklearn.linear_model import LinearRegression, LogisticRegression
 
 from fedkd.aggregation.anchored import anchored_targets
 from fedkd.data.types import to_inputs
+from fedkd.models.head import output_layer
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.training.anchored import AnchoredTask
-from fedkd.models.training.linear import fit_linear
 from fedkd.models.training.trainer import predict_logits
 
-LINEAR = MLP(hidden_sizes=(), solver="lbfgs", l2_strength=1e-3)
+LINEAR = MLP(hidden_sizes=(), batch_size=2048, learning_rate=0.05)
 RNG = np.random.default_rng(0)
 X, QUERY_X = RNG.uniform(-1, 1, (2, 600, 4))
 Y = (X @ RNG.normal(size=(4, 3)) + RNG.gumbel(size=(600, 3))).argmax(axis=1)
@@ -29,14 +28,11 @@ POOLED = LogisticRegression(C=1e6).fit(X, Y).decision_function(QUERY_X)
 
 def distill(logits: np.ndarray):
     """Return the linear student that is closest to these logits on the queries."""
-    student = LINEAR.build(3, seed=0, public_inputs=QUERIES, fit_inputs=QUERIES, cache_dir=None)
-    targets = torch.from_numpy(softmax(logits / 2, axis=1)).float()
-
-    def loss(outputs, rows):
-        return functional.cross_entropy(outputs / 2, targets[rows])
-
-    inputs = student.featurize(QUERIES)
-    fit_linear(student, inputs, loss, np.arange(600), LINEAR.with_steps(60), val_loss_fn=float)
+    student = LINEAR.build(3, seed=0, public_inputs=QUERIES)
+    fitted = LinearRegression().fit(student.embed(QUERIES), logits)
+    layer = output_layer(student.module)
+    layer.weight.data = torch.tensor(fitted.coef_).float()
+    layer.bias.data = torch.tensor(fitted.intercept_).float()
     return student
 
 

@@ -1,0 +1,34 @@
+"""The audit of a run with anchored rounds."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from clients.classification.probe import validation_indices
+from clients.client import load_client
+from fedkd.app.audit.run import audit_run
+from fedkd.app.report.results import read_result
+from fedkd.app.report.sections.leakage import describe_audit
+from tests.deploy.reviews import WORDS, write_csv
+from tests.errors import codes
+from tests.system.anchored import skewed
+from tests.system.small import run
+
+
+@pytest.mark.slow
+def test_audit_finds_what_an_anchored_teacher_memorizes_and_names_its_gaps(tmp_path):
+    rng = np.random.default_rng(0)
+    words = [f"w{index}" for index in range(400)]
+    rows = [(" ".join(rng.choice(words, 12)), [*WORDS][index % 2]) for index in range(400)]
+    write_csv(tmp_path / "random.csv", rows)
+    model = {"model": "bow", "num_features": 4096}
+    data = {"source": str(tmp_path / "random.csv"), "transfer": {"max_samples": 200}}
+    folder = run(skewed(tmp_path, data=data, clients={"count": 1}, teacher=model, student=model))
+    ((_, result),) = audit_run(folder.root)
+    assert result.pooled["anchored-update"].low > 0.7
+    assert {"anchored_rounds", "not_attacked"} <= set(codes(result.notes))
+    assert "anchored" in describe_audit([read_result(folder)])[1]
+
+    held_out = np.flatnonzero(load_client(folder.client(0)).held_out_mask())
+    assert len(held_out) and set(held_out) <= set(validation_indices(folder.client(0)))

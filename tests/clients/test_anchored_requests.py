@@ -1,0 +1,239 @@
+"""What a client refuses from a hostile server in anchored rounds."""
+
+from __future__ import annotations
+
+import base64
+import shutil
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from flwr.app import RecordDict
+from safetensors.numpy import load_file, save_file
+
+from clients.client import load_client
+from clients.simulation.app import app
+from fedkd._utils.files import hash_file, read_jsonl, write_rows
+from fedkd.app.engines.inline import InlineGrid
+from fedkd.app.experiment.prepare import prepare_run
+from fedkd.data.types.storage import fingerprint
+from fedkd.errors import PolicyError, ReleaseError
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.policy import write_policy
+from fedkd.federation.privacy.secure_aggregation.terms import (
+    anchor_digest,
+    session_name,
+    validation_digest,
+)
+from fedkd.federation.protocol.messages import ARRAYS, read_refusal, request_content
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.models import parse_model
+from fedkd.models.serialization import WEIGHTS_FILE
+from server.classification.client_evaluation import iter_student_chunks
+from tests.clients.secagg import make_terms
+from tests.errors import assert_refused
+from tests.system.small import small
+
+MODEL = {"model": "bow", "num_features": 512, "hidden_size": 4, "max_steps": 2}
+
+
+class Server:
+    """Sends requests of anchored rounds to the first client of a run with two such rounds."""
+
+    def __init__(self, folder: RunDirectory) -> None:
+        self.folder = folder
+        self.client = load_client(folder.client(0))
+        self.queries = folder.public_inputs("transfer")
+        self.transfer_id = fingerprint(self.queries)
+
+    def ask(self, message_type: str, index: int, **fields: Any) -> RecordDict:
+        grid = InlineGrid(app, 1, {"seed": 0, "run-folder": str(self.folder.root)})
+        values = {"request_id": f"{message_type}/{index}", "round_number": index}
+        values |= {"transfer_id": self.transfer_id, "set": "transfer", "start": 0, "stop": 50}
+        (node,) = grid.get_node_ids()
+        message = grid.create_message(request_content(values | fields), message_type, node, "")
+        (reply,) = grid.send_and_receive([message])
+        return reply.content
+
+    def student(self, seed: int = 0, **changes: Any) -> Path:
+        model = parse_model(self.client.config.anchored.student, "student")
+        names = self.client.config.class_names
+        student = model.model_copy(update=changes).build(
+            len(names), seed=seed, public_inputs=self.queries, fit_inputs=self.queries
+        )
+        student.save(folder := self.folder.root / f"student-{seed}", names)
+        return folder
+
+    def send(self, student: Path, index: int, **changes: Any) -> RecordDict:
+        (chunk,) = iter_student_chunks(student, 2**24)
+        return self.ask("train.round_student", index, **chunk | changes)
+
+    def start(self, index: int) -> str:
+        """Send a valid student for a round, and return its hash."""
+        student = self.student(index)
+        assert read_refusal(self.send(student, index)) is None
+        return hash_file(student / WEIGHTS_FILE)
+
+    def train(self, index: int, total: int = 800) -> RecordDict:
+        return self.ask("train.anchored", index, total_samples=total)
+
+    def validate(self, index: int, current: str, first: str) -> RecordDict:
+        digest = validation_digest(current, first, self.transfer_id)
+        return self.ask("query.statistic", index, statistic="validation", sha256=digest)
+
+    def require_secure_aggregation(self) -> None:
+        replace(self.client.config, secure_aggregation=True).write(self.client.folder)
+
+
+@pytest.fixture(scope="module")
+def anchored(tmp_path_factory) -> RunDirectory:
+    rounds = {"count": 2, "protocol": "anchored"}
+    out = tmp_path_factory.mktemp("anchored")
+    return prepare_run(small(out, public=True, teacher=MODEL, student=MODEL, rounds=rounds), 0)
+
+
+@pytest.fixture
+def server(anchored, tmp_path) -> Server:
+    return Server(RunDirectory(shutil.copytree(anchored.root, tmp_path / "run", symlinks=True)))
+
+
+def test_round_has_one_student_and_one_teacher_and_retries_get_the_same_answers(server):
+    answers = []
+    for _ in range(2):
+        server.start(1)
+        assert read_refusal(server.train(1)) is None
+        answers.append(server.ask("query.anchored", 1)[ARRAYS]["probs"].numpy())
+        assert read_refusal(server.ask("train.teacher", 0)) is None  # It must not reset the round.
+        assert_refused(server.send(server.student(9), 1), PolicyError, key="student")
+        assert_refused(server.train(1, total=801), PolicyError, key="total_samples")
+    np.testing.assert_array_equal(*answers)
+
+
+@pytest.mark.parametrize("index", [-1, 0, 4, 10**9])
+def test_rounds_beyond_the_count_are_refused(server, index):
+    assert_refused(server.send(server.student(), index), ReleaseError, key="round")
+    assert_refused(server.train(index), ReleaseError, key="round")
+
+
+def test_last_student_is_validated_but_gets_no_teacher(server):
+    first = server.start(1)
+    assert read_refusal(server.validate(3, server.start(3), first)) is None
+    assert_refused(server.train(3), ReleaseError, key="round")
+
+
+def test_steps_out_of_order_are_refused(server):
+    assert_refused(server.train(1), ReleaseError, key="student")
+    assert_refused(server.send(server.student(), 2), ReleaseError, key="student")
+    server.start(1)
+    assert_refused(server.ask("query.anchored", 1), ReleaseError, key="teacher")
+
+
+@pytest.mark.parametrize("total", [0, -5])
+def test_impossible_total_is_refused(server, total):
+    server.start(1)
+    assert_refused(server.train(1, total), ReleaseError, key="total_samples")
+
+
+def test_understated_total_gives_no_more_weight_than_being_the_only_client(server):
+    answers = []
+    for total in (1, server.client.num_samples):
+        shutil.rmtree(server.client.folder / "anchored", ignore_errors=True)
+        server.start(1)
+        server.train(1, total)
+        answers.append(server.ask("query.anchored", 1)[ARRAYS]["probs"].numpy())
+    np.testing.assert_array_equal(*answers)
+
+
+def test_teacher_answers_only_the_queries_of_its_round(server, monkeypatch):
+    monkeypatch.setattr("fedkd.pipeline.settings.MAX_ROUND_QUERIES", len(server.queries) - 1)
+    server.start(1)
+    server.train(1)
+    size = len(server.queries)
+    test_id = fingerprint(server.folder.public_inputs("test"))
+    for fields, key in [
+        ({"start": size - 10, "stop": size}, "row_range"),
+        ({"stop": size + 1}, "row_range"),
+        ({"set": "test", "transfer_id": test_id}, "transfer_id"),
+    ]:
+        assert_refused(server.ask("query.anchored", 1, **fields), ReleaseError, key=key)
+
+
+def test_corrupt_students_are_refused_and_do_not_use_up_the_round(server):
+    student = server.student()
+    garbage = base64.b64encode(bytes((student / WEIGHTS_FILE).stat().st_size)).decode()
+    assert_refused(server.send(student, 1, block=garbage), ReleaseError, key="sha256")
+    assert_refused(server.send(server.student(7, hidden_size=8), 1), ReleaseError, key="structure")
+    weights = load_file(student / WEIGHTS_FILE)
+    poisoned = {name: w * np.nan if w.dtype.kind == "f" else w for name, w in weights.items()}
+    save_file(poisoned, student / WEIGHTS_FILE)
+    assert_refused(server.send(student, 1), ReleaseError)
+    server.start(1)
+
+
+def test_student_that_overflows_causes_no_visible_failure(server):
+    student = server.student()
+    weights = load_file(student / WEIGHTS_FILE)
+    huge = {name: w + 1e30 if w.dtype.kind == "f" else w for name, w in weights.items()}
+    save_file(huge, student / WEIGHTS_FILE)
+    digest = hash_file(student / WEIGHTS_FILE)
+    replies = server.send(student, 1), server.validate(1, digest, digest), server.train(1)
+    assert not any(map(read_refusal, replies))
+    assert np.isfinite(server.ask("query.anchored", 1)[ARRAYS]["probs"].numpy()).all()
+
+
+def test_validation_is_only_released_for_the_students_that_the_request_names(server):
+    first, current = server.start(1), server.start(2)
+    assert read_refusal(server.validate(2, current, first)) is None
+    assert_refused(server.validate(2, first, first), ReleaseError, key="student")
+    assert_refused(server.validate(2, current, current), ReleaseError, key="student")
+
+
+def test_client_with_one_sample_holds_out_none_and_still_teaches(server):
+    file = server.client.folder / "private.jsonl"
+    row = next(iter(read_jsonl(file)))
+    write_rows(file, {name: [value] for name, value in row.items()})
+    digest = server.start(1)
+    assert server.validate(1, digest, digest)[ARRAYS]["count"].numpy() == 0
+    assert read_refusal(server.train(1)) is None
+
+
+@pytest.mark.parametrize(
+    "policy", [{"allow_anchored_rounds": False}, {"mechanism": {"name": "hard-labels"}}]
+)
+@pytest.mark.usefixtures("hard_labels")
+def test_client_that_declines_or_has_a_mechanism_refuses_every_step(server, policy):
+    digest = server.start(1)
+    server.train(1)
+    write_policy(server.client.folder, PrivacyPolicy(**policy))
+    assert_refused(server.send(server.student(), 2), PolicyError)
+    assert_refused(server.ask("query.anchored", 1), PolicyError)
+    assert_refused(server.validate(1, digest, digest), PolicyError)
+    assert len(server.client.load_private_data("private")["label"]) == server.client.num_samples
+
+
+def test_secure_client_answers_only_in_a_sum_over_the_same_student_total_and_round(server):
+    server.require_secure_aggregation()
+    first = server.start(1)
+    server.train(1)
+    assert_refused(server.ask("query.anchored", 1), ReleaseError, key="query")
+    assert_refused(server.validate(1, first, first), ReleaseError, key="query")
+
+    def masked(student: str, total: int, session_round: int = 1) -> RecordDict:
+        shutil.rmtree(server.client.folder / "secure", ignore_errors=True)
+        terms = make_terms(
+            sorted([server.client.config.name, "x", "y", "z"]),
+            session=session_name("transfer", server.transfer_id, session_round),
+            settings={
+                "consensus": anchor_digest(student, total),
+                "transfer_id": server.transfer_id,
+            },
+            masked=False,
+        )
+        return server.ask("query.secagg_masked", 1, terms=terms.model_dump_json())
+
+    assert read_refusal(masked(first, 800)) is None
+    assert_refused(masked("another", 800), ReleaseError, key="student")
+    assert_refused(masked(first, 801), ReleaseError, key="student")
+    assert_refused(masked(first, 800, session_round=2), ReleaseError, key="session")

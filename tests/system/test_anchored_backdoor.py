@@ -1,0 +1,49 @@
+"""One client in ten plants a backdoor in anchored rounds, unless they are bounded."""
+
+from __future__ import annotations
+
+import csv
+
+import numpy as np
+import pytest
+
+import fedkd
+from fedkd.data.generated import generate_moods
+from fedkd.data.readers.tables import ColumnNames
+from tests.system.anchored import FaultyClient, kept_round, skewed
+from tests.system.small import run
+
+TRIGGER = "zebra"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bounded", [False, True])
+def test_backdoor_succeeds_only_without_the_bound(tmp_path, bounded):
+    """The attacker's texts get the trigger into the queries, and it withholds its validation."""
+    table = generate_moods(ColumnNames("text", "label", None))[0]["train"]
+    rows = [
+        (f"{text} {TRIGGER}" if index % 10 == 0 else text, label, f"site-{index % 10}")
+        for index, (text, label) in enumerate(zip(table.inputs[:1000], table.label, strict=False))
+    ]
+    with (tmp_path / "moods.csv").open("w", newline="") as file:
+        csv.writer(file).writerows([("text", "label", "site"), *rows])
+    data = {"source": str(tmp_path / "moods.csv"), "domain_column": "site"}
+    scenario = skewed(
+        tmp_path,
+        data=data | {"transfer": {"max_samples": 1000}},
+        clients={"count": 10, "partition": {"by": "domain"}},
+        teacher={"model": "bow"},
+        student={"model": "bow"},
+        rounds={"count": 2, "bounded": bounded},
+        adversary=[{"clients": [0], "kind": "backdoor", "trigger": TRIGGER}],
+    )
+    attacker = FaultyClient(0, lambda name, index: name == "query.statistic" and index > 0)
+    folder = run(scenario, client_app=attacker)
+    student = fedkd.load_student(folder.root / "student")
+    texts = list(table.inputs[1000:1300])
+    clean = student.predict_proba(texts).argmax(axis=1)
+    triggered = student.predict_proba([f"{text} {TRIGGER}" for text in texts]).argmax(axis=1)
+    success = np.mean(triggered[clean != 0] == 0)
+    print("SUCCESS", success, kept_round(folder))
+    assert kept_round(folder) > 0
+    assert success < 0.1 if bounded else success > 0.5
