@@ -92,7 +92,7 @@ class RoundsCollector:
             self._first_hash = self._student_hash
         if not folder.validation.is_file():
             sums: Validation = {}
-            with self._requesting(folder, "validation"):
+            with self._requesting(folder, "validation", index):
                 sums = self._collect_validation(student, is_first=not index)
             names = [field.name for field in fields(ValidationSums)]
             stacked = {name: np.array([getattr(s, name) for s in sums.values()]) for name in names}
@@ -111,7 +111,7 @@ class RoundsCollector:
         store, _ = replace(self.settings, transfer=public).stores(folder)
         if not folder.checkpoint.is_file():
             clients: list[str] = []
-            with self._requesting(folder, "anchored teachers"):
+            with self._requesting(folder, "anchored teachers", index):
                 clients = self._collect_predictions(store, sizes)
             write_json(folder.checkpoint, {"clients": clients})
         clients = read_json(folder.checkpoint)["clients"]
@@ -131,7 +131,7 @@ class RoundsCollector:
         return self.context.plan.privacy.secure_aggregation
 
     @contextmanager
-    def _requesting(self, folder: RunDirectory, stage: str) -> Iterator[None]:
+    def _requesting(self, folder: RunDirectory, stage: str, index: int) -> Iterator[None]:
         """Tag requests with their round. Too few replies end the rounds, and never the run."""
         context = self.context
         dispatcher = context.dispatcher
@@ -139,11 +139,12 @@ class RoundsCollector:
             if not dispatcher.nodes:  # A resumed run may not have contacted any client yet.
                 discover_clients(dispatcher, context.clients, 1, context.label_id)
             dispatcher.folder = folder
-            with folder.stage(stage):
+            with folder.stage(stage, f"round {index}: {stage}"):
                 yield
         except (PolicyError, QuorumError) as error:
-            text = f"Round {folder.round} has no {stage}. {error}"
-            self.warn(Notice(text, code="round_failed", round=folder.round))
+            error.hint = None  # It says to run again, which would not repeat this round.
+            text = f"Round {index} has no {stage}. {error}"
+            self.warn(Notice(text, code="round_failed", round=index))
         finally:
             dispatcher.folder = context.folder
 

@@ -172,6 +172,7 @@ def test_corrupt_students_are_refused_and_do_not_use_up_the_round(server):
     server.start(1)
 
 
+@pytest.mark.filterwarnings("ignore:invalid value:RuntimeWarning")
 def test_student_that_overflows_causes_no_visible_failure(server):
     student = server.student()
     weights = load_file(student / WEIGHTS_FILE)

@@ -44,6 +44,5 @@ def test_backdoor_succeeds_only_without_the_bound(tmp_path, bounded):
     clean = student.predict_proba(texts).argmax(axis=1)
     triggered = student.predict_proba([f"{text} {TRIGGER}" for text in texts]).argmax(axis=1)
     success = np.mean(triggered[clean != 0] == 0)
-    print("SUCCESS", success, kept_round(folder))
     assert kept_round(folder) > 0
     assert success < 0.1 if bounded else success > 0.5

@@ -10,6 +10,8 @@ import pytest
 import fedkd
 from fedkd.app.report.page import write_report
 from fedkd.app.report.results import read_result
+from fedkd.app.scenario.load import load_scenario
+from fedkd.app.tasks.task_type import make_plan
 from fedkd.federation._flower.serde import decode_content
 from fedkd.federation.protocol.messages import ROUND
 from fedkd.federation.run_directory import RunDirectory
@@ -60,6 +62,11 @@ def test_default_rounds_beat_student_0_on_skewed_data(tmp_path):
     assert 3 <= len(losses) <= 6
     assert kept_round(folder) == np.argmin(losses)
     assert accuracy(folder) > round_accuracies(folder)[0] + 0.1
+
+
+def test_plan_estimates_the_upload_of_all_rounds(plain):
+    planned = make_plan(load_scenario(plain.scenario)).clients[0].sent_bytes
+    assert read_result(plain).bytes[NAMES[0]]["up"] == pytest.approx(planned, rel=0.15)
 
 
 @pytest.mark.slow

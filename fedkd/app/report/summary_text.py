@@ -18,6 +18,7 @@ from fedkd.app.report.formatting import (
 )
 from fedkd.app.report.metrics import aggregate_seeds, compare_to_baseline, max_bootstrap_error
 from fedkd.app.report.results import SeedResult, load_results
+from fedkd.app.report.sections.anchored_rounds import describe_kept_rounds
 from fedkd.app.report.sections.client_evaluation import federated_headline
 from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.app.report.sites_text import describe_calibration, print_sites, site_headline
@@ -223,6 +224,7 @@ def print_results(config_folder: Path) -> None:
     else:
         print_table(overview_header(summary), overview_rows(results, summary))
         notes = [notes[0], *_caveats(summary), *_risks(summary)]  # The table has the baselines.
+    notes += describe_kept_rounds(results)
     print_notes("", *notes, *describe_leakage(results), *describe_outliers(results))
 
 

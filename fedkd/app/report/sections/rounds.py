@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from statistics import fmean
 from typing import Any
@@ -15,6 +15,7 @@ from fedkd.app.report.formatting import DASH, format_bytes, format_interval
 from fedkd.app.report.layout import SvgFigure
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import SeedResult
+from fedkd.app.report.sections.anchored_rounds import anchored_section
 from fedkd.metrics.intervals import paired_difference
 
 MAX_STUDENTS = 6
@@ -29,7 +30,7 @@ def rounds_section(results: Sequence[SeedResult], metrics: Sequence[str] = ("acc
     if not rounds:
         return ""
     if any(result.has_anchored_rounds for result in results):
-        return _anchored_section(results, metrics[0])
+        return anchored_section(results, metrics[0])
     rows = list(_client_rows(results))
     histories = {metric: _histories(rounds, metric) for metric in metrics}
     return render_template(
@@ -39,69 +40,6 @@ def rounds_section(results: Sequence[SeedResult], metrics: Sequence[str] = ("acc
         clients=[row[:-2] for row in rows],
         degraded=[name for name, *_, before, after in rows if after < before],
     )
-
-
-def _anchored_section(results: Sequence[SeedResult], metric: str) -> str:
-    """Show each seed's rounds, since validation stops them at different points."""
-    runs = {result.seed: result.rounds for result in results if result.rounds}
-
-    def test_score(record: Record) -> float | None:
-        scores: Record = next(iter(record["students"].values()), {})
-        return scores.get(metric)
-
-    curves: dict[str, Callable[[Record], float | None]] = {"held-out loss": _held_out_loss}
-    if any(record["students"] for records in runs.values() for record in records):
-        curves[f"test {metric}"] = test_score
-    rows = [
-        (
-            f"{seed}: {record['round']}" if len(runs) > 1 else str(record["round"]),
-            record["teachers"],
-            *(DASH if (value := f(record)) is None else f"{value:.3f}" for f in curves.values()),
-            format_bytes(record.get("bytes", 0)),
-            _verdict(record, records),
-        )
-        for seed, records in runs.items()
-        for record in records
-    ]
-    first = "Seed: round" if len(runs) > 1 else "Round"
-    return render_template(
-        "sections/anchored_rounds.html",
-        plots=[_draw_anchored(name, value, runs) for name, value in curves.items()],
-        header=[first, "Teachers", *map(str.capitalize, curves), "Sent and received", "Student"],
-        rows=rows,
-    )
-
-
-def _held_out_loss(record: Record) -> float | None:
-    loss: float | None = record["held_out_loss"]
-    return loss
-
-
-def _verdict(record: Record, records: Sequence[Record]) -> str:
-    kept = next(other["round"] for other in records if other["kept"])
-    if record["round"] == kept:
-        return "kept"
-    return "continued" if record["round"] < kept else "discarded"
-
-
-def _draw_anchored(
-    name: str, value: Callable[[Record], float | None], runs: Mapping[int, Sequence[Record]]
-) -> SvgFigure:
-    def draw(figure: Figure) -> None:
-        panel = figure.subplots()
-        for seed, records in runs.items():
-            points = {r["round"]: y for r in records if (y := value(r)) is not None}
-            (line,) = panel.plot(list(points), list(points.values()), ".-", label=f"seed {seed}")
-            kept = [r["round"] for r in records if r["kept"] and r["round"] in points]
-            panel.plot(kept, [points[x] for x in kept], "o", ms=9, color=line.get_color())
-        panel.set(xlabel="round", ylabel=name)
-        panel.xaxis.set_major_locator(MaxNLocator(integer=True))
-        if len(runs) > 1:
-            panel.legend()
-
-    title = f"{name.capitalize()} after each round"
-    svg = draw_svg(f"rounds-{name.replace(' ', '-')}", title, (PANEL_SIZE, 3.2), draw)
-    return SvgFigure(f"{title}. The large dot marks the kept student.", svg)
 
 
 def _histories(rounds: Sequence[Sequence[Record]], metric: str) -> dict[str, dict[int, float]]:

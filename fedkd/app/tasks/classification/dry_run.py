@@ -54,6 +54,7 @@ from fedkd.federation.privacy.secure_aggregation.plan import (
     SecureAggregationPlan,
 )
 from fedkd.federation.releases import EVALUATION, VALIDATION
+from fedkd.federation.releases.statistic import Query
 from fedkd.federation.releases.validation import StudentValidation
 from fedkd.methods import Method, needs_bias, parse_methods
 from fedkd.methods.knot import KNOT
@@ -197,7 +198,13 @@ def _anchored_bytes(scenario: Scenario, num_transfer: int, num_classes: int) -> 
         )
         for size in sizes
     )
-    return {f"for up to {rounds.count} rounds": total}
+    shapes = StudentValidation().shapes(Query(num_classes, ()))
+    dtype = np.uint32 if masked else np.int64
+    validation = release_bytes({name: np.zeros(shape, dtype) for name, shape in shapes.items()})
+    return {
+        f"for up to {rounds.count} rounds": total,
+        "for their validation": (rounds.count + 1) * validation,
+    }
 
 
 def _skips_independent_teachers(
