@@ -6,11 +6,12 @@ from dataclasses import asdict, dataclass, replace
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, GenericArray
+from fedkd._utils.arrays import Float64Array, GenericArray, softmax
 from fedkd._utils.files import read_json, read_json_or_none, write_array, write_arrays, write_json
 from fedkd._utils.seeds import derive_seed
+from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE
 from fedkd.data.types.base import Inputs
-from fedkd.errors import PolicyError, ReleaseError
+from fedkd.errors import ModelError, PolicyError, ReleaseError
 from fedkd.federation.privacy.secure_aggregation.terms import anchor_digest
 from fedkd.federation.protocol.encoding import probability_dtype
 from fedkd.federation.protocol.fields import Fields
@@ -20,9 +21,11 @@ from fedkd.federation.releases.predictions import Probabilities
 from fedkd.models import Classifier, TrainableModel, parse_model
 from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import single_thread
+from fedkd.models.training.trainer import predict_logits
 from fedkd.pipeline.settings import query_range
 
 from ..anchoring import VALIDATION_FILE, RoundState
+from ..refusals import log_error
 from .stages import cached_anchored_teacher
 from .student import STUDENT_DIR, receive_student
 
@@ -58,7 +61,8 @@ class AnchoredClient:
             message = "This client declines anchored rounds, or its job has none. See $key."
             raise PolicyError(message, key="allow_anchored_rounds")
         if state.index > client.config.anchored.count:
-            raise ReleaseError("The job has no anchored round $value.", value=state.index)
+            message = "The job has no anchored round $value."
+            raise ReleaseError(message, key="round", value=state.index)
         total = int(fields["total_samples"])
         if total < 1:
             raise ReleaseError(
@@ -149,7 +153,7 @@ class AnchoredClient:
         state = self.state
         client = state.client
         config = client.config
-        return client.anchored_data().teach(
+        probs = client.anchored_data().teach(
             self._load_student(state.index),
             self._model,
             parse_model(config.teacher, "teacher"),
@@ -158,3 +162,15 @@ class AnchoredClient:
             seed=derive_seed(config.seed, config.name, state.index, "anchored teacher"),
             cache_dir=client.cache_dir,
         )
+        return probs if np.isfinite(probs).all() else self._unchanged_probabilities()
+
+    def _unchanged_probabilities(self) -> Float64Array:
+        """Return the student's own probabilities in place of those of a diverged teacher.
+
+        NaN would corrupt a secure sum, and a visible failure could reveal the presence of a sample.
+        """
+        client = self.state.client
+        message = f"The teacher of round {self.state.index} diverged. Lower $key."
+        log_error(client, ModelError(message, key="teacher.learning_rate"))
+        logits = predict_logits(self._load_student(self.state.index), self._queries)
+        return softmax(np.nan_to_num(logits, nan=0, posinf=0, neginf=0), ANCHOR_TEMPERATURE)

@@ -240,7 +240,7 @@ def run_rounds(
     first_sums = collector.validate(0, first)
     if not first_sums:
         collector.warn(_interruption(len(starts) - 1))
-    validations = [_bounded(first_sums, first_sums, settings)]
+    validations = [_bounded(first_sums, first_sums, settings, roster)]
     history = [Round(first, _loss(validations[0], roster=validations[0]), kinds[0])]
     best = 0
     for index in range(1, len(starts) + (settings.count if first_sums else 0)):
@@ -262,7 +262,7 @@ def run_rounds(
             student = refit(index, view, None, None)
 
         sums = collector.validate(index, student) if first_sums else {}
-        sums = _bounded(sums, first_sums, settings)
+        sums = _bounded(sums, first_sums, settings, roster)
         validations.append(sums)
         kind: Teachers = "anchored" if is_anchored else "independent"
         history.append(Round(student, _loss(sums, roster=sums), kind))
@@ -299,10 +299,13 @@ def _interruption(best: int) -> Notice:
     return Notice(text, code="rounds_interrupted", num_rounds=best)
 
 
-def _bounded(sums: Validation, first: Validation, settings: RoundSettings) -> Validation:
+def _bounded(
+    sums: Validation, first: Validation, settings: RoundSettings, roster: Roster
+) -> Validation:
     if not settings.bounded:
         return sums
-    return {name: part.bounded(first[name]) for name, part in sums.items() if name in first}
+    names = [name for name in sums if name in first]
+    return {name: sums[name].bounded(first[name], roster.validators[name]) for name in names}
 
 
 def _loss(sums: Validation, *, roster: Collection[str]) -> float | None:

@@ -19,7 +19,7 @@ from fedkd.generators.perturbation import COUNT_NOISE
 class StudentValidation(Statistic):
     """The :class:`~fedkd.calibration.validation.ValidationSums` of one round's student.
 
-    Its parameter is the hash of the student's weights, so that a masked sum is over one student.
+    Its parameter is a ``validation_digest``, so that a masked sum is over the same students.
     """
 
     name: Literal["validation"] = "validation"

@@ -1,0 +1,87 @@
+"""Anchored teachers of a linear model, against pooled logistic regression."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+
+import numpy as np
+import pytest
+import torch
+from scipy.special import softmax
+from sklearn.linear_model import LinearRegression, LogisticRegression
+
+from fedkd.aggregation.anchored import anchored_targets
+from fedkd.calibration.scaling import fit_to_labels
+from fedkd.data.types import to_inputs
+from fedkd.models.bow.model import BagOfWords
+from fedkd.models.head import output_layer
+from fedkd.models.tabular.mlp import MLP
+from fedkd.models.training.anchored import AnchoredTask
+from fedkd.models.training.trainer import predict_logits, predict_proba
+
+LINEAR = MLP(hidden_sizes=())
+LBFGS = BagOfWords(l2_strength=1e-3)  # Only its solver is used, on the student's weights.
+RNG = np.random.default_rng(0)
+X, QUERY_X = RNG.uniform(-1, 1, (2, 600, 4))
+Y = (X @ RNG.normal(size=(4, 3)) + RNG.gumbel(size=(600, 3))).argmax(axis=1)
+QUERIES = to_inputs(QUERY_X)
+CLIENTS = np.split(np.argsort(Y, kind="stable"), [60, 200, 380])  # one or two classes each
+POOLED = LogisticRegression(C=1e6).fit(X, Y).decision_function(QUERY_X)
+
+
+def distill(logits: np.ndarray):
+    """Return the linear student that is closest to these logits on the queries."""
+    student = LINEAR.build(3, seed=0, public_inputs=QUERIES)
+    fitted = LinearRegression().fit(student.embed(QUERIES), logits)
+    layer = output_layer(student.module)
+    layer.weight.data = torch.tensor(fitted.coef_).float()
+    layer.bias.data = torch.tensor(fitted.intercept_).float()
+    return student
+
+
+def anchor(student) -> np.ndarray:
+    return softmax(predict_logits(student, QUERIES) / 2, axis=1)
+
+
+def task(rows: np.ndarray, step: float = 1.0) -> AnchoredTask:
+    return AnchoredTask(QUERIES, to_inputs(X[rows]), Y[rows], step * len(rows) / len(Y), seed=0)
+
+
+def changes(student, step: float = 1.0) -> np.ndarray:
+    teachers = [task(rows, step).teach_from_student(deepcopy(student), LBFGS) for rows in CLIENTS]
+    return np.array(teachers) - anchor(student)
+
+
+def remainder(parts: np.ndarray) -> float:
+    """Return the size of a sum relative to the mean size of its terms."""
+    return np.abs(parts.sum(axis=0)).mean() / np.abs(parts).mean()
+
+
+def test_small_changes_of_skewed_clients_cancel_only_at_the_pooled_optimum():
+    """What remains is of second order in the step, and the solver's tolerance."""
+    assert remainder(changes(distill(POOLED), step=0.05)) < 0.1
+    assert remainder(changes(distill(-POOLED), step=0.05)) > 1
+
+
+def test_rounds_of_skewed_clients_converge_to_pooled_logistic_regression_once_calibrated():
+    """Full steps of four clients are not small, which biases the temperature and intercepts."""
+    student = distill(-POOLED)
+    for _ in range(8):
+        targets = anchored_targets(anchor(student), changes(student).sum(axis=0))
+        student = distill(2 * np.log(targets))
+    calibration = fit_to_labels(predict_proba(student, to_inputs(X)), Y)
+    probs = calibration.apply(predict_proba(student, QUERIES))
+    assert np.abs(probs - softmax(POOLED, axis=1)).mean() < 0.02
+
+
+@pytest.mark.parametrize(
+    "model", [MLP(hidden_sizes=sizes, learning_rate=0.05) for sizes in ((), (16,))]
+)
+def test_correction_changes_the_student_like_a_teacher_that_starts_from_it(model):
+    student = distill(-POOLED)
+    own = task(CLIENTS[2])
+    offsets = predict_logits(student, QUERIES.concat([own.private]))
+    correction = own.teach_correction(offsets, model) - anchor(student)
+    continued = own.teach_from_student(deepcopy(student), LBFGS) - anchor(student)
+    assert np.corrcoef(correction.ravel(), continued.ravel())[0, 1] > 0.9
+    assert np.abs(correction).mean() == pytest.approx(np.abs(continued).mean(), rel=0.2)
