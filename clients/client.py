@@ -41,7 +41,7 @@ from fedkd.federation.protocol.receipts import EntrySigner, receipt_signer
 from fedkd.federation.protocol.release import RowRange
 from fedkd.federation.run_directory import ROUNDS_DIR, RunDirectory, run_name
 from fedkd.generators.perturbation import Perturbation
-from fedkd.models import is_pretrained, is_trainable, parse_model
+from fedkd.models import is_pretrained, is_trainable, parse_model, parse_teacher
 from fedkd.models.base import ModelConfig
 from fedkd.models.training.anchored import has_same_architecture
 from fedkd.models.training.rare_features import drop_rare_features
@@ -288,7 +288,7 @@ class Client:
         """Whether an anchored teacher continues the student, rather than learning a correction."""
         assert self.config.anchored is not None
         student = parse_model(self.config.anchored.student, "student")
-        return has_same_architecture(parse_model(self.config.teacher, "teacher"), student)
+        return has_same_architecture(parse_teacher(self.config.teacher, "teacher"), student)
 
     def describe(self) -> dict[str, Scalar]:
         """Return the client's metadata for the server. An unknown sample count is sent as 0."""

@@ -55,13 +55,25 @@ class Case:
     model: dict[str, Any]
     write_data: Callable[[Path, int], Tables]
 
+    def tables(self, seed: int, folder: Path) -> Tables:
+        """Return the settings of one seed's scenario, and write its files to ``folder``."""
+        return {
+            "name": "suite",
+            "seeds": [seed],
+            "run": {"output_dir": str(folder / "runs"), "baselines": False},
+            "teacher": self.model,
+            "student": self.model,
+            "method": [{"name": "knot"}],
+            **self.write_data(folder, seed),
+        }
+
     def scenario(self, seed: int, folder: Path, epsilon: float | None = None) -> Scenario:
         """Return the scenario of one seed, and write its files to ``folder``.
 
         With ``epsilon``, it has DP and secure aggregation. A table without a schema then gets a
         drafted one, as from ``fedkd init``.
         """
-        values = self.write_data(folder, seed)
+        values = self.tables(seed, folder)
         data = values["data"]
         if epsilon is not None:
             values["privacy"] = {"epsilon": epsilon, "secure_aggregation": True}
@@ -70,10 +82,7 @@ class Case:
                 schema = draft_schema([rows.drop(columns="label")])
                 write_json(folder / "schema.json", schema.to_dict())
                 data["schema"] = str(folder / "schema.json")
-        values["method"] = [{"name": "knot"}]
-        run = {"output_dir": str(folder / "runs"), "baselines": False}
-        models = {"teacher": self.model, "student": self.model}
-        return parse_scenario({"name": "suite", "seeds": [seed], "run": run, **models, **values})
+        return parse_scenario(values)
 
 
 def data_dir() -> Path:

@@ -19,7 +19,8 @@ from fedkd.federation.protocol.messages import Metrics
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases.predictions import Probabilities
 from fedkd.generators.perturbation import sample_weight
-from fedkd.models import Classifier, TrainableModel, parse_model
+from fedkd.models import Classifier, TrainableModel, parse_model, parse_teacher
+from fedkd.models.base import EstimatorModel
 from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.training.anchored import AnchoredTask
@@ -165,7 +166,8 @@ class AnchoredClient:
         state = self.state
         client = state.client
         config = client.config
-        settings = parse_model(config.teacher, "teacher")
+        settings = parse_teacher(config.teacher, "teacher")
+        assert isinstance(settings, TrainableModel | EstimatorModel), "others decline the rounds"
         student = self._load_student(state.index)
         train, _ = client.anchored_data(settings)
         task = AnchoredTask(
@@ -175,7 +177,7 @@ class AnchoredClient:
             share=min(1.0, (client.num_teacher_samples or 1) / total_samples),
             seed=derive_seed(config.seed, config.name, state.index, "anchored teacher"),
         )
-        if client.starts_from_student:
+        if isinstance(settings, TrainableModel) and client.starts_from_student:
             return task.teach_from_student(student, settings)
         own, _ = client.anchored_data(self._model)
         offsets = [predict_logits(student, inputs) for inputs in (task.queries, own["inputs"])]

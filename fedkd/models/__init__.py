@@ -17,6 +17,7 @@ __all__ = [
     "Classifier",
     "ModelConfig",
     "TrainableModel",
+    "can_anchor",
     "check_keys",
     "check_model_specs",
     "filter_settings",
@@ -98,6 +99,24 @@ def is_pretrained(kind: str) -> bool:
 def is_trainable(kind: str) -> bool:
     """Return whether the model type ``kind`` learns by gradient descent."""
     return issubclass(MODELS.find(kind) or TrainableModel, TrainableModel)
+
+
+def can_anchor(teacher: ModelSpec, path: str = "teacher") -> bool:
+    """Return whether a teacher can take part in anchored rounds. If not, it answers one round.
+
+    Raises:
+        ScenarioError: If an estimator's settings, at the key ``path``, are invalid.
+
+    Example:
+        >>> can_anchor(ModelSpec(model="sklearn")), can_anchor(ModelSpec(model="frozen"))
+        (True, False)
+    """
+    if is_pretrained(teacher.model):  # Its settings may only be complete on its client.
+        return False
+    if is_trainable(teacher.model):
+        return True
+    estimator = parse_teacher(teacher, path)
+    return isinstance(estimator, EstimatorModel) and estimator.can_anchor
 
 
 def check_model_specs(teacher: TeacherSpec, student: ModelSpec) -> None:

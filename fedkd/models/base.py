@@ -76,7 +76,7 @@ from typing import (
 
 from pydantic import Field
 
-from fedkd._utils.arrays import AnyArray, Int64Array
+from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd.config import BaseConfig, Fraction, PositiveInt
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ModelError
@@ -358,6 +358,11 @@ class TrainableModel(ModelConfig):
 class EstimatorModel(ModelConfig):
     """Base class for teachers that fit themselves on hard labels, without fedkd's training loop."""
 
+    @property
+    def can_anchor(self) -> bool:
+        """Whether it implements :meth:`regress`, which anchored rounds need."""
+        return False
+
     @abstractmethod
     def fit(
         self, inputs: Any, label: Int64Array, num_classes: int, *, public: Any, seed: int
@@ -371,6 +376,24 @@ class EstimatorModel(ModelConfig):
             public: The transfer set, for preprocessing that must not be fit on private data.
             seed: Seed for the estimator.
         """
+
+    def regress(
+        self, queries: Any, private: Any, targets: Float64Array, weights: Float64Array, *, seed: int
+    ) -> Float64Array:
+        """Fit weighted least squares with the same model family. Only called if ``can_anchor``.
+
+        Args:
+            queries: Public samples, which also determine any preprocessing.
+            private: The client's training samples.
+            targets: One column per regression, for the queries and then the private samples,
+                shape (num_queries + num_samples, num_outputs).
+            weights: The weight of each target, of the same shape.
+            seed: Seed for the regressors.
+
+        Returns:
+            The fitted values of the queries, shape (num_queries, num_outputs).
+        """
+        raise NotImplementedError
 
     @classmethod
     @abstractmethod

@@ -22,10 +22,12 @@ from fedkd.federation.releases import CLASS_SUMS, TOPIC_STATISTICS, WORD_ANSWERS
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.generators import GENERATORS
 from fedkd.methods import parse_methods
-from fedkd.models import is_trainable
+from fedkd.models import can_anchor
+from fedkd.models.spec import ModelSpec, TeacherSpec
 from fedkd.pipeline.settings import choose_generator_teacher
 
 CONSENSUS_METHODS = ("fedmd", "feddf", "ds-fl")
+_CANNOT_ANCHOR = "they are pretrained, or estimators without a regressor that takes sample weights"
 TablesT = TypeVar("TablesT", bound=BaseScenario)
 
 
@@ -268,9 +270,8 @@ def _obstacle_to_anchoring(tables: ClassificationTables) -> str:
 def _reason_for_one_round(tables: ClassificationTables) -> str:
     """Return why a scenario that does not ask for rounds is better off with one, or ""."""
     teacher = tables.teacher
-    models = {teacher.model, *(override.model for override in teacher.override if override.model)}
-    if tables.run.backend != "remote" and not any(map(is_trainable, models)):
-        return "none of them learns by gradient descent"
+    if tables.run.backend != "remote" and not any(_anchoring_by_table(teacher).values()):
+        return _CANNOT_ANCHOR
     written = [f"aggregation.{key}" for key in sorted(tables.aggregation.model_fields_set)]
     if "use_as_teacher" in tables.data.transfer.model_fields_set:
         written.append("data.transfer.use_as_teacher")
@@ -280,6 +281,24 @@ def _reason_for_one_round(tables: ClassificationTables) -> str:
         if combines or method.weights != "size" or method.aggregation:
             written.append(f"method.{index}")
     return f"`{written[0]}` configures independent teachers" if written else ""
+
+
+def _anchoring_by_table(teacher: TeacherSpec) -> dict[str, bool]:
+    """Return whether the model of ``[teacher]``, and of each override, can be anchored."""
+    tables = {"teacher": teacher.settings}
+    for index, override in enumerate(teacher.override):
+        tables[f"teacher.override.{index}"] = teacher.settings | override.settings
+    return {key: can_anchor(ModelSpec(**settings), key) for key, settings in tables.items()}
+
+
+def _explain_one_round_teachers(draft: _Draft[ClassificationTables]) -> None:
+    """Name the simulated teachers that cannot take part in a run's anchored rounds."""
+    tables = draft.tables
+    if not draft.is_anchored or tables.run.backend == "remote":
+        return
+    for key, anchors in _anchoring_by_table(tables.teacher).items():
+        if not anchors:
+            draft.choices.append(Choice(f"teachers in `{key}`", "answer one round", _CANNOT_ANCHOR))
 
 
 def _choose_bound(draft: _Draft[ClassificationTables]) -> None:
@@ -368,6 +387,7 @@ _CLASSIFICATION_STEPS: tuple[Callable[[_Draft[ClassificationTables]], None], ...
     _check_listed_statistics,
     _choose_mechanism,
     _choose_rounds,
+    _explain_one_round_teachers,
     _choose_bound,
     _choose_teachers,
     _choose_instance_weights,

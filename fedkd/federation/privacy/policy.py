@@ -31,7 +31,7 @@ from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.federation.privacy.mechanisms.base import PrivacyUnit, require_epsilon
 from fedkd.federation.releases import TOPIC_STATISTICS, WORDS
 from fedkd.federation.requests import REQUESTS, RequestKind
-from fedkd.models import is_pretrained, is_trainable
+from fedkd.models import can_anchor, is_pretrained, is_trainable
 from fedkd.models.spec import ModelSpec
 
 POLICY_FILE = "policy.toml"
@@ -315,12 +315,12 @@ def accepts_anchored_rounds(policy: PrivacyPolicy, teacher: ModelSpec, *, deploy
 
     Args:
         policy: The client's policy for the job.
-        teacher: Its model, which must learn by gradient descent.
+        teacher: Its model, which must be able to learn from the student.
         deployed: Whether it is deployed, and thus has to opt in.
     """
     allowed = policy.allow_anchored_rounds
     has_consent = not deployed if allowed is None else allowed
-    return has_consent and "anchor" in policy.effective_requests and is_trainable(teacher.model)
+    return has_consent and "anchor" in policy.effective_requests and can_anchor(teacher)
 
 
 def check_dp_consent(own: ClientPolicy, policy: PrivacyPolicy) -> None:

@@ -26,6 +26,7 @@ from fedkd.models.determinism import single_thread
 from fedkd.models.inputs import VectorInputs
 from fedkd.models.serialization import read_metadata, read_weights, save_classifier
 from fedkd.models.tabular.preprocessing import TableEncoder
+from fedkd.models.tabular.regressors import REGRESSORS, fitted_values, make_regressor
 from fedkd.models.tabular.soft_labels import WeightedRows, fit_weighted_rows
 
 logger = logging.getLogger(__name__)
@@ -65,8 +66,11 @@ def _log_iteration_limit(max_iter: int) -> None:
 class SklearnModel(EstimatorModel):
     """A scikit-learn classifier for tables, such as gradient boosting or logistic regression.
 
+    In anchored rounds, a regressor of the same family corrects the student. Nearest neighbors and
+    naive Bayes have none, so they answer one round.
+
     As a student, it fits the soft labels through sample weights. It has no gradients to follow, so
-    it cannot use the loss of KNOT or LELP.
+    it cannot use the loss of KNOT or LELP, or anchored rounds.
     """
 
     input_types = ("table",)
@@ -79,6 +83,11 @@ class SklearnModel(EstimatorModel):
     params: dict[str, JsonValue] = Field(
         {}, description="Arguments of the estimator, as in { max_depth = 3 }."
     )
+
+    @property
+    def can_anchor(self) -> bool:
+        """Whether the estimator's family has a regressor that takes sample weights."""
+        return self.estimator in REGRESSORS
 
     def check_files(self) -> None:
         """Fit a toy dataset, since scikit-learn only validates its arguments in ``fit``."""
@@ -99,6 +108,27 @@ class SklearnModel(EstimatorModel):
         encoder = TableEncoder.fit(public)
         estimator = self.fit_estimator(encoder.transform(inputs), label, seed)
         return EstimatorClassifier(num_classes, encoder, estimator)
+
+    def regress(
+        self, queries: Any, private: Any, targets: Float64Array, weights: Float64Array, *, seed: int
+    ) -> Float64Array:
+        """Fit weighted least squares with the regressor of the estimator's family.
+
+        Args:
+            queries: Public rows, which also determine the preprocessing.
+            private: The client's training rows.
+            targets: One column per regression, for the queries and then the private rows, shape
+                (num_queries + num_samples, num_outputs).
+            weights: The weight of each target, of the same shape.
+            seed: Seed for the regressors.
+
+        Returns:
+            The fitted values of the queries, shape (num_queries, num_outputs).
+        """
+        encoder = TableEncoder.fit(queries)
+        features = np.vstack([encoder.transform(queries), encoder.transform(private)])
+        regressor = make_regressor(self.estimator, self.params, seed)
+        return fitted_values(regressor, features, targets, weights)[: len(queries)]
 
     def as_student(self) -> SklearnStudent:
         """Return the settings of a student with this estimator."""

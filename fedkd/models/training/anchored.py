@@ -18,7 +18,7 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn import functional
 
 from fedkd._utils.arrays import Float64Array, Int64Array, softmax
@@ -27,7 +27,7 @@ from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
-from fedkd.models.base import Classifier, ModelConfig, TrainableModel
+from fedkd.models.base import Classifier, EstimatorModel, ModelConfig, TrainableModel
 from fedkd.models.determinism import fork_rng
 from fedkd.models.head import output_layer
 from fedkd.models.inputs import ModelInputs, Subset, take_rows
@@ -41,6 +41,7 @@ PRIVATE_WEIGHT = 3.0
 PRIVATE_BATCH_FRACTION = 0.25
 NUM_STEPS = 120
 WARMUP_STEPS = 5  # The first steps of Adam move every weight, and the server sums all such errors.
+DAMPING = 1e-3  # added to the curvature of a Newton step, which vanishes for a confident student
 _OPTIMIZER_KEYS = {*TrainableModel.model_fields, "solver", "l2_strength"} - {"model"}
 
 
@@ -53,6 +54,17 @@ def has_same_architecture(teacher: ModelConfig, student: ModelConfig) -> bool:
     """
     first, second = (model.model_dump(exclude=_OPTIMIZER_KEYS) for model in (teacher, student))
     return first == second
+
+
+def _train_without_noise(module: nn.Module) -> None:
+    """Turn off dropout and batch statistics, which the anchor's probabilities do not have.
+
+    They would move every teacher away from the student in the same way, and the server sums that.
+    """
+    for child in module.modules():
+        # Neither cuDNN's backward pass nor gradient checkpointing runs in evaluation mode.
+        is_checkpointed = bool(getattr(child, "gradient_checkpointing", False))
+        child.training = isinstance(child, nn.RNNBase) or is_checkpointed
 
 
 @dataclass(frozen=True)
@@ -89,11 +101,15 @@ class AnchoredTask:
         return softmax(predict_logits(student, self._queries(inputs)), ANCHOR_TEMPERATURE)
 
     def teach_correction(
-        self, offsets: Float64Array, settings: TrainableModel, cache_dir: Path | None = None
+        self,
+        offsets: Float64Array,
+        settings: TrainableModel | EstimatorModel,
+        cache_dir: Path | None = None,
     ) -> Float64Array:
         """Train a model of another architecture, whose logits are added to the student's.
 
-        Imitating the student instead would make errors, which the server's sum would multiply.
+        Imitating the student instead would make errors, which the server's sum would multiply. An
+        estimator cannot follow gradients, so it fits one Newton step on the same objective.
 
         Args:
             offsets: The student's logits on the queries and then on the private samples, shape
@@ -104,6 +120,8 @@ class AnchoredTask:
         Returns:
             The same as :meth:`teach_from_student`.
         """
+        if isinstance(settings, EstimatorModel):
+            return self._newton_step(offsets, settings)
         is_embedded = isinstance(self.queries, Embedded)
         correction = settings.build(
             offsets.shape[1],
@@ -120,6 +138,34 @@ class AnchoredTask:
         self._fit(correction, inputs, settings, anchor, offsets)
         change = predict_logits(correction, self._queries(inputs))
         return softmax(anchor + change, ANCHOR_TEMPERATURE)
+
+    def _newton_step(self, offsets: Float64Array, settings: EstimatorModel) -> Float64Array:
+        """Regress each class's working response, as in LogitBoost (Friedman et al., 2000).
+
+        The queries have no gradient yet, so they only add the anchor's curvature.
+        """
+        num_queries = len(self.queries)
+        anchor = softmax(offsets[:num_queries], ANCHOR_TEMPERATURE)
+        own = softmax(offsets[num_queries:])
+        one_hot = np.equal.outer(self.labels, np.arange(own.shape[1]))
+        residuals = np.concatenate([np.zeros_like(anchor), one_hot - own])
+        probs = np.concatenate([anchor, own])
+        curvature = probs * (1 - probs) + DAMPING
+        weights = curvature.copy()
+        weights[num_queries:] *= PRIVATE_WEIGHT * self.share * num_queries / len(own)
+
+        is_binary = own.shape[1] == 2  # The second step is then the negative of the first.
+        columns = slice(1 if is_binary else None)
+        responses = (residuals / curvature)[:, columns]
+        step = settings.regress(
+            self.queries, self.private, responses, weights[:, columns], seed=self.seed
+        )
+        if is_binary:
+            step = np.hstack([step, -step])
+        # Added to the logits, the step would overshoot where the student is confidently wrong.
+        # Its first-order effect needs no line search, and opposite errors of clients cancel.
+        corrected = np.maximum(anchor + curvature[:num_queries] * step / ANCHOR_TEMPERATURE, 0)
+        return np.asarray(corrected / corrected.sum(axis=1, keepdims=True))
 
     def _featurize(self, model: Classifier) -> ModelInputs:
         """Return the model's inputs for the queries and then the private samples."""
@@ -203,7 +249,7 @@ class AnchoredTask:
         mixed = loss(num_private / (num_private + num_queries))
         optimizer = MinibatchLoop(model, inputs, mixed, settings, np.arange(len(inputs))).optimizer
         rng = make_rng(self.seed, "", 0, "batches")
-        model.module.train()
+        _train_without_noise(model.module)
         num_steps = settings.max_steps or NUM_STEPS
         for step in track(range(num_steps), "anchored teacher"):
             warmup = min(1, (step + 1) / WARMUP_STEPS)

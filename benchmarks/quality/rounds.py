@@ -1,0 +1,131 @@
+"""Anchored rounds where the quality suite does not run them, beside student 0 and one round.
+
+It covers LELP, public queries without statistics, boosted trees as teachers, and IID clients with a
+CNN against FedAvg. Like the suite, it resumes, and measures again when the code changes.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from fnmatch import fnmatch
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from benchmarks.evidence import Record, grid, measure_or_exit, read_results, write_results
+from benchmarks.quality.full.supervised import PooledData, average_weights
+from benchmarks.quality.settings import DATASETS, PARTITIONS
+from benchmarks.quality.synthetic import BOOSTING
+from benchmarks.suite import cases as suite
+from fedkd._utils.cache.keys import code_hash
+from fedkd._utils.runtime import use_runtime
+from fedkd.app.experiment.runner import open_engine, run_seed
+from fedkd.app.report.results import read_result
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.load import parse_scenario
+
+RESULTS = Path(__file__).parents[1] / "results" / "rounds.json"
+OUTPUT = Path("runs/suite")  # for its cached embeddings
+ROUNDS = {"rounds": {"protocol": "anchored"}, "one round": {"count": 1}}
+COLUMNS = ("student 0", "rounds", "one round", "fedavg")
+
+
+@dataclass(frozen=True)
+class Row:
+    """A case of the suite with other settings.
+
+    Attributes:
+        case: The data, clients and models.
+        tables: Tables that replace those of its scenario.
+        num_public: The number of training samples that serve as queries, in place of statistics.
+        runs: Keys of ``ROUNDS``, or "fedavg". All see the same private samples.
+    """
+
+    case: suite.Case
+    tables: suite.Tables = field(default_factory=dict)
+    num_public: int | None = None
+    runs: tuple[str, ...] = tuple(ROUNDS)
+
+    def scenario(self, run: str, seed: int, folder: Path) -> Scenario:
+        """Return the scenario of one run and seed, and write its files to ``folder``."""
+        values = self.case.tables(seed, folder) | self.tables
+        if self.num_public:
+            transfer = {"from": "train", "max_samples": self.num_public}
+            values["data"] = values["data"] | {"transfer": transfer}
+        return parse_scenario(values | {"rounds": ROUNDS.get(run, {"count": 1})})
+
+
+def _iid_images(folder: Path, seed: int) -> suite.Tables:
+    clients = {"count": suite.NUM_CLIENTS, "partition": PARTITIONS["iid"]}
+    return {"data": DATASETS["fashion_mnist"].data, "clients": clients}
+
+
+_LELP = {"method": [{"name": "lelp"}]}
+_IMAGES = suite.Case("Images", DATASETS["fashion_mnist"].model, _iid_images)
+ROWS = {
+    "lelp/tic_tac_toe": Row(suite.CASES["tic_tac_toe/skew"], _LELP, runs=("rounds",)),
+    "public/tic_tac_toe": Row(suite.CASES["tic_tac_toe/skew"], num_public=200),
+    "public/optdigits": Row(suite.CASES["optdigits/skew"], num_public=1000),
+    "public/banking77": Row(suite.CASES["banking77/minilm"], num_public=1500),
+    "boosting/tic_tac_toe": Row(suite.CASES["tic_tac_toe/skew"], {"teacher": BOOSTING}),
+    "boosting/car": Row(suite.CASES["car/skew"], {"teacher": BOOSTING}),
+    "cnn/fashion_mnist": Row(_IMAGES, num_public=1500, runs=(*ROUNDS, "fedavg")),
+}
+
+
+def measure(case: str, run: str, seed: int) -> Record:
+    """Return the test metrics of one run by column, with student 0 if it has rounds."""
+    with TemporaryDirectory() as folder:
+        scenario = ROWS[case].scenario(run, seed, Path(folder))
+        if run == "fedavg":
+            scores = average_weights(PooledData.of(scenario), run, {})["models"][run]
+            return {"models": {run: _rounded(scores)}}
+        with use_runtime(scenario.run), open_engine(scenario) as grid_for:
+            result = read_result(run_seed(scenario, seed, grid_for))
+    key, scores = next(iter(result.methods.items()))
+    models = {run: _rounded(scores)}
+    if run == "rounds":
+        models["student 0"] = _rounded(result.rounds[0]["students"][key])
+    return {"models": models, "num_rounds": result.num_rounds}
+
+
+def _rounded(scores: Record) -> Record:
+    return {name: round(scores[name], 4) for name in ("accuracy", "nll", "ece") if name in scores}
+
+
+def format_table(records: Sequence[Record]) -> Iterator[str]:
+    """Yield a header, and then the accuracy and NLL of each case and seed."""
+    rows: dict[str, Record] = {}
+    for record in records:
+        rows.setdefault(f"{record['case']}, seed {record['seed']}", {}).update(record["models"])
+    yield f"{'accuracy / NLL':30}" + "".join(f"{name:>15}" for name in COLUMNS)
+    for title, models in rows.items():
+        cells = {name: f"{m['accuracy']:.3f} / {m['nll']:.3f}" for name, m in models.items()}
+        yield f"{title:30}" + "".join(f"{cells.get(name, '–'):>15}" for name in COLUMNS)
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Measure what is missing for this version of the code, and print it."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--cases", nargs="+", default=["*"], help="patterns, such as 'public/*'")
+    parser.add_argument("--seeds", nargs="+", type=int, default=[0])
+    parser.add_argument("--save", action="store_true", help=f"replace {RESULTS.name}")
+    options = parser.parse_args(arguments)
+    cases = [case for case in ROWS if any(fnmatch(case, pattern) for pattern in options.cases)]
+    if not cases:
+        parser.error(f"No case matches --cases. The cases are: {', '.join(ROWS)}")
+    suite.data_dir()
+    keys = [k for c in cases for k in grid(case=[c], run=ROWS[c].runs, seed=options.seeds)]
+    file = OUTPUT / f"{code_hash()[:12]}-rounds.json"
+    measure_or_exit(file, keys, measure)
+    records = [r for r in read_results(file) if r["case"] in cases and r["seed"] in options.seeds]
+    print("\n".join(format_table(records)))
+    if options.save:
+        write_results(RESULTS, records)
+
+
+if __name__ == "__main__":
+    os.environ.setdefault("FEDKD_CACHE", str((OUTPUT / "cache").resolve()))
+    main()
