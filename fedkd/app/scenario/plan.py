@@ -27,7 +27,7 @@ from fedkd.models.spec import ModelSpec, TeacherSpec
 from fedkd.pipeline.settings import choose_generator_teacher
 
 CONSENSUS_METHODS = ("fedmd", "feddf", "ds-fl")
-_CANNOT_ANCHOR = "they are pretrained, or estimators without a regressor that takes sample weights"
+_CANNOT_ANCHOR = "pretrained, or an estimator without a regressor that takes sample weights"
 TablesT = TypeVar("TablesT", bound=BaseScenario)
 
 
@@ -271,7 +271,7 @@ def _reason_for_one_round(tables: ClassificationTables) -> str:
     """Return why a scenario that does not ask for rounds is better off with one, or ""."""
     teacher = tables.teacher
     if tables.run.backend != "remote" and not any(_anchoring_by_table(teacher).values()):
-        return _CANNOT_ANCHOR
+        return f"each is {_CANNOT_ANCHOR}"
     written = [f"aggregation.{key}" for key in sorted(tables.aggregation.model_fields_set)]
     if "use_as_teacher" in tables.data.transfer.model_fields_set:
         written.append("data.transfer.use_as_teacher")
@@ -298,7 +298,8 @@ def _explain_one_round_teachers(draft: _Draft[ClassificationTables]) -> None:
         return
     for key, anchors in _anchoring_by_table(tables.teacher).items():
         if not anchors:
-            draft.choices.append(Choice(f"teachers in `{key}`", "answer one round", _CANNOT_ANCHOR))
+            reason = f"the model in `{key}` is {_CANNOT_ANCHOR}"
+            draft.choices.append(Choice("some teachers", "answer one round", reason))
 
 
 def _choose_bound(draft: _Draft[ClassificationTables]) -> None:
