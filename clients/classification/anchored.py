@@ -18,7 +18,8 @@ from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import Metrics
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases.predictions import Probabilities
-from fedkd.models import Classifier, TrainableModel, parse_model
+from fedkd.models import Classifier, TrainableModel, parse_model, parse_teacher
+from fedkd.models.base import EstimatorModel
 from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.training.trainer import predict_logits
@@ -153,10 +154,12 @@ class AnchoredClient:
         state = self.state
         client = state.client
         config = client.config
+        teacher = parse_teacher(config.teacher, "teacher")
+        assert isinstance(teacher, TrainableModel | EstimatorModel), "others decline the rounds"
         probs = client.anchored_data().teach(
             self._load_student(state.index),
             self._model,
-            parse_model(config.teacher, "teacher"),
+            teacher,
             self._queries,
             share=min(1.0, (client.num_teacher_samples or 1) / total_samples),
             seed=derive_seed(config.seed, config.name, state.index, "anchored teacher"),

@@ -19,6 +19,7 @@ from fedkd.distillation.inputs import default_columns, read_inputs
 from fedkd.distillation.students import ModuleClassifier, ModuleConfig, RawInputs, parse_student
 from fedkd.errors import ArgumentError, ReleaseError
 from fedkd.models import Classifier, TrainableModel
+from fedkd.models.base import EstimatorModel
 from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.safe_load import (
@@ -26,6 +27,7 @@ from fedkd.models.safe_load import (
     load_untrusted_weights,
     read_untrusted_weights,
 )
+from fedkd.models.tabular.estimator import SklearnStudent
 from fedkd.models.training.trainer import fit, hard_label_loss, predict_proba
 from fedkd.pipeline.local_data import LocalData
 
@@ -43,7 +45,7 @@ class LocalModels:
     """
 
     student: TrainableModel
-    teacher: TrainableModel
+    teacher: TrainableModel | EstimatorModel
     queries: Any
     spec: InputSpec
     class_names: Sequence[str]
@@ -67,10 +69,14 @@ class LocalModels:
         if is_module(student):
             samples = read_inputs(samples, columns, "transfer")
         settings, queries, spec = parse_student(student, samples, columns)
-        own = settings if teacher is None else parse_student(teacher, samples, columns)[0]
-        if not own.uses_gradients:
-            message = "An anchored $key must learn by gradient descent, unlike $value."
-            raise ArgumentError(message, key="teacher", value=own.model)
+        own: TrainableModel | EstimatorModel = settings
+        if teacher is not None:
+            own = parse_student(teacher, samples, columns)[0]
+        if isinstance(own, SklearnStudent):
+            own = own.estimator
+            if not own.can_anchor:
+                message = "The $key $value has no regressor with which to correct the student."
+                raise ArgumentError(message, key="teacher", value=own.estimator)
         queries = RawInputs(queries) if is_module(student) else queries
         return cls(settings, own, queries, spec, classes)
 
@@ -109,6 +115,10 @@ class LocalModels:
     def predict_independently(self, data: LocalData, seed: int) -> Float64Array:
         """Train a teacher from scratch; return its probabilities, (num_samples, num_classes)."""
         inputs = data.training_inputs(self.teacher)
+        if isinstance(self.teacher, EstimatorModel):
+            labels, num_classes = data.training_labels, len(self.class_names)
+            fitted = self.teacher.fit(inputs, labels, num_classes, public=self.queries, seed=seed)
+            return predict_proba(fitted, self.queries)
         settings = self.teacher.for_client(len(inputs), len(self.class_names))
         teacher = self._build(settings, inputs, seed)
         loss = hard_label_loss(data.training_labels)

@@ -13,7 +13,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array, Int64Array, softmax
 from fedkd.calibration.validation import VALIDATION_FRACTION, ValidationSums, held_out_losses
 from fedkd.generators.perturbation import Perturbation, sample_weight
-from fedkd.models import Classifier, TrainableModel
+from fedkd.models.base import Classifier, EstimatorModel, ModelConfig, TrainableModel
 from fedkd.models.determinism import single_thread
 from fedkd.models.training.anchored import AnchoredTask, has_same_architecture
 from fedkd.models.training.rare_features import drop_rare_features
@@ -57,7 +57,7 @@ class LocalData:
         train, _ = self.split
         return [self.groups[row] for row in train] if self.groups else []
 
-    def training_inputs(self, model: TrainableModel) -> Any:
+    def training_inputs(self, model: ModelConfig) -> Any:
         """Return the training samples, without the features of too few people."""
         train, _ = self.split
         return self._common_features(model)[train]
@@ -91,7 +91,7 @@ class LocalData:
         self,
         student: Classifier,
         model: TrainableModel,
-        teacher: TrainableModel,
+        teacher: TrainableModel | EstimatorModel,
         queries: Any,
         *,
         share: float,
@@ -114,13 +114,13 @@ class LocalData:
         """
         private = self.training_inputs(teacher)
         task = AnchoredTask(queries, private, self.training_labels, share, seed)
-        if has_same_architecture(teacher, model):
+        if isinstance(teacher, TrainableModel) and has_same_architecture(teacher, model):
             return task.teach_from_student(student, teacher)
         parts = (queries, self.training_inputs(model))
         offsets = np.concatenate([predict_logits(student, inputs) for inputs in parts])
         return task.teach_correction(offsets, teacher, cache_dir)
 
-    def _common_features(self, model: TrainableModel) -> Any:
+    def _common_features(self, model: ModelConfig) -> Any:
         return drop_rare_features(model, self.inputs, self.min_frequency, self.groups)
 
     def _people(self, rows: Int64Array) -> Int64Array:

@@ -106,7 +106,7 @@ class ClientAudit:
         rounds = self.config.anchored
         if rounds is None or not (self.anchors and self.predicts and self.can_draw_queries):
             return False
-        teacher = parse_model(self.config.teacher, "teacher")
+        teacher = parse_teacher(self.config.teacher, "teacher")
         return has_same_architecture(teacher, parse_model(rounds.student, "student"))
 
     @property

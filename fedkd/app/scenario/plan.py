@@ -22,9 +22,11 @@ from fedkd.federation.releases import CLASS_SUMS, TOPIC_STATISTICS, WORD_ANSWERS
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.generators import GENERATORS
 from fedkd.methods import parse_methods
-from fedkd.models import is_trainable
+from fedkd.models import can_anchor
+from fedkd.models.spec import ModelSpec, TeacherSpec
 
 CONSENSUS_METHODS = ("fedmd", "feddf", "ds-fl")
+_CANNOT_ANCHOR = "pretrained, or an estimator without a regressor that takes sample weights"
 TablesT = TypeVar("TablesT", bound=BaseScenario)
 
 
@@ -265,9 +267,8 @@ def _reason_for_one_shot(tables: ClassificationTables) -> str:
 def _reason_for_one_round(tables: ClassificationTables) -> str:
     """Return why a scenario that does not ask for rounds is better off with one, or ""."""
     teacher = tables.teacher
-    models = {teacher.model, *(override.model for override in teacher.override if override.model)}
-    if tables.run.backend != "remote" and not any(map(is_trainable, models)):
-        return "no teacher learns by gradient descent"
+    if tables.run.backend != "remote" and not any(_anchoring_by_table(teacher).values()):
+        return f"each teacher is {_CANNOT_ANCHOR}"
     # A default or a cap on the weights means the same in anchored rounds.
     changed = tables.aggregation.model_dump(exclude_defaults=True, exclude={"max_client_weight"})
     written = [f"aggregation.{key}" for key in changed]
@@ -275,6 +276,25 @@ def _reason_for_one_round(tables: ClassificationTables) -> str:
     if parse_methods(tables.method)[0].combines_teachers:
         written.append("method.0")
     return f"`{written[0]}` configures independent teachers" if written else ""
+
+
+def _anchoring_by_table(teacher: TeacherSpec) -> dict[str, bool]:
+    """Return whether the model of ``[teacher]``, and of each override, can be anchored."""
+    tables = {"teacher": teacher.settings}
+    for index, override in enumerate(teacher.override):
+        tables[f"teacher.override.{index}"] = teacher.settings | override.settings
+    return {key: can_anchor(ModelSpec(**settings), key) for key, settings in tables.items()}
+
+
+def _explain_one_round_teachers(draft: _Draft[ClassificationTables]) -> None:
+    """Name the simulated teachers that cannot take part in a run's anchored rounds."""
+    tables = draft.tables
+    if not draft.is_anchored or tables.run.backend == "remote":
+        return
+    for key, anchors in _anchoring_by_table(tables.teacher).items():
+        if not anchors:
+            reason = f"the model in `{key}` is {_CANNOT_ANCHOR}"
+            draft.choices.append(Choice("some teachers", "answer one round", reason))
 
 
 def _choose_bound(draft: _Draft[ClassificationTables]) -> None:
@@ -371,6 +391,7 @@ _CLASSIFICATION_STEPS: tuple[Callable[[_Draft[ClassificationTables]], None], ...
     _check_listed_statistics,
     _choose_mechanism,
     _choose_rounds,
+    _explain_one_round_teachers,
     _choose_bound,
     _explain_teacher_schedule,
     _choose_teachers,
