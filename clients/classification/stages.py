@@ -64,7 +64,8 @@ def cached_outputs(client: Client, name: str, compute: Callable[[], GenericArray
     key = [_settings(client), client.round_dir / "teacher"]
     teacher = get_pretrained_teacher(client)
     if teacher is not None:
-        key.append(few_shot_examples(client, teacher))
+        # Simulated clients with the same teacher and examples share its outputs.
+        key = [_settings(client, "name"), few_shot_examples(client, teacher)]
         # Endpoints cache single responses instead, so that failed ones are requested again.
         if teacher.sends_texts or not (teacher.is_self_contained or client.config.code_version):
             cache = replace(cache, shares_stages=False)

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.files import read_json_or_none, write_json
+from fedkd._utils.files import list_files, read_json_or_none, write_json
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import FedkdError, PolicyError, ReleaseError
 from fedkd.federation.privacy.config import sends_only_statistics
@@ -79,6 +79,7 @@ def receive_student(
     if existing is None:
         folder.mkdir(parents=True, exist_ok=True)
         file = folder / f"{STUDENT_DIR}.part"
+        _check_size(size, model)
         _write_chunk(file, chunk, stop - len(chunk), size)
         if stop == size:
             try:
@@ -99,11 +100,16 @@ def _student_config(client: Client) -> TrainableModel:
     return parse_model(client.config.student, "student")
 
 
+def _check_size(size: int, model: TrainableModel) -> None:
+    """Refuse more weights than the approved student can have, before storing any."""
+    limit = MAX_STUDENT_BYTES
+    if model.is_fine_tuned:  # A half-precision checkpoint doubles in size when it is trained.
+        limit += 2 * sum(file.stat().st_size for file in list_files(model.files()).values())
+    if not 0 < size <= limit:
+        raise ReleaseError(f"The student's $key must be 1 to {limit} bytes.", key="size", value=size)
+
+
 def _write_chunk(file: Path, chunk: bytes, start: int, size: int) -> None:
-    if not 0 < size <= MAX_STUDENT_BYTES:
-        raise ReleaseError(
-            f"The student's $key must be 1 to {MAX_STUDENT_BYTES} bytes.", key="size", value=size
-        )
     received = file.stat().st_size if file.is_file() else 0
     if not 0 <= start <= min(received, size - len(chunk)):
         raise ReleaseError(

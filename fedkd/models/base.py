@@ -279,6 +279,16 @@ class TrainableModel(ModelConfig):
         return True
 
     @property
+    def is_fine_tuned(self) -> bool:
+        """Whether training adapts a pretrained network, which needs few passes over the data."""
+        return False
+
+    @property
+    def peak_learning_rate(self) -> float:
+        """The value of ``learning_rate``, with any default that depends on the model's files."""
+        return self.learning_rate
+
+    @property
     def step_config(self) -> StepConfig:
         """Gradient accumulation, clipping and warmup settings."""
         return StepConfig()

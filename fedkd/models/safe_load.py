@@ -18,7 +18,8 @@ from torch import Tensor
 from fedkd._utils.files import read_json_or_none
 from fedkd.errors import ModelError, ReleaseError
 from fedkd.models import classifier
-from fedkd.models.serialization import read_metadata, read_weights, write_weights
+from fedkd.models.hf.transformer import HEAD_DIRS
+from fedkd.models.serialization import WEIGHTS_FILE, read_metadata, read_weights, write_weights
 
 _LOAD_ERRORS = (SafetensorError, ValueError, TypeError, KeyError, RuntimeError, OverflowError)
 _PATH_KEY = "encoder"  # differs between machines; the fingerprint identifies the encoder
@@ -34,12 +35,25 @@ def architecture_hash(folder: Path) -> str:
     return hashlib.sha256(json.dumps(structure, sort_keys=True).encode()).hexdigest()
 
 
+def pack_weights(folder: Path) -> bytes:
+    """Return all weights of a saved classifier as the contents of one safetensors file."""
+    prefixes = _weight_prefixes(folder)
+    if len(prefixes) == 1:
+        return (folder / WEIGHTS_FILE).read_bytes()
+    return safetensors.torch.save(_read_all_weights(folder))
+
+
+def weights_hash(folder: Path) -> str:
+    """Return the SHA-256 of :func:`pack_weights`, by which requests name a student."""
+    return hashlib.sha256(pack_weights(folder)).hexdigest()
+
+
 def load_untrusted_weights(folder: Path, data: bytes, vocab_weight_names: Sequence[str]) -> None:
     """Validate received weights and write them into a locally saved classifier.
 
     Args:
         folder: Directory of the locally built classifier. Discard it after an error.
-        data: Contents of the peer's ``model.safetensors``.
+        data: The peer's result of :func:`pack_weights`.
         vocab_weight_names: Tensors whose first dimension may differ from the local one.
 
     Raises:
@@ -52,8 +66,10 @@ def load_untrusted_weights(folder: Path, data: bytes, vocab_weight_names: Sequen
         raise ReleaseError(
             message, key="weights", value=type(error).__name__, code="invalid_safetensors"
         ) from error
-    _check_weights(weights, read_weights(folder), vocab_weight_names)
-    write_weights(folder, weights)
+    _check_weights(weights, _read_all_weights(folder), vocab_weight_names)
+    for prefix in _weight_prefixes(folder):  # No path comes from the peer.
+        names = read_weights(folder / prefix)
+        write_weights(folder / prefix, {name: weights[prefix + name] for name in names})
     try:
         classifier.load_classifier(folder)
     except (ModelError, *_LOAD_ERRORS) as error:
@@ -61,6 +77,19 @@ def load_untrusted_weights(folder: Path, data: bytes, vocab_weight_names: Sequen
         raise ReleaseError(
             message, key="weights", value=type(error).__name__, code="invalid_classifier"
         ) from error
+
+
+def _weight_prefixes(folder: Path) -> list[str]:
+    """List the directories with weights: "", and the head of a fine-tuned sentence encoder."""
+    return ["", *(f"{name}/" for name in HEAD_DIRS if (folder / name / WEIGHTS_FILE).is_file())]
+
+
+def _read_all_weights(folder: Path) -> dict[str, Tensor]:
+    return {
+        prefix + name: tensor
+        for prefix in _weight_prefixes(folder)
+        for name, tensor in read_weights(folder / prefix).items()
+    }
 
 
 def _check_weights(

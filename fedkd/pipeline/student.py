@@ -128,6 +128,8 @@ class StudentSetup:
         """Return a copy with the short, fixed schedule of anchored rounds, unless one is set."""
         if self.model.changed_keys(SCHEDULE_KEYS):
             return self
+        if self.model.is_fine_tuned:  # One pass suffices, and keeps the model's own warmup.
+            return replace(self, model=self.model.model_copy(update={"epochs": 1}))
         num_steps = ROUND_STEPS if self.init_from else 2 * ROUND_STEPS
         return replace(self, model=self.model.with_steps(num_steps))
 

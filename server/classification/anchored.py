@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, fields, replace
 
 import numpy as np
 
-from fedkd._utils.files import hash_file, read_arrays, read_json, write_arrays, write_json
+from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
 from fedkd.calibration.validation import ValidationSums
 from fedkd.errors import Notice, PolicyError, QuorumError
 from fedkd.federation.privacy.secure_aggregation.fixed_point import fixed_point_scale
@@ -23,7 +23,7 @@ from fedkd.federation.protocol.fields import Scalar
 from fedkd.federation.releases.statistic import Query
 from fedkd.federation.releases.validation import StudentValidation
 from fedkd.federation.run_directory import ROUNDS_DIR, RunDirectory
-from fedkd.models.serialization import WEIGHTS_FILE
+from fedkd.models.safe_load import weights_hash
 from fedkd.pipeline.rounds import Reply, Roster, RoundStudent, Validation
 
 from ..protocol import accept_metrics, collect_chunks, discover_clients
@@ -86,7 +86,7 @@ class RoundsCollector:
     def validate(self, index: int, student: RoundStudent) -> Validation:
         """Send student ``index`` to the clients, and return the sums of those that reply."""
         folder = self.context.folder.at_round(index + 1)
-        self._student_hash = hash_file(student.folder / WEIGHTS_FILE)
+        self._student_hash = weights_hash(student.folder)
         if not folder.validation.is_file():
             sums: Validation = {}
             with self._requesting(folder, "validation"):

@@ -12,7 +12,6 @@ from pathlib import Path
 import numpy as np
 from flwr.app import RecordDict
 
-from fedkd._utils.files import hash_file
 from fedkd.calibration.decisions import DecisionRule
 from fedkd.errors import Notice, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.privacy.metric_noise import could_be_honest, scores_with_noise
@@ -23,8 +22,7 @@ from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.releases import EVALUATION
 from fedkd.federation.releases.evaluation import StudentEvaluation
 from fedkd.federation.releases.statistic import Query
-from fedkd.models.safe_load import architecture_hash
-from fedkd.models.serialization import WEIGHTS_FILE
+from fedkd.models.safe_load import architecture_hash, pack_weights, weights_hash
 
 from ..protocol import discover_clients
 from ..requests import Request, RequestDispatcher
@@ -142,7 +140,7 @@ def _collect_sums(context: RunContext, student: Path, clients: Sequence[str]) ->
     plan = context.plan
     secure = plan.privacy.secure_aggregation
     context = optional_statistic_context(context)
-    parameters = {"sha256": hash_file(student / WEIGHTS_FILE)}
+    parameters = {"sha256": weights_hash(student)}
     query = Query(len(context.manifest.class_names), (), parameters)
     sizes = dict.fromkeys(clients, MAX_TEST_SAMPLES)
     try:
@@ -172,7 +170,7 @@ def _without_impossible_sums(total: Total) -> Total | None:
 
 def iter_student_chunks(student: Path, size: int) -> Iterator[dict[str, Scalar]]:
     """Yield request fields that carry a student's weights in chunks of at most ``size`` bytes."""
-    weights = (student / WEIGHTS_FILE).read_bytes()
+    weights = pack_weights(student)
     metadata: dict[str, Scalar] = {
         "size": len(weights),
         "sha256": hashlib.sha256(weights).hexdigest(),

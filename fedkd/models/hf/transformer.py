@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import math
 import warnings
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from importlib import import_module
 from pathlib import Path
@@ -55,6 +55,11 @@ from fedkd.models.serialization import read_metadata, save_classifier
 HEAD_DIRS = POOLING_DIR, _, _ = "1_Pooling", "2_LayerNorm", "3_Dense"
 _STOCK = "sentence_transformers.sentence_transformer.modules"
 AUTO_CLASS = "AutoModelForSequenceClassification"
+# Adam's best rate is inversely proportional to a network's width (Yang et al., 2022). BERT-base is
+# fine-tuned at 5e-5 (Devlin et al., 2019), and no model faster than it is trained from scratch.
+BASE_HIDDEN_SIZE = 768
+BASE_LEARNING_RATE = 5e-5
+MAX_LEARNING_RATE = 5e-4
 
 
 class Transformer(TrainableModel):
@@ -65,11 +70,14 @@ class Transformer(TrainableModel):
 
     input_types = ("text", "pair")
     relative_cost = 2
+    is_portable = True  # if all weights of a checkpoint are fine-tuned
 
     model: Literal["transformer"] = "transformer"
     epochs: Epochs = Field(30, description="Maximum training epochs (default 4 if fine-tuning).")
-    learning_rate: LearningRate = Field(
-        5e-4, description="Learning rate of the body or LoRA (default 5e-5 for full fine-tuning)."
+    learning_rate: LearningRate | None = Field(  # type: ignore[assignment]
+        None,
+        description="Learning rate of the body or LoRA. The default is 5e-4, or for full "
+        "fine-tuning 5e-5 × 768 / the checkpoint's hidden size, if that is lower.",
     )
     head_learning_rate: PositiveFloat | None = Field(
         None, description="Separate rate of the output layer (default 5e-4 if fine-tuning)."
@@ -125,7 +133,6 @@ class Transformer(TrainableModel):
     def _fine_tuning_defaults(cls, settings: dict[str, Any]) -> dict[str, Any]:
         defaults = {"epochs": 4, "batch_size": 16, "patience": 2, "validation_fraction": 0.05}
         defaults |= {"head_learning_rate": 5e-4, "warmup_ratio": 0.1}
-        defaults["learning_rate"] = 5e-4 if settings.get("lora_rank") else 5e-5
         defaults["min_steps"] = 0 if "epochs" in settings else 100
         return defaults | settings if settings.get("name") is not None else settings
 
@@ -140,6 +147,27 @@ class Transformer(TrainableModel):
                 suggestion=str(multiple),
             )
         return self
+
+    @property
+    def is_fine_tuned(self) -> bool:
+        """Whether ``name`` is set."""
+        return self.name is not None
+
+    @property
+    def peak_learning_rate(self) -> float:
+        """The value of ``learning_rate``, or by default one that suits the checkpoint's width."""
+        if self.learning_rate is not None:
+            return self.learning_rate
+        if self.name is None or self.lora_rank:
+            return MAX_LEARNING_RATE
+        config = load_config(resolve_model_dir(self.name), self.name).get_text_config()
+        hidden_size: int = getattr(config, "hidden_size", BASE_HIDDEN_SIZE)
+        return min(MAX_LEARNING_RATE, BASE_LEARNING_RATE * BASE_HIDDEN_SIZE / hidden_size)
+
+    def changed_keys(self, keys: Iterable[str]) -> list[str]:
+        """Return those of ``keys`` that differ from the defaults, which depend on ``name``."""
+        defaults = Transformer(name=self.name)
+        return [key for key in keys if getattr(self, key) != getattr(defaults, key)]
 
     @property
     def step_config(self) -> StepConfig:

@@ -27,7 +27,7 @@ from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
-from fedkd.models.base import Classifier, ModelConfig, TrainableModel
+from fedkd.models.base import Classifier, ModelConfig, StepConfig, TrainableModel
 from fedkd.models.determinism import fork_rng
 from fedkd.models.head import output_layer
 from fedkd.models.inputs import ModelInputs, Subset, take_rows
@@ -40,8 +40,13 @@ from fedkd.models.training.trainer import LossFunction, predict_logits
 PRIVATE_WEIGHT = 3.0
 PRIVATE_BATCH_FRACTION = 0.25
 NUM_STEPS = 120
+MIN_FINE_TUNING_STEPS = 30
 WARMUP_STEPS = 5  # The first steps of Adam move every weight, and the server sums all such errors.
-_OPTIMIZER_KEYS = {*TrainableModel.model_fields, "solver", "l2_strength"} - {"model"}
+_OPTIMIZER_KEYS = {
+    *TrainableModel.model_fields,
+    *vars(StepConfig()),
+    *("solver", "l2_strength", "gradient_checkpointing", "eval_batch_size"),
+} - {"model"}
 
 
 def has_same_architecture(teacher: ModelConfig, student: ModelConfig) -> bool:
@@ -205,6 +210,8 @@ class AnchoredTask:
         rng = make_rng(self.seed, "", 0, "batches")
         model.module.train()
         num_steps = settings.max_steps or NUM_STEPS
+        if settings.is_fine_tuned and not settings.max_steps:  # one pass over the private samples
+            num_steps = max(MIN_FINE_TUNING_STEPS, math.ceil(len(self.labels) / num_private))
         for step in track(range(num_steps), "anchored teacher"):
             warmup = min(1, (step + 1) / WARMUP_STEPS)
             optimizer.scale_lr(warmup * (1 + math.cos(math.pi * step / num_steps)) / 2)

@@ -62,15 +62,16 @@ class MinibatchLoop:
         for weight in module.parameters():
             if precision and weight.requires_grad:  # small updates vanish in half precision
                 weight.data = weight.data.float()
+        learning_rate = settings.peak_learning_rate
         lr_scales = {}
         if config.head_learning_rate:
             head = output_layer(unwrap(self.classifier).module)
             if head is not None:
-                head_scale = config.head_learning_rate / settings.learning_rate
+                head_scale = config.head_learning_rate / learning_rate
                 lr_scales = dict.fromkeys(head.parameters(), head_scale)
         self.optimizer = Optimizer(
             module,
-            settings.learning_rate,
+            learning_rate,
             settings.weight_decay,
             scale_loss=precision == "float16",
             lr_scales=lr_scales,

@@ -164,7 +164,7 @@ def fit(
         has_improved = best_epoch > 0 or head_fitted
         if retry and not has_improved:
             for scale in RETRY_LR_SCALES:
-                learning_rate = settings.learning_rate * scale
+                learning_rate = settings.peak_learning_rate * scale
                 slower = settings.model_copy(update={"learning_rate": learning_rate})
                 more_losses, epoch = replace(loop, settings=slower).run(val_loss_fn, seed, progress)
                 # Each attempt continues from the best weights, so it repeats their loss first.

@@ -90,6 +90,11 @@ class BackboneModel(TrainableModel):
         """Whether the backbone is fine-tuned or its head has a hidden layer."""
         return self.fine_tune or self.hidden_size > 0
 
+    @property
+    def is_fine_tuned(self) -> bool:
+        """Whether ``fine_tune`` is set."""
+        return self.fine_tune
+
     def files(self) -> tuple[Path, ...]:
         """Return the directory of the pretrained weights."""
         return (hub.locate(self.name),)

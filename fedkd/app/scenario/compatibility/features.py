@@ -57,6 +57,13 @@ def _is_local_only(model: str) -> bool:
     return _is_estimator(model)
 
 
+def _has_local_transformer(settings: Settings) -> bool:
+    """A new transformer has the server's tokenizer, and LoRA is merged into the saved weights."""
+    is_new = not settings.get("student.name")
+    is_transformer = settings.get("student.model") == "transformer"
+    return is_transformer and (is_new or bool(settings.get("student.lora_rank")))
+
+
 def _is_estimator(model: str) -> bool:
     return not (is_trainable(model) or is_pretrained(model))
 
@@ -279,7 +286,11 @@ ADVERSARIES = Feature("simulated adversaries", tables("adversary"), MaskedPredic
 BACKDOOR = Feature("a backdoor attack", keys("adversary.*.trigger"))
 CLIENT_EVALUATION = Feature("evaluating the student on clients", keys("clients.evaluate_student"))
 LOCAL_STUDENT = Feature(
-    "a student that cannot be sent to clients", keys("student.model", where=_is_local_only)
+    "a student that cannot be sent to clients",
+    lambda settings: (
+        *keys("student.model", where=_is_local_only)(settings),
+        *keys("student.model", given=_has_local_transformer)(settings),
+    ),
 )
 ESTIMATOR_STUDENT = Feature(
     "a scikit-learn student",

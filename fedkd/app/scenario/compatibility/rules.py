@@ -115,7 +115,8 @@ _TRAINING = (
         f.LOCAL_STUDENT,
         f.CLIENT_EVALUATION,
         "clients cannot rebuild it from its weights",
-        "Use a model such as 'bow' or 'mlp', or set `clients.evaluate_student = false`.",
+        "Use a model such as 'bow', 'mlp' or a 'transformer' with a `name` and no `lora_rank`, or "
+        "set `clients.evaluate_student = false`.",
     ),
 )
 
