@@ -106,7 +106,9 @@ def _check_size(size: int, model: TrainableModel) -> None:
     if model.is_fine_tuned:  # A half-precision checkpoint doubles in size when it is trained.
         limit += 2 * sum(file.stat().st_size for file in list_files(model.files()).values())
     if not 0 < size <= limit:
-        raise ReleaseError(f"The student's $key must be 1 to {limit} bytes.", key="size", value=size)
+        raise ReleaseError(
+            f"The student's $key must be 1 to {limit} bytes.", key="size", value=size
+        )
 
 
 def _write_chunk(file: Path, chunk: bytes, start: int, size: int) -> None:

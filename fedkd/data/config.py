@@ -68,6 +68,11 @@ class TransferConfig(BaseTransferConfig):
     source: str | None = Field(
         None, description="Separate dataset whose training split supplies the transfer set."
     )
+    pool: str | None = Field(
+        None,
+        description="Dataset of public texts. In place of pseudo-texts, the transfer set takes the "
+        "`max_samples` of them that best match the clients' summed word counts.",
+    )
     num_augmented: Annotated[int, Field(ge=0, strict=True)] = Field(
         0,
         description="Maximum number of samples to derive from the public ones and add to them. "
@@ -179,7 +184,8 @@ class BaseDataConfig(BaseReaderConfig):
         if not isinstance(table, Mapping):
             return table
         transfer = table.get("transfer")
-        is_sampled = isinstance(transfer, Mapping) and transfer.get("from") in SAMPLED_ORIGINS
+        transfer = transfer if isinstance(transfer, Mapping) else {}
+        is_sampled = transfer.get("from") in SAMPLED_ORIGINS or transfer.get("pool")
         return {"source": (), **table} if is_sampled or table.get("schema") else table
 
 

@@ -32,6 +32,7 @@ logger = logging.getLogger(__name__)
 _DONE = "DONE"
 ROUNDS_DIR = "rounds"
 TEMPLATE_FILE = "template.jsonl"  # no samples, but the input type and schema of a sampled set
+POOL_FILE = "pool.jsonl"  # any public texts from which a generator selects the transfer set
 GENERATOR_FILE = "generator.bin"
 
 

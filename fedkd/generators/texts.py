@@ -33,6 +33,7 @@ from fedkd.generators.base import (
 )
 from fedkd.generators.histograms import project_counts
 from fedkd.generators.perturbation import Perturbation, SampleWeights
+from fedkd.generators.selection import rank_texts
 
 MAX_VOCABULARY = 2**15
 MAX_WORD_BYTES = 20  # in UTF-8
@@ -77,6 +78,7 @@ class TextKind(GeneratorKind):
     input_types: ClassVar[tuple[str, ...]] = ("text",)
     planned_fields: ClassVar[tuple[str, ...]] = ("vocabulary", "max_words")
     needs_vocabulary: ClassVar[bool] = True
+    ranks_texts: ClassVar[bool] = True
     class_array: ClassVar[str] = "counts"
     has_only_counts: ClassVar[bool] = True
 
@@ -245,6 +247,11 @@ class TextGenerator(Generator):
 
     kind: TextKind
     non_negative = ("frequencies", "smoothing")
+
+    def rank(self, pool: Sequence[str]) -> Int64Array:
+        """Order public texts by the word counts of all classes; see :func:`rank_texts`."""
+        totals = map(math.fsum, self.parameters["frequencies"].T.tolist())
+        return rank_texts(pool, dict(zip(self.kind.vocabulary, totals, strict=True)))
 
     @property
     def _sample_width(self) -> int:

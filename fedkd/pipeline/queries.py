@@ -27,6 +27,7 @@ class QuerySource:
         seed: The run's seed.
         featurize: For a kind that ``reads_features``, maps samples to their frozen features. By
             default, the samples are the features.
+        pool: Public texts from which the generator selects the samples, if any.
     """
 
     class_names: Sequence[str]
@@ -35,6 +36,7 @@ class QuerySource:
     num_samples: int = 0
     seed: int = 0
     featurize: Callable[[Any], AnyArray] | None = None
+    pool: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -136,7 +138,8 @@ def draw_queries(source: QuerySource, collector: StatisticsCollector) -> Queries
     samples = source.samples
     if samples is None:
         assert generator is not None, "there must be samples or a generator"
-        samples = collector.keep_samples(*generator.draw(source.num_samples, source.seed))
+        drawn, transfer_id = generator.draw(source.num_samples, source.seed, source.pool)
+        samples = collector.keep_samples(drawn, transfer_id)
         for notice in check_constant_columns(samples):
             collector.warn(notice)
     # Rows from a schema alone have no classifier. Statistics that are all noise still have one.

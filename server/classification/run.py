@@ -15,7 +15,7 @@ from fedkd.data.labels import LabelSpec
 from fedkd.data.server_config import GENERATOR_BASELINE
 from fedkd.data.types import to_inputs
 from fedkd.data.types.spec import InputSpec
-from fedkd.federation.protocol.sampling import Template, encode_generator
+from fedkd.federation.protocol.sampling import Template, encode_generator, read_pool
 from fedkd.federation.public_facts import generator_features
 from fedkd.methods import needs_bias
 from fedkd.models import parse_model
@@ -178,7 +178,9 @@ def _query_source(context: RunContext) -> QuerySource:
     if plan.sampling is None:
         return QuerySource(names, public, plan.generator, featurize=featurize)
     generator = plan.generator or Template.of(public).uniform_generator(len(names))
-    return QuerySource(names, None, generator, plan.sampling.num_samples, context.seed, featurize)
+    size = plan.sampling.num_samples
+    pool = read_pool(context.folder.public)
+    return QuerySource(names, None, generator, size, context.seed, featurize, pool)
 
 
 def _student_trainer(context: RunContext, space: LabelSpace) -> StudentTrainer:

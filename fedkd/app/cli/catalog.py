@@ -42,9 +42,8 @@ def scenarios() -> None:
         source = scenario.data.source
         server = scenario.server if isinstance(scenario, Scenario) else None
         sources = [source] if isinstance(source, str) else source
-        size = _download_size(
-            *sources, scenario.plan.data.transfer.source, server and server.source
-        )
+        transfer = scenario.plan.data.transfer
+        size = _download_size(*sources, transfer.source, transfer.pool, server and server.source)
         title = file.read_text(encoding="utf-8").partition("\n")[0].removeprefix("# ")
         line = f"{file.stem:<{width}}  {size:>8}  {title}"
         typer.echo(textwrap.fill(line, 80, subsequent_indent=" " * (width + 12)))

@@ -8,6 +8,7 @@ import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from decimal import Decimal
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -18,6 +19,7 @@ from fedkd.errors import DataError, ScenarioError, rescope_error_key
 
 if TYPE_CHECKING:
     from fedkd.app.experiment.profile import Columns, DataProfile
+    from fedkd.app.experiment.scaffold import TeacherChoice
     from fedkd.app.report.terminal.dry_run import DryRun
     from fedkd.app.scenario.config import AnyScenario
     from fedkd.data.readers.sources import ResolvedSource
@@ -62,12 +64,18 @@ def init(
     public_samples: Annotated[
         int | None, typer.Option(min=1, help="Number of your own samples to treat as public.")
     ] = None,
+    pool: Annotated[
+        str | None, typer.Option(help="Public texts, from which those like yours are selected.")
+    ] = None,
     backbone: Annotated[
         str | None, typer.Option(help="Frozen vision model, with which images need no public data.")
     ] = None,
     teacher: Annotated[
         list[str] | None,
-        typer.Option(help="Classifier or predictions file to distill without labels. Repeatable."),
+        typer.Option(
+            help="Classifier or predictions file to distill. Repeatable. With --label or --pool, "
+            "the data stays private; otherwise it is public and needs no labels."
+        ),
     ] = None,
     topics: Annotated[
         int | None, typer.Option(min=2, help="Number of topics to find, instead of classifying.")
@@ -98,16 +106,20 @@ def init(
         group=interview.to_column(group),
     )
     name = slugify(target.stem).lstrip("._-") or truncate_name("", target.stem)
-    transfer = TransferChoice(public, public_samples, backbone)
+    transfer = TransferChoice(public, public_samples, backbone, pool)
     if topics:
-        unused = (order, bins, given.domain, given.group, teacher, public, public_samples, backbone)
+        unused = (order, bins, given.domain, given.group, teacher, transfer != TransferChoice())
         _refuse_options("--topics", "--text, --label and --clients", unused)
         text = interview.choose_text(tables, given, can_ask=can_ask)
         _init_topics(scaffold_topics(name, sources, (text, label), topics, clients), target)
         return
-    if teacher:
-        others = (label, order, clients, bins, given.domain, given.group)
-        _refuse_options("--teacher", "--text", (*others, public, public_samples, backbone))
+    if teacher and not (label or pool):
+        others = (order, clients, bins, given.domain, given.group)
+        _refuse_options(
+            "--teacher",
+            "--text, unless you pass --label",
+            (*others, public, public_samples, backbone),
+        )
         text = interview.choose_text(tables, given, can_ask=can_ask)
         ignored = {column for table in tables.values() for column in table} - {text}
         _init_unlabeled(name, sources, text, teacher, target=target, unused=sorted(ignored))
@@ -131,11 +143,16 @@ def init(
         elif test is not None and len(source.files["train"]) == 1:  # as in Kaggle's competitions
             sources[index] = relative_path(source.files["train"][0], target.parent)
             left_out[source.origin("test")] = "a test file without labels"
-    if interactive and clients is None and profile.domain is None and len(sources) == 1:
+    teachers = _match_teachers(teacher or [], profile, target.parent)
+    has_open_count = clients is None and profile.domain is None and len(sources) == 1
+    if has_open_count and len(teachers) > 1:
+        clients = len(teachers)
+    elif has_open_count and interactive:
         default = default_num_clients(profile, transfer)
         clients = typer.prompt("Number of clients", default=default, type=int)
     with _drafted_schema(profile, parts, target) as (schema_file, has_violations):
-        draft = scaffold_scenario(
+        scaffold = partial(
+            scaffold_scenario,
             name,
             sources,
             profile,
@@ -145,8 +162,12 @@ def init(
             data_schema=schema_file.name if schema_file else None,
             repair_cells=has_violations,
         )
-        plan = _plan_draft(draft, target)
+        draft = scaffold(teachers=teachers)
+        unfinished = [choice.name for choice in teachers if choice.needs_editing]
+        plan = _plan_draft(scaffold() if unfinished else draft, target)
     _print_summary(data, profile, plan, left_out, positions=positions)
+    for unmatched in unfinished:
+        typer.echo(f"to do     Match the classes of {unmatched} to yours where it says TODO.")
     _write_scenario(target, draft, plan, schema_file)
 
 
@@ -155,6 +176,27 @@ def _refuse_options(option: str, allowed: str, others: Sequence[object]) -> None
         raise ScenarioError(
             f"$key cannot be combined with options other than {allowed}.", key=option
         )
+
+
+def _match_teachers(
+    names: Sequence[str], profile: DataProfile, folder: Path
+) -> list[TeacherChoice]:
+    """Load each classifier of ``--teacher``, and match its classes to those of labeled texts."""
+    from fedkd.app.experiment.scaffold import TeacherChoice
+
+    if not names:
+        return []
+    if not profile.text:
+        raise ScenarioError("$key only applies to single texts.", key="--teacher")
+    from fedkd.app.tasks.classification.unlabeled import read_class_names
+    from fedkd.models.teachers.frozen import FrozenTeacher
+
+    choices = []
+    for name in names:
+        own = read_class_names(FrozenTeacher(name=name), ["a text"])
+        path = relative_path(name, folder) if Path(name).exists() else name
+        choices.append(TeacherChoice.match(path, own, list(profile.class_counts)))
+    return choices
 
 
 def _init_topics(draft: str, target: Path) -> None:
@@ -195,7 +237,7 @@ def _init_unlabeled(
     print_text(f"texts     {text}: {num_texts:,} distinct samples, which every client will see")
     if unused:
         columns = sanitize(format_truncated(unused))
-        print_text(f"left out  {columns} (`--teacher` uses no labels or private data)")
+        print_text(f"left out  {columns} (without `--label`, `--teacher` uses no private data)")
     if plan:
         print_text(f"classes   {', '.join(plan.class_names)}")
     for index, teacher in enumerate(teachers):
@@ -349,8 +391,11 @@ def _describe_transfer(plan: DryRun) -> str:
     from fedkd.federation.privacy.description import describe_disclosure
 
     source = plan.scenario.plan.data.transfer.source
+    pool = plan.scenario.plan.data.transfer.pool
     if plan.num_disclosed:
         return describe_disclosure(plan.num_disclosed)
+    if pool:
+        return f"{plan.num_transfer:,} texts of {Path(pool).name}, selected by summed word counts"
     if source:
         return f"{plan.num_transfer:,} public samples from {Path(source).name}"
     return (

@@ -32,7 +32,8 @@ from fedkd.federation.misbehavior import Misbehavior
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.protocol.client_config import AnchoredRounds, ClientConfig
 from fedkd.federation.protocol.config import ReleaseConfig
-from fedkd.federation.run_directory import TEMPLATE_FILE, Manifest, RunDirectory
+from fedkd.federation.protocol.sampling import Template
+from fedkd.federation.run_directory import Manifest, RunDirectory
 from fedkd.models import is_pretrained
 from fedkd.models.runtime import describe_device, num_threads
 from fedkd.models.spec import ModelSpec, TeacherSpec
@@ -141,7 +142,7 @@ def write_server_files(
         inputs: Hash of each input file, or None in a deployment.
     """
     if data.is_sampled:
-        write_dataset(folder.public / TEMPLATE_FILE, data.transfer.inputs[:0])
+        Template.of(data.transfer.inputs, data.pool).write(folder.public)
     else:
         write_dataset(folder.public / "transfer.jsonl", data.transfer.inputs)
     write_dataset(folder.public / "test.jsonl", concat_inputs(split.inputs for split in tests))

@@ -143,7 +143,7 @@ def _expand_shorthands(values: Table) -> None:
     for parent, key in ((values, "data"), (_table(values, "data"), "transfer")):
         value: Any = parent.get(key)
         # A dict of splits or clients, as opposed to a table with a `source` key.
-        is_group = isinstance(value, dict) and not value.keys() & {"source", "transfer"}
+        is_group = isinstance(value, dict) and not value.keys() & {"source", "transfer", "pool"}
         if isinstance(value, list) or any(map(is_frame, value.values() if is_group else [value])):
             parent[key] = {"source": value}
 

@@ -14,10 +14,12 @@ from fedkd.app.report.parts import render_template
 from fedkd.data.bins import bin_names
 from fedkd.data.readers.cleaning import sort_class_names
 from fedkd.data.readers.tables import SUFFIXES
+from fedkd.errors import ScenarioError
 from fedkd.models.teachers.class_names import are_placeholders, match_spellings
 
 SCHEMA_FILE = "fedkd-schema.json"
 DEFAULT_NUM_CLIENTS = 4
+FINE_TUNED_STUDENT = "sentence-transformers/all-MiniLM-L6-v2"
 _MAX_PUBLIC = 2000
 _SMALL_DATASET_SIZE = 1000
 _MAX_SHOWN = 10
@@ -35,16 +37,47 @@ class TransferChoice:
         source: Real public data, as a name or a path relative to the scenario file.
         num_disclosed: Number of training samples that the user declares public.
         backbone: For images, the frozen model of teachers and student.
+        pool: Public texts to select from, as a name or a path relative to the scenario file.
     """
 
     source: str | None = None
     num_disclosed: int | None = None
     backbone: str | None = None
+    pool: str | None = None
 
     def lacks_public_data(self, profile: DataProfile) -> bool:
         """Return whether there is neither public data nor a generator for these inputs."""
         has_generator = profile.inputs.name in ("text", "table") or self.backbone
         return not (self.source or self.num_disclosed or has_generator)
+
+
+@dataclass(frozen=True)
+class TeacherChoice:
+    """A pretrained classifier that answers for a client with labeled data.
+
+    Attributes:
+        name: Its Hub ID, or its path relative to the scenario file.
+        label_map: The renaming of those classes that the data spells differently.
+        unmatched: Its other classes that the data lacks. Only the user can map them.
+        is_unnamed: Whether only the user can name its classes.
+    """
+
+    name: str
+    label_map: Mapping[str, str]
+    unmatched: tuple[str, ...]
+    is_unnamed: bool
+
+    @classmethod
+    def match(cls, name: str, own: Sequence[str], class_names: Sequence[str]) -> TeacherChoice:
+        """Match a classifier's ``own`` classes, if it names any, to those of the data."""
+        label_map = match_spellings(own, class_names)
+        unmatched = tuple(label for label in own if label_map.get(label, label) not in class_names)
+        return cls(name, label_map, unmatched, is_unnamed=not own)
+
+    @property
+    def needs_editing(self) -> bool:
+        """Whether the scenario cannot run before the user completes this teacher's classes."""
+        return self.is_unnamed or bool(self.unmatched)
 
 
 def scaffold_scenario(
@@ -57,6 +90,7 @@ def scaffold_scenario(
     transfer: TransferChoice,
     data_schema: str | None = None,
     repair_cells: bool = False,
+    teachers: Sequence[TeacherChoice] = (),
 ) -> str:
     """Return a commented TOML scenario for one dataset, or for one dataset per client.
 
@@ -69,10 +103,18 @@ def scaffold_scenario(
         transfer: Where the transfer set comes from.
         data_schema: Name of the drafted schema file beside the scenario, if there is one.
         repair_cells: Whether the data has cells that violate that schema.
+        teachers: Pretrained teachers: one for all clients, or one each. By default, they train.
+
+    Raises:
+        ScenarioError: If there are several teachers, but not as many clients.
     """
     by_source = len(sources) > 1 and not profile.domain and num_clients in (None, len(sources))
     num_clients = num_clients or default_num_clients(profile, transfer)
     num_clients = len(sources) if by_source else num_clients
+    if len(teachers) not in (0, 1, num_clients):
+        message = f"$key is given $value times, but there are {num_clients} clients."
+        hint = "Pass one teacher for all clients or one for each, or set `--clients`."
+        raise ScenarioError(message, key="--teacher", value=len(teachers), hint=hint)
     client_size = _num_private(profile, transfer) / num_clients
     is_binned_table = profile.bins is not None and profile.inputs.name == "table"
     return render_template(
@@ -92,6 +134,8 @@ def scaffold_scenario(
         num_clients=num_clients,
         linear_teacher=is_binned_table and client_size < _MIN_SIZE_FOR_BINNED_MLP,
         transfer=transfer,
+        teachers=teachers,
+        fine_tuned_student=FINE_TUNED_STUDENT,
         quote=_quote,
         comment=_comment,
     )

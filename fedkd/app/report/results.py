@@ -19,7 +19,7 @@ from fedkd._utils.files import read_json_or_none, read_jsonl, write_json
 from fedkd._utils.format_version import FORMAT_VERSION
 from fedkd.errors import DataError, Notice
 from fedkd.federation.privacy.guarantee import Guarantee, guarantees_by_client, weakest_guarantee
-from fedkd.federation.run_directory import TEMPLATE_FILE, RunDirectory, completed_seeds
+from fedkd.federation.run_directory import POOL_FILE, TEMPLATE_FILE, RunDirectory, completed_seeds
 from fedkd.metrics.checks import check_predictions
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -106,16 +106,21 @@ class SeedResult:
 
     @property
     def is_sampled(self) -> bool:
-        """Whether the transfer set was drawn from a generator, so that it has no real sample."""
+        """Whether the transfer set was drawn from a generator, or selected by one from a pool."""
         return (self.folder.public / TEMPLATE_FILE).is_file()
+
+    @property
+    def is_synthetic(self) -> bool:
+        """Whether the transfer set has no real sample."""
+        return self.is_sampled and not (self.folder.public / POOL_FILE).is_file()
 
     @cached_property
     def training_bytes(self) -> tuple[int, int]:
         """Total bytes (sent, received) by the clients, without messages that only evaluate."""
         # Every client needs a copy of the transfer set, unless it draws the samples itself.
-        transfer = self.folder.public / (
-            "template.inputs" if self.is_sampled else "transfer.inputs"
-        )
+        sampled = TEMPLATE_FILE if self.is_synthetic else POOL_FILE
+        transfer = self.folder.public / (sampled if self.is_sampled else "transfer.jsonl")
+        transfer = transfer.with_suffix(".inputs")
         transfer = transfer if transfer.is_file() else transfer.with_suffix(".jsonl")
         totals = {"up": 0, "down": transfer.stat().st_size * len(self.clients)}
         for record in self.folder.records("wire"):

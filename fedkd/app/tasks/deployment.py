@@ -36,13 +36,15 @@ class ServerSetup(ABC, Generic[ScenarioT]):
     def public_data(self) -> PublicData:
         """Return what the job delivers to the clients. Transfer and test labels stay here.
 
-        If the transfer set is sampled, the job has only its template, and no test sample either.
+        If the transfer set is sampled, the job has only its template or pool, and no test sample.
         """
         transfer = self.public.transfer.inputs
         is_sampled = self.public.is_sampled
+        if is_sampled:
+            transfer = self.public.pool or transfer[:0]
         return PublicData(
             class_names=self.public.class_names,
-            transfer=transfer[:0] if is_sampled else transfer,
+            transfer=transfer,
             test=transfer[:0] if is_sampled else self.public.test.inputs,
             num_augmented=self.public.num_augmented,
             **self._task_data(),

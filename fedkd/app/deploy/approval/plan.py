@@ -73,7 +73,7 @@ from fedkd.federation.protocol.client_config import (
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.signatures import PEERS_DIR
 from fedkd.federation.rounds import RoundsConfig
-from fedkd.federation.run_directory import TEMPLATE_FILE
+from fedkd.federation.protocol.sampling import Template
 from fedkd.models import is_pretrained, is_trainable
 from fedkd.models.base import TrainableModel
 
@@ -211,9 +211,11 @@ class JobPlan:
             with chdir(self.folder):
                 self.notes += seed.setup.write(run_dir, config, self.private, self.test)
             public = self.job.public[config.seed]
-            transfer_file = TEMPLATE_FILE if config.sampling else "transfer.jsonl"
-            for name, inputs in ((transfer_file, public.transfer), ("test.jsonl", public.test)):
-                write_dataset(run_dir / TEXTS_DIR / name, inputs)
+            if config.sampling:
+                Template.of(public.transfer, pool=public.transfer).write(run_dir / TEXTS_DIR)
+            else:
+                write_dataset(run_dir / TEXTS_DIR / "transfer.jsonl", public.transfer)
+            write_dataset(run_dir / TEXTS_DIR / "test.jsonl", public.test)
             for name, dataset in (("private", self.private), ("test", self.test)):
                 self._link_dataset(run_dir / f"{name}.jsonl", dataset)
             file = seed.teacher_dir / MECHANISM_FILE
@@ -393,12 +395,14 @@ def parse_job(job: Job, folder: Path) -> AnyScenario:
     formats = {repr((p.class_names, p.label_sets, p.pretokenized)) for p in job.public.values()}
     sets = [x for p in job.public.values() for x in (p.transfer, p.test, p.labeled) if x]
     sampling = scenario.plan.sampling
-    has_unused_samples = False
+    has_wrong_samples = False
     if sampling:
         sets += [public.transfer for public in job.public.values()]
-        has_unused_samples = any(
-            p.transfer or p.test or p.num_augmented for p in job.public.values()
+        has_pool = bool(scenario.plan.data.transfer.pool)
+        has_wrong_samples = any(
+            bool(p.transfer) != has_pool or p.test or p.num_augmented for p in job.public.values()
         )
+        has_wrong_samples |= has_pool and sets[-1].name != "text"
     label_sets = scenario.labels.override if isinstance(scenario, Scenario) else ()
     relabeled = {client for table in label_sets for client in table.clients}
     forged = any(set(public.label_sets) != relabeled for public in job.public.values())
@@ -407,7 +411,7 @@ def parse_job(job: Job, folder: Path) -> AnyScenario:
         or len(formats) > 1
         or any(InputSpec.of(inputs) != InputSpec.of(sets[0]) for inputs in sets)
         or forged
-        or has_unused_samples
+        or has_wrong_samples
         or scenario.run.input_dir
     ):
         raise DeployError("The job's data does not match its settings.", code="malformed_job")

@@ -11,7 +11,8 @@ from fedkd.federation.protocol.job import Job
 
 def check_query_source(scenario: AnyScenario, accepted: QuerySource) -> None:
     """Raise :class:`PolicyError` if the coordinator has more say in the queries than accepted."""
-    sampling = scenario.plan.sampling
+    # The coordinator can put any text in a pool, as in a transfer set of its own.
+    sampling = None if scenario.plan.data.transfer.pool else scenario.plan.sampling
     if accepted == "any" or (sampling and (accepted == "synthetic" or not sampling.statistic)):
         return
     origin = "a generator that the server chooses" if sampling else "the coordinator"
@@ -19,7 +20,8 @@ def check_query_source(scenario: AnyScenario, accepted: QuerySource) -> None:
         f"The job's queries come from {origin}, but the client's $key is $value.",
         key="approval.queries",
         value=accepted,
-        hint=f"Ask the coordinator for a job with `data.transfer.from = '{accepted}'`.",
+        hint=f"Ask the coordinator for a job with `data.transfer.from = '{accepted}'` and no "
+        "`data.transfer.pool`.",
     )
 
 

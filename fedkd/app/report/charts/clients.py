@@ -116,7 +116,7 @@ def draw_partition(result: SeedResult, labels: LabelSpace | None) -> BarChart:
     transfer = result.num_transfer
     if transfer is None:
         caption += " The size of the transfer set was not recorded."
-    elif result.is_sampled:
+    elif result.is_synthetic:
         caption += f" The transfer set has {transfer:,} synthetic samples."
     else:
         transfer -= result.num_augmented

@@ -45,7 +45,7 @@ def features_section(result: SeedResult, method: str) -> str:
     caption = (
         f"Mean change in the probabilities of {method} (seed {result.seed}) when a column is "
         f"shuffled, in percentage points, on {len(rows):,} "
-        f"{'synthetic' if result.is_sampled else 'public'} transfer samples. It shows what the "
+        f"{'synthetic' if result.is_synthetic else 'public'} transfer samples. It shows what the "
         "student relies on, not causes."
     )
     if len(importance) > MAX_BARS:

@@ -360,6 +360,7 @@ REAL_SAMPLES = Feature(
     "a transfer set of real samples", keys(_FROM, where=lambda v: v not in SAMPLED_ORIGINS)
 )
 NO_GENERATOR = Feature("inputs that have no generator", finders.missing_generator)
+POOL = Feature("a pool of public texts", keys("data.transfer.pool"))
 TRANSFER_SOURCE = Feature("a separate transfer set", keys("data.transfer.source"))
 GENERATOR_TEACHER = Feature(
     "the generator's classifier as a teacher", keys("data.transfer.use_as_teacher")

@@ -58,6 +58,7 @@ from fedkd.federation.releases.validation import StudentValidation
 from fedkd.methods import Method, needs_bias, parse_methods
 from fedkd.methods.knot import KNOT
 from fedkd.models import parse_model, parse_teachers
+from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.models.training.anchored import has_same_architecture
 from fedkd.pipeline.rounds import Roster
 from fedkd.pipeline.settings import query_range
@@ -179,6 +180,7 @@ def dry_run(scenario: Scenario) -> DryRun:
                 for name, error in resolved.refusals.items()
             ),
             *_bag_of_words_advice(scenario, num_original),
+            *(_frozen_student_advice(scenario, federation) if has_teachers else ()),
             *(_label_skew_advice(scenario, methods, federation) if has_teachers else ()),
         ),
     )
@@ -275,6 +277,21 @@ def _bag_of_words_advice(scenario: Scenario, num_transfer: int) -> Iterator[Noti
             "student's accuracy trailed its teachers by up to 0.2 with 500 samples and 0.05 with "
             "2,000. Add samples or set `student.model = 'encoder'`.",
             code="small_transfer_set",
+        )
+
+
+def _frozen_student_advice(scenario: Scenario, federation: Federation) -> Iterator[Notice]:
+    """Warn if a head on frozen embeddings is to learn from ready-made transformers."""
+    if scenario.student.model != "encoder":
+        return
+    teachers = parse_teachers(scenario.teacher, [client.name for client in federation.clients])
+    names = [teacher.name for teacher in teachers if isinstance(teacher, FrozenTeacher)]
+    has_transformers = any(not name.endswith((".onnx", ".skops")) for name in names)
+    if has_transformers or any(t.model in ("nli", "prompt", "endpoint") for t in teachers):
+        yield Notice(
+            "The student's encoder is frozen, so it can inherit little of what pretrained teachers "
+            "know. Set `student.model = 'transformer'` to fine-tune it.",
+            code="frozen_student",
         )
 
 

@@ -21,6 +21,7 @@ from fedkd.data.partition import numbered_clients
 from fedkd.data.readers.conforming import select_input_columns
 from fedkd.data.samples import Samples, format_truncated
 from fedkd.data.schema import DataSchema
+from fedkd.data.transfer import load_pool
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.table import TableRows
@@ -71,7 +72,8 @@ def build_empty_federation(scenario: Scenario, seed: int) -> Federation:
     names = numbered_clients(scenario.clients.count)
     clients = tuple(ClientDataset(name, empty, empty) for name in names)
     server, warnings = load_server_data(scenario, classes, empty, seed)
-    return Federation(classes, values, None, clients, empty, warnings, server)
+    pool, notes = load_pool(data, empty, seed, excluded={})
+    return Federation(classes, values, None, clients, empty, (*warnings, *notes), server, pool=pool)
 
 
 def _empty_inputs(scenario: Scenario, declared: DataSchema) -> Inputs:
@@ -212,6 +214,8 @@ def describe_samples(scenario: Scenario) -> str:
         return "public unlabeled samples"
     if scenario.plan.generator is None:
         return "rows drawn from the schema alone"
+    if scenario.plan.data.transfer.pool:
+        return "texts selected from a public pool by the clients' summed word counts"
     noun = scenario.plan.generator.noun
     return f"synthetic {noun} from the clients' summed statistics; no private sample is public"
 
@@ -230,7 +234,8 @@ def describe_sampling(
         if scenario.plan.has_teachers:
             blank = kind.build({name: np.zeros(s) for name, s in kind.parameter_shapes.items()})
             size = sum(len(str(field)) for field in encode_generator(blank.to_bytes()).values())
-            text = f"a generator of {format_bytes(size)} per client, and no samples"
+            samples = f"a pool of {len(data.pool):,} public texts" if data.pool else "no samples"
+            text = f"a generator of {format_bytes(size)} per client, and {samples}"
         if get_mechanism(scenario.plan.privacy).unit:
             yield "budget", Notice(kind.explain_budget(), code="budget_split")
         declining = [name for name, policy in policies.items() if not policy.generator_statistic]
