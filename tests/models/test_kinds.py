@@ -68,8 +68,8 @@ def test_registry_lists_built_in_models_and_defaults_to_bow() -> None:
         ),
         (EncoderModel(name="a", hidden_size=8), {"learning_rate": 0.005}),
         (MLP(), {"hidden_sizes": (128, 128), "learning_rate": 0.01, "epochs": 60, "patience": 6}),
-        (Transformer(), {"epochs": 30, "learning_rate": 5e-4, "batch_size": 32, "patience": 5}),
-        (Transformer(name="a"), {"epochs": 4, "learning_rate": 5e-5, "patience": 2}),
+        (Transformer(), {"epochs": 30, "batch_size": 32, "patience": 5}),
+        (Transformer(name="a"), {"epochs": 4, "batch_size": 16, "patience": 2}),
     ],
 )
 def test_default_hyperparameters_depend_on_architecture(

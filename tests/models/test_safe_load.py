@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import numpy as np
 
-from fedkd.app.scenario.compatibility import check_conflicts
+from fedkd._utils.files import write_json
 from fedkd.data.types import to_inputs
-from fedkd.errors import ScenarioError
+from fedkd.errors import ReleaseError
 from fedkd.models import classifier
 from fedkd.models.base import TrainableModel
-from fedkd.models.safe_load import architecture_hash, load_untrusted_weights
+from fedkd.models.hf.transformer import Transformer
+from fedkd.models.safe_load import architecture_hash, load_untrusted_weights, pack_weights
 from fedkd.models.serialization import WEIGHTS_FILE
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.training import trainer
 from tests.errors import raises
-from tests.system.small import small
 
 from .conftest import LABELS, make, sentences
 
@@ -26,7 +27,7 @@ def assert_weights_round_trip(model: TrainableModel, texts: list[str], folder: P
     label = np.arange(len(texts)) % len(LABELS)
     trainer.fit(source, texts, trainer.hard_label_loss(label), model, seed=1)
     source.save(folder / "source", LABELS)
-    data = (folder / "source" / WEIGHTS_FILE).read_bytes()
+    data = pack_weights(folder / "source")
     model.build(3, seed=2, public_inputs=texts, fit_inputs=texts[:9]).save(
         folder / "rebuilt", LABELS
     )
@@ -41,12 +42,20 @@ def assert_weights_round_trip(model: TrainableModel, texts: list[str], folder: P
 def test_portable_student_is_rebuilt_from_config_and_weights(
     model: TrainableModel, tmp_path: Path
 ) -> None:
-    if model.is_portable:
-        assert_weights_round_trip(model, sentences(40)[0], tmp_path)
-    else:
-        clients = {"count": 2, "evaluate_student": True}
-        with raises(ScenarioError, key="student.model", value=model.model):
-            check_conflicts(small(tmp_path, student={"model": model.model}, clients=clients))
+    assert_weights_round_trip(model, sentences(40)[0], tmp_path)
+
+
+def test_sentence_encoder_is_sent_with_its_head(tiny_bert: str, tmp_path: Path) -> None:
+    folder = shutil.copytree(tiny_bert, tmp_path / "encoder")
+    pooling = {"embedding_dimension": 32, "pooling_mode": "mean"}
+    write_json(folder / "1_Pooling/config.json", pooling)
+    assert_weights_round_trip(
+        Transformer(name=str(folder), max_steps=2), sentences(40)[0], tmp_path
+    )
+
+    backbone_only = (tmp_path / "source" / WEIGHTS_FILE).read_bytes()
+    with raises(ReleaseError, code="tensor_names"):
+        load_untrusted_weights(tmp_path / "rebuilt", backbone_only, ())
 
 
 def test_mlp_student_is_rebuilt_from_config_and_weights(tmp_path: Path) -> None:

@@ -92,9 +92,22 @@ def test_head_is_fitted_after_hints_but_not_on_a_warm_start(encoder):
     assert fitted == [True, False]
 
 
-@pytest.mark.parametrize(("lora_rank", "rate"), [(None, 5e-5), (2, 5e-4)])
-def test_first_adam_step_moves_each_part_by_its_rate(lora_rank, rate, encoder):
-    built, _ = train(encoder, **(settings := {"lora_rank": lora_rank, "max_steps": 1}))
+@pytest.mark.parametrize(("dim", "rate"), [(32, 5e-4), (128, 3e-4), (384, 1e-4), (768, 5e-5)])
+def test_default_learning_rate_falls_with_the_checkpoints_width(dim, rate, tiny_bert, tmp_path):
+    name = str(shutil.copytree(tiny_bert, tmp_path / "model"))
+    transformers.DistilBertConfig(dim=dim).save_pretrained(name)
+    assert Transformer(name=name).peak_learning_rate == pytest.approx(rate)
+    assert Transformer(name=name, learning_rate=0.1).peak_learning_rate == 0.1
+    assert Transformer(name=name, lora_rank=2).peak_learning_rate == 5e-4
+    assert Transformer(hidden_size=dim).peak_learning_rate == 5e-4
+
+
+@pytest.mark.parametrize(
+    ("changes", "rate"), [({}, 5e-4), ({"learning_rate": 5e-5}, 5e-5), ({"lora_rank": 2}, 5e-4)]
+)
+def test_first_adam_step_moves_each_part_by_its_rate(changes, rate, encoder):
+    settings = changes | {"max_steps": 1}
+    built, _ = train(encoder, **settings)
     before, model = copy_weights(built.module), Transformer(name=encoder, **settings)
     trainer.fit(built, TEXTS, LOSS, model.model_copy(update={"head_learning_rate": 0.1}), seed=0)
     moves = [

@@ -19,7 +19,7 @@ from fedkd.errors import DataError, ScenarioError, rescope_error_key
 
 if TYPE_CHECKING:
     from fedkd.app.experiment.profile import Columns, DataProfile
-    from fedkd.app.experiment.scaffold import TeacherChoice
+    from fedkd.app.experiment.scaffold import TeacherChoice, TransferChoice
     from fedkd.app.report.terminal.dry_run import DryRun
     from fedkd.app.scenario.config import AnyScenario
     from fedkd.data.readers.sources import ResolvedSource
@@ -88,7 +88,6 @@ def init(
     from fedkd.app.experiment.questions import NO_COLUMN, target_schema
     from fedkd.app.experiment.scaffold import (
         TransferChoice,
-        default_num_clients,
         scaffold_scenario,
         scaffold_topics,
     )
@@ -107,19 +106,14 @@ def init(
     )
     name = slugify(target.stem).lstrip("._-") or truncate_name("", target.stem)
     transfer = TransferChoice(public, public_samples, backbone, pool)
+    for_labels = (order, bins, given.domain, given.group, transfer != TransferChoice())
     if topics:
-        unused = (order, bins, given.domain, given.group, teacher, transfer != TransferChoice())
-        _refuse_options("--topics", "--text, --label and --clients", unused)
+        _refuse_options("--topics", "--text, --label and --clients", (*for_labels, teacher))
         text = interview.choose_text(tables, given, can_ask=can_ask)
         _init_topics(scaffold_topics(name, sources, (text, label), topics, clients), target)
         return
     if teacher and not (label or pool):
-        others = (order, clients, bins, given.domain, given.group)
-        _refuse_options(
-            "--teacher",
-            "--text, unless you pass --label",
-            (*others, public, public_samples, backbone),
-        )
+        _refuse_options("--teacher", "--text, unless you pass --label", (*for_labels, clients))
         text = interview.choose_text(tables, given, can_ask=can_ask)
         ignored = {column for table in tables.values() for column in table} - {text}
         _init_unlabeled(name, sources, text, teacher, target=target, unused=sorted(ignored))
@@ -144,12 +138,8 @@ def init(
             sources[index] = relative_path(source.files["train"][0], target.parent)
             left_out[source.origin("test")] = "a test file without labels"
     teachers = _match_teachers(teacher or [], profile, target.parent)
-    has_open_count = clients is None and profile.domain is None and len(sources) == 1
-    if has_open_count and len(teachers) > 1:
-        clients = len(teachers)
-    elif has_open_count and interactive:
-        default = default_num_clients(profile, transfer)
-        clients = typer.prompt("Number of clients", default=default, type=int)
+    if clients is None and profile.domain is None and len(sources) == 1:
+        clients = _choose_num_clients(profile, transfer, len(teachers), ask=interactive)
     with _drafted_schema(profile, parts, target) as (schema_file, has_violations):
         scaffold = partial(
             scaffold_scenario,
@@ -163,11 +153,9 @@ def init(
             repair_cells=has_violations,
         )
         draft = scaffold(teachers=teachers)
-        unfinished = [choice.name for choice in teachers if choice.needs_editing]
-        plan = _plan_draft(scaffold() if unfinished else draft, target)
-    _print_summary(data, profile, plan, left_out, positions=positions)
-    for unmatched in unfinished:
-        typer.echo(f"to do     Match the classes of {unmatched} to yours where it says TODO.")
+        # Until the user has matched a teacher's classes, only the rest can be verified.
+        plan = _plan_draft(scaffold() if any(t.needs_editing for t in teachers) else draft, target)
+    _print_summary(data, profile, plan, left_out, positions=positions, teachers=teachers)
     _write_scenario(target, draft, plan, schema_file)
 
 
@@ -176,6 +164,17 @@ def _refuse_options(option: str, allowed: str, others: Sequence[object]) -> None
         raise ScenarioError(
             f"$key cannot be combined with options other than {allowed}.", key=option
         )
+
+
+def _choose_num_clients(
+    profile: DataProfile, transfer: TransferChoice, num_teachers: int, *, ask: bool
+) -> int:
+    from fedkd.app.experiment.scaffold import default_num_clients
+
+    if num_teachers > 1:
+        return num_teachers
+    default = default_num_clients(profile, transfer)
+    return int(typer.prompt("Number of clients", default=default, type=int)) if ask else default
 
 
 def _match_teachers(
@@ -352,6 +351,7 @@ def _print_summary(
     left_out: Mapping[str, str],
     *,
     positions: Mapping[str, Decimal],
+    teachers: Sequence[TeacherChoice],
 ) -> None:
     from fedkd._utils.text import sanitize
     from fedkd.app.experiment.scaffold import describe_labels
@@ -385,6 +385,9 @@ def _print_summary(
     by = profile.domain or ("file" if by_file else "random split")
     print_text(f"clients   {len(clients)}, by {by}: {shown}")
     print_text(f"transfer  {_describe_transfer(plan)}")
+    for teacher in teachers:
+        if teacher.needs_editing:
+            print_text(f"to do     Map the classes of {teacher.name} where it says TODO.")
 
 
 def _describe_transfer(plan: DryRun) -> str:

@@ -19,8 +19,13 @@ _MODELS = ("student", "teacher", "teacher.override.*")
 _PATH_KEYS: dict[PathKind, list[str]] = {
     "file": ["plugins.*", "labels.matrix", "server.model_path"]
     + [f"{model}.path" for model in _MODELS],
-    "dataset": ["data.source", "data.source.*", "server.source"]
-    + ["data.transfer.source", "data.transfer.pool"],
+    "dataset": [
+        "data.source",
+        "data.source.*",
+        "data.transfer.source",
+        "data.transfer.pool",
+        "server.source",
+    ],
     "schema": ["data.schema"],
     "model": ["labels.encoder", "topics.encoder"]
     + [key for model in _MODELS for key in (f"{model}.name", f"topics.{model}.encoder")],

@@ -71,9 +71,9 @@ from fedkd.federation.protocol.client_config import (
     check_transfer_size,
 )
 from fedkd.federation.protocol.job import Job
+from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.protocol.signatures import PEERS_DIR
 from fedkd.federation.rounds import RoundsConfig
-from fedkd.federation.protocol.sampling import Template
 from fedkd.models import is_pretrained, is_trainable
 from fedkd.models.base import TrainableModel
 
