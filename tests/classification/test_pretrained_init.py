@@ -84,7 +84,7 @@ def test_simulated_clients_share_the_answers_of_one_teacher(folder, monkeypatch)
 
     monkeypatch.setattr(client_module, "predict_pretrained", counted)
     init("shared.toml --teacher same.skops --pool public.csv --clients 3")
-    changes = {"student": {"model": "bow"}, "data.transfer.max_samples": 60, "run.baselines": False}
+    changes = ["student={ model = 'bow' }", "data.transfer.max_samples=60", "run.baselines=false"]
     ledger = run(fedkd.load_scenario("shared.toml", changes)).records("ledger")
     assert len({entry["client"] for entry in ledger if entry["kind"] == "probabilities"}) == 3
     assert sum(len(inputs) == 60 for _, _, inputs in calls) == 1

@@ -116,6 +116,14 @@ def test_first_adam_step_moves_each_part_by_its_rate(changes, rate, encoder):
     assert [max(moves[:-2]), *moves[-2:]] == pytest.approx([rate, 0.1, 0.1], rel=0.02)
 
 
+def test_probed_head_has_no_dropout_even_after_loading(tiny_bert, tmp_path):
+    built = make(Transformer(name=tiny_bert), TEXTS)
+    built.save(tmp_path, LABELS)
+    for student in (built, load_classifier(tmp_path)):
+        assert student.module.dropout.p == 0
+        assert student.module.bert.embeddings.dropout.p == 0.1
+
+
 def test_min_steps_outlast_epochs_and_patience(encoder):
     _, history = train(encoder, lambda x, _: 0 * x.sum(), epochs=1, patience=1, min_steps=13)
     assert len(history.val_loss) == 1 + 3 and not history.warnings  # six steps per epoch

@@ -224,6 +224,7 @@ class Transformer(TrainableModel):
             with fork_rng(seed):
                 module = load(folder, self.name, config, dtype)
             vars(output_layer(module))["needs_probe"] = True  # see trainer.fit
+            disable_head_dropout(module)
         else:
             tokenizer = train_tokenizer(public_inputs, self.vocab_size, self.max_length or 128)
             config = import_transformers().BertConfig(
@@ -268,6 +269,8 @@ class Transformer(TrainableModel):
             module = PooledNetwork(folder, name, config, config.dtype, new=False)
         else:
             module = load_model(AUTO_CLASS, folder, name, config, config.dtype)
+        if not metadata.values.get("head_dropout", True):
+            disable_head_dropout(module)
         return TransformerClassifier(
             len(metadata.class_names),
             load_tokenizer(folder, name),
@@ -291,6 +294,21 @@ def prepare_module(module: Any, *, recompute: bool) -> Any:
         backbone.activation_checkpointing_enable({"use_reentrant": False})
     with explain_out_of_memory("model.name"):
         return module.eval().to(default_device())
+
+
+def disable_head_dropout(module: Any) -> None:
+    """Turn off the dropout between a pretrained body and its output layer.
+
+    A linear probe has large weights, since pretrained features differ little between texts. They
+    would amplify that dropout until the noise drowns the logits, and fine-tuning collapses.
+    """
+    for layer in _head_dropouts(module):
+        layer.p = 0.0
+
+
+def _head_dropouts(module: Any) -> list[nn.Dropout]:
+    body = set(getattr(module, "backbone", module).base_model.modules())
+    return [x for x in module.modules() if isinstance(x, nn.Dropout) and x not in body]
 
 
 def add_lora_adapters(module: Any, rank: int, seed: int) -> Any:
@@ -373,6 +391,7 @@ class TransformerClassifier:
         values: dict[str, Any] = {"max_length": self.max_tokens, "pairs": self.pairs}
         values["eval_batch_size"] = self.eval_batch_size
         values["gradient_checkpointing"] = backbone.is_activation_checkpointing
+        values["head_dropout"] = any(layer.p for layer in _head_dropouts(module))
         values["pooled"] = isinstance(module, PooledNetwork)
         save_classifier(self, folder, class_names, "transformer", dtype=self.precision, **values)
         config.id2label = dict(enumerate(class_names))
