@@ -8,8 +8,10 @@ Run ``python -m benchmarks.quality.transformer_students [--cases NAME ...] [--se
     Four clients have DistilBERT, fine-tuned on SST-2, as a ready-made teacher. It is queried on
     sentences that their word counts select from other datasets, and the student is MiniLM. The
     pool's datasets must be in ``FEDKD_DATA``, each as a folder with a ``train.csv``.
+``sst2/pool/1-epoch``
+    The same with ``student.epochs = 1``, which costs less than half as much.
 ``sst2/pseudo-texts``
-    The same without the pool.
+    The same as ``sst2/pool``, without the pool.
 """
 
 from __future__ import annotations
@@ -30,7 +32,12 @@ from fedkd.app.scenario.load import parse_scenario
 
 RESULTS = Path(__file__).parents[1] / "results" / "transformer_students.json"
 OUTPUT_DIR = Path("runs", "transformer_students").absolute()
-SEEDS = {"snips": (0, 1, 2), "sst2/pool": (0,), "sst2/pseudo-texts": (0,)}
+SEEDS = {
+    "snips": (0, 1, 2),
+    "sst2/pool": (0,),
+    "sst2/pool/1-epoch": (0,),
+    "sst2/pseudo-texts": (0,),
+}
 DISTILBERT = {
     "model": "frozen",
     "name": "distilbert/distilbert-base-uncased-finetuned-sst-2-english",
@@ -60,14 +67,15 @@ def case_tables(case: str) -> dict[str, Any]:
         data = {"source": "snips", **FEW_TEXTS["data"]}
         return FEW_TEXTS | {"data": data, "teacher": BERT_TINY, "student": BERT_TINY}
     transfer = {}
-    if case == "sst2/pool":
+    if case.startswith("sst2/pool"):
         write_pool(OUTPUT_DIR / "pool.csv")
         transfer["pool"] = str(OUTPUT_DIR / "pool.csv")
+    schedule = {"epochs": 1} if case.endswith("/1-epoch") else {}
     return {
         "data": {"source": "sst2", "max_samples": NUM_PHRASES, "transfer": transfer},
         "clients": {"count": 4, "partition": {"by": "iid"}},
         "teacher": DISTILBERT,
-        "student": {"model": "transformer", "name": MINILM["name"]},
+        "student": {"model": "transformer", "name": MINILM["name"], **schedule},
     }
 
 

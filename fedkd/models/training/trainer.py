@@ -171,7 +171,8 @@ def fit(
                 losses = losses[:best_epoch] + more_losses
                 best_epoch += epoch
     classifier.module.eval()
-    if not settings.max_steps and _is_still_improving(losses, best_epoch):
+    is_fixed = settings.max_steps or (settings.is_fine_tuned and settings.epochs == 1)
+    if not is_fixed and _is_still_improving(losses, best_epoch):
         message = "Training ended while the validation loss was still falling. Raise `epochs`."
         warnings += (Notice(message, code="still_improving"),)
     return History(tuple(losses), best_epoch, len(indices), len(val_indices), warnings, head_fitted)
