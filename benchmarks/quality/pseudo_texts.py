@@ -32,7 +32,6 @@ EPSILONS = (1, 3, 8)
 TINY_BERT = {
     "model": "transformer",
     "name": "google/bert_uncased_L-2_H-128_A-2",
-    # The defaults are for larger models.
     "learning_rate": 5e-4,
     "batch_size": 32,
     "epochs": 10,

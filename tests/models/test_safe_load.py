@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import shutil
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
+import pytest
 
+from clients.classification import student
 from fedkd._utils.files import write_json
 from fedkd.data.types import to_inputs
 from fedkd.errors import ReleaseError
@@ -56,6 +59,22 @@ def test_sentence_encoder_is_sent_with_its_head(tiny_bert: str, tmp_path: Path) 
     backbone_only = (tmp_path / "source" / WEIGHTS_FILE).read_bytes()
     with raises(ReleaseError, code="tensor_names"):
         load_untrusted_weights(tmp_path / "rebuilt", backbone_only, ())
+
+
+def test_size_limit_grows_only_with_the_approved_checkpoint(
+    tiny_bert: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(student, "MAX_STUDENT_BYTES", 100)
+    size = Path(tiny_bert, WEIGHTS_FILE).stat().st_size
+
+    def send_first_byte(model: TrainableModel, size: int) -> object:
+        fields = {"sha256": "", "size": size, "start": 0, "block": "AA=="}
+        return student.receive_student(Mock(), fields, tmp_path, model, dict)
+
+    assert send_first_byte(Transformer(name=tiny_bert), 2 * size) == {"bytes": 1}
+    for model, too_large in ((Transformer(name=tiny_bert), 3 * size), (MLP(), 101)):
+        with raises(ReleaseError, key="size"):
+            send_first_byte(model, too_large)
 
 
 def test_mlp_student_is_rebuilt_from_config_and_weights(tmp_path: Path) -> None:
