@@ -8,6 +8,7 @@ import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from decimal import Decimal
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -18,6 +19,7 @@ from fedkd.errors import DataError, ScenarioError, rescope_error_key
 
 if TYPE_CHECKING:
     from fedkd.app.experiment.profile import Columns, DataProfile
+    from fedkd.app.experiment.scaffold import TeacherChoice, TransferChoice
     from fedkd.app.report.terminal.dry_run import DryRun
     from fedkd.app.scenario.config import AnyScenario
     from fedkd.data.readers.sources import ResolvedSource
@@ -62,12 +64,18 @@ def init(
     public_samples: Annotated[
         int | None, typer.Option(min=1, help="Number of your own samples to treat as public.")
     ] = None,
+    pool: Annotated[
+        str | None, typer.Option(help="Public texts, from which those like yours are selected.")
+    ] = None,
     backbone: Annotated[
         str | None, typer.Option(help="Frozen vision model, with which images need no public data.")
     ] = None,
     teacher: Annotated[
         list[str] | None,
-        typer.Option(help="Classifier or predictions file to distill without labels. Repeatable."),
+        typer.Option(
+            help="Classifier or predictions file to distill. Repeatable. With --label or --pool, "
+            "the data stays private; otherwise it is public and needs no labels."
+        ),
     ] = None,
     topics: Annotated[
         int | None, typer.Option(min=2, help="Number of topics to find, instead of classifying.")
@@ -80,7 +88,6 @@ def init(
     from fedkd.app.experiment.questions import NO_COLUMN, target_schema
     from fedkd.app.experiment.scaffold import (
         TransferChoice,
-        default_num_clients,
         scaffold_scenario,
         scaffold_topics,
     )
@@ -98,16 +105,15 @@ def init(
         group=interview.to_column(group),
     )
     name = slugify(target.stem).lstrip("._-") or truncate_name("", target.stem)
-    transfer = TransferChoice(public, public_samples, backbone)
+    transfer = TransferChoice(public, public_samples, backbone, pool)
+    for_labels = (order, bins, given.domain, given.group, transfer != TransferChoice())
     if topics:
-        unused = (order, bins, given.domain, given.group, teacher, public, public_samples, backbone)
-        _refuse_options("--topics", "--text, --label and --clients", unused)
+        _refuse_options("--topics", "--text, --label and --clients", (*for_labels, teacher))
         text = interview.choose_text(tables, given, can_ask=can_ask)
         _init_topics(scaffold_topics(name, sources, (text, label), topics, clients), target)
         return
-    if teacher:
-        others = (label, order, clients, bins, given.domain, given.group)
-        _refuse_options("--teacher", "--text", (*others, public, public_samples, backbone))
+    if teacher and not (label or pool):
+        _refuse_options("--teacher", "--text, unless you pass --label", (*for_labels, clients))
         text = interview.choose_text(tables, given, can_ask=can_ask)
         ignored = {column for table in tables.values() for column in table} - {text}
         _init_unlabeled(name, sources, text, teacher, target=target, unused=sorted(ignored))
@@ -131,11 +137,12 @@ def init(
         elif test is not None and len(source.files["train"]) == 1:  # as in Kaggle's competitions
             sources[index] = relative_path(source.files["train"][0], target.parent)
             left_out[source.origin("test")] = "a test file without labels"
-    if interactive and clients is None and profile.domain is None and len(sources) == 1:
-        default = default_num_clients(profile, transfer)
-        clients = typer.prompt("Number of clients", default=default, type=int)
+    teachers = _match_teachers(teacher or [], profile, target.parent)
+    if clients is None and profile.domain is None and len(sources) == 1:
+        clients = _choose_num_clients(profile, transfer, len(teachers), ask=interactive)
     with _drafted_schema(profile, parts, target) as (schema_file, has_violations):
-        draft = scaffold_scenario(
+        scaffold = partial(
+            scaffold_scenario,
             name,
             sources,
             profile,
@@ -145,8 +152,10 @@ def init(
             data_schema=schema_file.name if schema_file else None,
             repair_cells=has_violations,
         )
-        plan = _plan_draft(draft, target)
-    _print_summary(data, profile, plan, left_out, positions=positions)
+        draft = scaffold(teachers=teachers)
+        # Until the user has matched a teacher's classes, only the rest can be verified.
+        plan = _plan_draft(scaffold() if any(t.needs_editing for t in teachers) else draft, target)
+    _print_summary(data, profile, plan, left_out, positions=positions, teachers=teachers)
     _write_scenario(target, draft, plan, schema_file)
 
 
@@ -155,6 +164,38 @@ def _refuse_options(option: str, allowed: str, others: Sequence[object]) -> None
         raise ScenarioError(
             f"$key cannot be combined with options other than {allowed}.", key=option
         )
+
+
+def _choose_num_clients(
+    profile: DataProfile, transfer: TransferChoice, num_teachers: int, *, ask: bool
+) -> int:
+    from fedkd.app.experiment.scaffold import default_num_clients
+
+    if num_teachers > 1:
+        return num_teachers
+    default = default_num_clients(profile, transfer)
+    return int(typer.prompt("Number of clients", default=default, type=int)) if ask else default
+
+
+def _match_teachers(
+    names: Sequence[str], profile: DataProfile, folder: Path
+) -> list[TeacherChoice]:
+    """Load each classifier of ``--teacher``, and match its classes to those of labeled texts."""
+    from fedkd.app.experiment.scaffold import TeacherChoice
+
+    if not names:
+        return []
+    if not profile.text:
+        raise ScenarioError("$key only applies to single texts.", key="--teacher")
+    from fedkd.app.tasks.classification.unlabeled import read_class_names
+    from fedkd.models.teachers.frozen import FrozenTeacher
+
+    choices = []
+    for name in names:
+        own = read_class_names(FrozenTeacher(name=name), ["a text"])
+        path = relative_path(name, folder) if Path(name).exists() else name
+        choices.append(TeacherChoice.match(path, own, list(profile.class_counts)))
+    return choices
 
 
 def _init_topics(draft: str, target: Path) -> None:
@@ -195,7 +236,7 @@ def _init_unlabeled(
     print_text(f"texts     {text}: {num_texts:,} distinct samples, which every client will see")
     if unused:
         columns = sanitize(format_truncated(unused))
-        print_text(f"left out  {columns} (`--teacher` uses no labels or private data)")
+        print_text(f"left out  {columns} (without `--label`, `--teacher` uses no private data)")
     if plan:
         print_text(f"classes   {', '.join(plan.class_names)}")
     for index, teacher in enumerate(teachers):
@@ -310,6 +351,7 @@ def _print_summary(
     left_out: Mapping[str, str],
     *,
     positions: Mapping[str, Decimal],
+    teachers: Sequence[TeacherChoice],
 ) -> None:
     from fedkd._utils.text import sanitize
     from fedkd.app.experiment.scaffold import describe_labels
@@ -343,14 +385,20 @@ def _print_summary(
     by = profile.domain or ("file" if by_file else "random split")
     print_text(f"clients   {len(clients)}, by {by}: {shown}")
     print_text(f"transfer  {_describe_transfer(plan)}")
+    for teacher in teachers:
+        if teacher.needs_editing:
+            print_text(f"to do     Map the classes of {teacher.name} where it says TODO.")
 
 
 def _describe_transfer(plan: DryRun) -> str:
     from fedkd.federation.privacy.description import describe_disclosure
 
     source = plan.scenario.plan.data.transfer.source
+    pool = plan.scenario.plan.data.transfer.pool
     if plan.num_disclosed:
         return describe_disclosure(plan.num_disclosed)
+    if pool:
+        return f"{plan.num_transfer:,} texts of {Path(pool).name}, selected by summed word counts"
     if source:
         return f"{plan.num_transfer:,} public samples from {Path(source).name}"
     return (

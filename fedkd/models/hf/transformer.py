@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import math
 import warnings
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from importlib import import_module
 from pathlib import Path
@@ -55,6 +55,11 @@ from fedkd.models.serialization import read_metadata, save_classifier
 HEAD_DIRS = POOLING_DIR, _, _ = "1_Pooling", "2_LayerNorm", "3_Dense"
 _STOCK = "sentence_transformers.sentence_transformer.modules"
 AUTO_CLASS = "AutoModelForSequenceClassification"
+# Adam's best rate is inversely proportional to a network's width (Yang et al., 2022). BERT-base is
+# fine-tuned at 5e-5 (Devlin et al., 2019), and no model faster than it is trained from scratch.
+BASE_HIDDEN_SIZE = 768
+BASE_LEARNING_RATE = 5e-5
+MAX_LEARNING_RATE = 5e-4
 
 
 class Transformer(TrainableModel):
@@ -65,11 +70,14 @@ class Transformer(TrainableModel):
 
     input_types = ("text", "pair")
     relative_cost = 2
+    is_portable = True  # if all weights of a checkpoint are fine-tuned
 
     model: Literal["transformer"] = "transformer"
     epochs: Epochs = Field(30, description="Maximum training epochs (default 4 if fine-tuning).")
-    learning_rate: LearningRate = Field(
-        5e-4, description="Learning rate of the body or LoRA (default 5e-5 for full fine-tuning)."
+    learning_rate: LearningRate | None = Field(  # type: ignore[assignment]
+        None,
+        description="Learning rate of the body or LoRA. The default is 5e-4, or for full "
+        "fine-tuning 5e-5 × 768 / the checkpoint's hidden size, if that is lower.",
     )
     head_learning_rate: PositiveFloat | None = Field(
         None, description="Separate rate of the output layer (default 5e-4 if fine-tuning)."
@@ -125,7 +133,6 @@ class Transformer(TrainableModel):
     def _fine_tuning_defaults(cls, settings: dict[str, Any]) -> dict[str, Any]:
         defaults = {"epochs": 4, "batch_size": 16, "patience": 2, "validation_fraction": 0.05}
         defaults |= {"head_learning_rate": 5e-4, "warmup_ratio": 0.1}
-        defaults["learning_rate"] = 5e-4 if settings.get("lora_rank") else 5e-5
         defaults["min_steps"] = 0 if "epochs" in settings else 100
         return defaults | settings if settings.get("name") is not None else settings
 
@@ -140,6 +147,27 @@ class Transformer(TrainableModel):
                 suggestion=str(multiple),
             )
         return self
+
+    @property
+    def is_fine_tuned(self) -> bool:
+        """Whether ``name`` is set."""
+        return self.name is not None
+
+    @property
+    def peak_learning_rate(self) -> float:
+        """The value of ``learning_rate``, or by default one that suits the checkpoint's width."""
+        if self.learning_rate is not None:
+            return self.learning_rate
+        if self.name is None or self.lora_rank:
+            return MAX_LEARNING_RATE
+        config = load_config(resolve_model_dir(self.name), self.name).get_text_config()
+        hidden_size: int = getattr(config, "hidden_size", BASE_HIDDEN_SIZE)
+        return min(MAX_LEARNING_RATE, BASE_LEARNING_RATE * BASE_HIDDEN_SIZE / hidden_size)
+
+    def changed_keys(self, keys: Iterable[str]) -> list[str]:
+        """Return those of ``keys`` that differ from the defaults, which depend on ``name``."""
+        defaults = Transformer(name=self.name)
+        return [key for key in keys if getattr(self, key) != getattr(defaults, key)]
 
     @property
     def step_config(self) -> StepConfig:
@@ -196,6 +224,7 @@ class Transformer(TrainableModel):
             with fork_rng(seed):
                 module = load(folder, self.name, config, dtype)
             vars(output_layer(module))["needs_probe"] = True  # see trainer.fit
+            disable_head_dropout(module)
         else:
             tokenizer = train_tokenizer(public_inputs, self.vocab_size, self.max_length or 128)
             config = import_transformers().BertConfig(
@@ -240,6 +269,8 @@ class Transformer(TrainableModel):
             module = PooledNetwork(folder, name, config, config.dtype, new=False)
         else:
             module = load_model(AUTO_CLASS, folder, name, config, config.dtype)
+        if not metadata.values.get("head_dropout", True):
+            disable_head_dropout(module)
         return TransformerClassifier(
             len(metadata.class_names),
             load_tokenizer(folder, name),
@@ -263,6 +294,21 @@ def prepare_module(module: Any, *, recompute: bool) -> Any:
         backbone.activation_checkpointing_enable({"use_reentrant": False})
     with explain_out_of_memory("model.name"):
         return module.eval().to(default_device())
+
+
+def disable_head_dropout(module: Any) -> None:
+    """Turn off the dropout between a pretrained body and its output layer.
+
+    A linear probe has large weights, since pretrained features differ little between texts. They
+    would amplify that dropout until the noise drowns the logits, and fine-tuning collapses.
+    """
+    for layer in _head_dropouts(module):
+        layer.p = 0.0
+
+
+def _head_dropouts(module: Any) -> list[nn.Dropout]:
+    body = set(getattr(module, "backbone", module).base_model.modules())
+    return [x for x in module.modules() if isinstance(x, nn.Dropout) and x not in body]
 
 
 def add_lora_adapters(module: Any, rank: int, seed: int) -> Any:
@@ -345,6 +391,7 @@ class TransformerClassifier:
         values: dict[str, Any] = {"max_length": self.max_tokens, "pairs": self.pairs}
         values["eval_batch_size"] = self.eval_batch_size
         values["gradient_checkpointing"] = backbone.is_activation_checkpointing
+        values["head_dropout"] = any(layer.p for layer in _head_dropouts(module))
         values["pooled"] = isinstance(module, PooledNetwork)
         save_classifier(self, folder, class_names, "transformer", dtype=self.precision, **values)
         config.id2label = dict(enumerate(class_names))

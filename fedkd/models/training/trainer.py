@@ -164,14 +164,15 @@ def fit(
         has_improved = best_epoch > 0 or head_fitted
         if retry and not has_improved:
             for scale in RETRY_LR_SCALES:
-                learning_rate = settings.learning_rate * scale
+                learning_rate = settings.peak_learning_rate * scale
                 slower = settings.model_copy(update={"learning_rate": learning_rate})
                 more_losses, epoch = replace(loop, settings=slower).run(val_loss_fn, seed, progress)
                 # Each attempt continues from the best weights, so it repeats their loss first.
                 losses = losses[:best_epoch] + more_losses
                 best_epoch += epoch
     classifier.module.eval()
-    if not settings.max_steps and _is_still_improving(losses, best_epoch):
+    is_fixed = settings.max_steps or (settings.is_fine_tuned and settings.epochs == 1)
+    if not is_fixed and _is_still_improving(losses, best_epoch):
         message = "Training ended while the validation loss was still falling. Raise `epochs`."
         warnings += (Notice(message, code="still_improving"),)
     return History(tuple(losses), best_epoch, len(indices), len(val_indices), warnings, head_fitted)
