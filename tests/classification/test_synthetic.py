@@ -17,8 +17,8 @@ from fedkd.app.experiment.results import run_warnings
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.results import read_result
 from fedkd.app.scenario.load import dump_scenario, load_scenario
+from fedkd.app.scenario.plan import resolve_plan
 from fedkd.app.tasks.classification.schema import schema_warnings
-from fedkd.app.tasks.classification.synthetic import uses_generator_teacher
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.calibration import Calibration
 from fedkd.data.types.table import TableRows
@@ -214,14 +214,15 @@ def test_generator_can_leave_the_teachers_of_a_finished_run(finished):
     [
         (hospitals, {}, True),
         (hospitals, {"aggregation.robust": "median"}, False),
-        (hospitals, {"privacy.secure_aggregation": True}, False),
+        (hospitals, {"privacy.secure_aggregation": True}, True),
         (hospitals, {"data.transfer.from": "schema"}, False),
         (shops, {}, False),
         (shops, {"data.transfer.use_as_teacher": True}, True),
     ],
 )
 def test_generator_joins_the_teachers_of_tables_by_default(tmp_path, make, changes, expected):
-    assert uses_generator_teacher(make(tmp_path, **changes)) == expected
+    plan = resolve_plan(make(tmp_path, **changes))
+    assert bool(plan.data.transfer.use_as_teacher) == expected
 
 
 def test_run_says_when_teachers_add_nothing(tmp_path):

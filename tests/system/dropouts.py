@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from clients.faults import ClientCrashError
-
 from clients.app import app as client_app
+from clients.simulation.faults import ClientCrashError
 
 
 class DropoutClients:

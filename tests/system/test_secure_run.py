@@ -269,7 +269,7 @@ def test_secure_aggregation_defeats_per_client_inference_attacks(secure, plain):
             {"method": [{"name": "cross-entropy", "normalize_weights": False}]},
             "method.0.normalize_weights",
         ),
-        ({"method": [METHODS[0], {"name": "knot", "objective": "mixture"}]}, "method.1.weights"),
+        ({"method": [METHODS[0], {"name": "knot", "objective": "mixture"}]}, "method.0.weights"),
         ({"privacy": SECURE | {"max_colluding": 0.9}}, "privacy.max_colluding"),
         ({"privacy": SECURE | {"min_clients": 11}}, "privacy.min_clients"),
         ({"clients": {"count": 2}}, "clients.count"),

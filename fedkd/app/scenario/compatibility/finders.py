@@ -204,7 +204,8 @@ def mixed_weighting(settings: Settings) -> Iterator[Use]:
     """Find the settings for which the methods would need differently weighted sums."""
     for index, method in enumerate(settings.methods):
         if method.weights != settings.methods[0].weights:
-            yield Use(f"method.{index}.weights", method.weights)
+            written = index if "weights" in method.model_fields_set else 0
+            yield Use(f"method.{written}.weights", settings.methods[written].weights)
     configs = [settings.aggregation.for_method(m.aggregation) for m in settings.methods]
     values: dict[str, set[Any]] = {
         "instance_weights": {config.instance_weights for config in configs},
