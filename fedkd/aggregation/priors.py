@@ -62,10 +62,10 @@ def fit_ensemble(
     predictions = replace(predictions, client_sizes=sizes)
     strength = 0.0 if prior_correction == "none" else prior_strength
     unweighted = predictions  # Instance weights also rescale the teachers' classes.
-    is_counted = np.zeros((predictions.num_teachers, 1), bool)
+    is_counted: BoolArray = np.zeros((predictions.num_teachers, 1), bool)
     if instance_weights == "open-set" and predictions.odds is not None:
         predictions = fit_instance_weights(predictions)
-        is_counted = reported_priors(predictions).any(axis=1, keepdims=True)
+        is_counted = np.asarray(reported_priors(predictions).any(axis=1, keepdims=True))
     # Teachers that are scaled to their class counts add up to the pooled posterior as they are.
     if not strength or (strength == "tuned" and is_counted.all()):
         return predictions
@@ -77,6 +77,7 @@ def fit_ensemble(
     factors = prior_correction_factors(priors, strength, predictions.num_samples)
     if is_counted.any():
         predictions = _correct_pooled_prior(predictions, is_counted, strength)
+        assert predictions.class_scales is not None
         factors = np.where(is_counted, predictions.class_scales, factors)
     return replace(predictions, prior_factors=factors, prior_strength=strength)
 

@@ -19,8 +19,8 @@ from fedkd.flower.replies import Reply as TeacherReply
 from fedkd.flower.replies import check_count, check_task, logger, read_array
 from fedkd.generators.perturbation import COUNT_NOISE
 from fedkd.methods import Method
-from fedkd.models.safe_load import architecture_hash
-from fedkd.models.serialization import METADATA_FILE, WEIGHTS_FILE
+from fedkd.models.safe_load import architecture_hash, pack_weights
+from fedkd.models.serialization import METADATA_FILE
 from fedkd.pipeline.queries import Queries
 from fedkd.pipeline.rounds import (
     Anchoring,
@@ -259,4 +259,4 @@ def _student_record(student: RoundStudent) -> ConfigRecord:
     """Return a student's safetensors file, and the hash of its architecture if it is built in."""
     folder = student.folder
     structure = architecture_hash(folder) if (folder / METADATA_FILE).is_file() else ""
-    return ConfigRecord({"weights": (folder / WEIGHTS_FILE).read_bytes(), "structure": structure})
+    return ConfigRecord({"weights": pack_weights(folder), "structure": structure})

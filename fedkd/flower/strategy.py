@@ -159,6 +159,18 @@ class DistillationStrategy(Strategy):
         with warnings.catch_warnings(action="ignore"):
             self._distill(teachers=[uniform], **trial)
 
+    def _reset(self, timeout: float, max_rounds: int) -> None:
+        """Forget the state of any earlier run."""
+        self.distilled: DistillResult | None = None
+        self._timeout = timeout
+        self._max_rounds = max_rounds
+        self._grid: Grid | None = None
+        self._config = ConfigRecord()
+        self._node_ids: list[int] = []
+        self._queries: Queries | None = None  # drawn from the nodes' statistics
+        self._has_teachers = True
+        self._is_finished = False  # Anchored rounds leave nothing for Flower's later rounds.
+
     def start(  # noqa: PLR0917 (Flower's signature)
         self,
         grid: Grid,
@@ -297,18 +309,6 @@ class DistillationStrategy(Strategy):
     def summary(self) -> None:
         """Log the size of the transfer set."""
         logger.info("\t└──> Transfer set: %d samples, %d classes", *self._shape)
-
-    def _reset(self, timeout: float, max_rounds: int) -> None:
-        """Forget the state of any earlier run."""
-        self.distilled: DistillResult | None = None
-        self._timeout = timeout
-        self._max_rounds = max_rounds
-        self._grid: Grid | None = None
-        self._config = ConfigRecord()
-        self._node_ids: list[int] = []
-        self._queries: Queries | None = None  # drawn from the nodes' statistics
-        self._has_teachers = True
-        self._is_finished = False  # Anchored rounds leave nothing for Flower's later rounds.
 
     def _plan_synthetic(self, source: GeneratorKind | Generator, size: int | None) -> list[str]:
         """Use a fitted generator, or placeholders until there is one. Return the input columns."""
