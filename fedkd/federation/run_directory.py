@@ -170,6 +170,11 @@ class RunDirectory:
         return self.root / "soft_labels.npy"
 
     @property
+    def kept_student(self) -> Path:
+        """Directory of the best student of the rounds, if ``fedkd redistill`` continues it."""
+        return self.root / "kept_student"
+
+    @property
     def origin(self) -> Path:
         """File with the source run and the excluded clients, written by ``fedkd redistill``."""
         return self.root / "origin.json"

@@ -71,6 +71,8 @@ class ClassificationServer:
             with context.folder.stage("server model"):
                 self.teacher = ServerTeacher(plan.server, plan.release, evaluated)
             self.trainer = self.teacher.configure_trainer(trainer)
+        if context.folder.kept_student.is_dir():
+            self.trainer = replace(self.trainer, init_from=context.folder.kept_student)
 
     def run_round(self, sample: ClientSample, history: Sequence[RoundOutcome]) -> RoundOutcome:
         """Run the pipeline on one round's samples, warm-starting from the previous round."""

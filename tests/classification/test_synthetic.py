@@ -20,6 +20,7 @@ from fedkd.app.scenario.load import dump_scenario, load_scenario
 from fedkd.app.tasks.classification.schema import schema_warnings
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.calibration import Calibration
+from fedkd.calibration.validation import VALIDATION_FRACTION
 from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError, PolicyError, ReleaseError, ScenarioError
 from fedkd.federation.protocol.sampling import encode_generator
@@ -70,7 +71,7 @@ def test_all_rows_stay_private_and_the_student_learns(finished):
     _, result = finished
     assert sum(result.train_sizes.values()) == 600
     assert len(result.folder.public_inputs("transfer")) == SIZE
-    assert releases(result) == {"table_statistics", "probabilities"}
+    assert releases(result) == {"table_statistics", "probabilities", "validation"}
     assert min(accuracy(result), result.baselines[GENERATOR]["accuracy"]) > 0.83
     assert {"centralized", "centralized-linear"} <= set(result.baselines)
     assert "student-transfer-labels" not in result.baselines
@@ -82,7 +83,8 @@ def test_saved_statistics_describe_the_private_data(finished):
     generator = load_generator(result.folder.generator.read_bytes())
     counts = np.sum([client["label_counts"] for client in result.clients.values()], axis=0)
     assert isinstance(generator, TableGenerator)
-    assert generator.class_counts == pytest.approx(counts, abs=10)  # four times the noise
+    expected = (1 - VALIDATION_FRACTION) * counts
+    assert generator.class_counts == pytest.approx(expected, abs=10)  # four times the noise
     assert read_arrays(result.folder.statistic("table_statistics"))["_stddev"] == 0
 
 
@@ -113,10 +115,11 @@ def test_check_names_each_release_of_a_student_once(tmp_path):
     assert targets.count("subclasses") == 1
 
 
-def test_check_forecasts_the_download(finished):
-    scenario, result = finished
+def test_check_forecasts_the_download_of_the_generator(tmp_path):
+    quick = {"teacher.epochs": 1, "student.epochs": 1, "run.baselines": False}
+    scenario = hospitals(tmp_path, **quick, **{"rounds.protocol": "one-shot"})
     forecast = notices(make_plan(scenario))["download"].details["bytes"]
-    assert result.training_bytes[1] / 3 == pytest.approx(forecast, abs=3000)
+    assert run(scenario).training_bytes[1] / 3 == pytest.approx(forecast, abs=3000)
 
 
 def test_redistilling_needs_no_client_and_keeps_the_transfer_set(finished):
@@ -130,15 +133,15 @@ def test_interrupted_run_resumes_without_asking_for_statistics_again(finished, t
     scenario = hospitals(tmp_path)
 
     def interrupt(direction, message, data):
-        if message.metadata.message_type == "train.teacher":
+        if message.metadata.message_type == "train.anchored":
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
         run(scenario, on_message=interrupt)
     (scenario.folder(0) / "public/generator.bin").unlink()
     resumed = run(scenario)
-    asked = [r for r in resumed.folder.records("wire") if r.get("kind") == "query.statistic"]
-    assert len(asked) == 2 * 3
+    sent = [e for e in resumed.folder.records("ledger") if e["kind"] == "table_statistics"]
+    assert len(sent) == 3
     assert resumed.hashes == result.hashes
 
 
@@ -183,9 +186,9 @@ def test_a_size_alone_makes_no_private_sample_public(tmp_path):
             build(tmp_path, **sized, **{"data.source": "x", "data.input_type": input_type})
 
 
-def test_rows_from_the_schema_need_nothing_but_predictions(tmp_path):
+def test_rows_from_the_schema_need_no_statistics(tmp_path):
     result = run(hospitals(tmp_path, **{"data.transfer.from": "schema"}))
-    assert releases(result) == {"probabilities"}
+    assert releases(result) == {"probabilities", "validation"}
     stored = tmp_path.rglob("teacher_predictions/*/*.npy")
     assert {file.name for file in stored} == {"probs.npy"}
     assert accuracy(result) > 0.8
@@ -200,7 +203,7 @@ def test_one_message_is_enough_without_teachers(tmp_path):
 
 def test_run_says_when_teachers_add_nothing(tmp_path):
     flipped = {"adversary": [{"kind": "flip", "clients": [0, 1, 2]}], "run.baselines": False}
-    result = run(hospitals(tmp_path, **flipped))
+    result = run(hospitals(tmp_path, **flipped, **{"rounds.protocol": "one-shot"}))
     assert any("statistics_only" in warning for warning in result.warnings)
     assert set(run_warnings([result.folder])) >= set(result.warnings)  # `fedkd run` prints them
 
@@ -217,8 +220,8 @@ def test_client_that_declines_statistics_still_predicts(tmp_path):
     scenario = hospitals(tmp_path, **declines)
     assert notices(make_plan(scenario))["statistics_declined"].details["clients"] == ["client-0"]
     result = run(scenario)
-    assert releases(result, "client-0") == {"probabilities"}
-    assert releases(result, "client-1") == {"table_statistics", "probabilities"}
+    assert releases(result, "client-0") == {"probabilities", "validation"}
+    assert releases(result, "client-1") == {"table_statistics", "probabilities", "validation"}
     with raises(PolicyError, key="privacy.override.0.allow_exact_statistics"):
         make_plan(hospitals(tmp_path, **declines, **{"privacy.secure_aggregation": True}))
     with raises(PolicyError, code="no_statistics"):

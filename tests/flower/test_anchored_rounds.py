@@ -144,13 +144,13 @@ def test_flowers_later_rounds_are_idle():
 
 def test_one_round_has_independent_teachers_and_validation():
     result = run(NODES, num_rounds=1)
-    assert result.steps() == ["query.statistics", "train", "validate", "validate"]
+    assert result.steps() == ["query.statistics", "train", ("validate", 0), ("validate", 1)]
     assert not result.strategy.failures
 
 
 def test_too_little_validation_data_keeps_student_0():
     nodes = [replace(n, inputs=n.inputs[:40], labels=n.labels[:40]) for n in NODES]
-    assert run(nodes).steps() == ["query.statistics", "validate"]
+    assert run(nodes).steps() == ["query.statistics", ("validate", 0)]
 
 
 @pytest.mark.slow
@@ -263,7 +263,8 @@ def test_student_0_is_kept_if_all_nodes_stop_replying():
 
 
 @pytest.mark.parametrize(
-    ("options", "count"), [({}, 0), ({"bounded": True}, 3), ({"robust": "median"}, 3)]
+    ("options", "count"),
+    [({}, 0), ({"bounded": True}, 3), ({"robust": "median", "max_client_weight": 0.5}, 3)],
 )
 def test_strict_bound_applies_on_request_or_with_a_robust_rule(options, count, monkeypatch):
     def bound(anchor, change, share):

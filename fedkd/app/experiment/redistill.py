@@ -27,6 +27,8 @@ from fedkd.errors import Notice, ScenarioError
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.federation.run_directory import RunDirectory, completed_seeds, lock_run_directory
 from fedkd.methods import parse_methods
+from fedkd.models import parse_model
+from fedkd.models.training.anchored import has_same_architecture
 
 _SERVER_SIDE = re.compile(
     r"(name|seeds|plugins|student|method|aggregation|topics\.student"
@@ -83,6 +85,8 @@ def redistill_run(
             try:
                 _copy_releases(source, folder, excluded)
                 _copy_soft_labels(source, folder, needs_teachers=needs_teachers)
+                if folder.soft_labels.is_file() and _has_same_student(original, scenario):
+                    _copy_kept_student(source, folder, original)
                 write_scenario(folder, scenario)
                 no_clients = InlineGrid(None, 0, {})
                 import_app_module("server.run").run_seed(no_clients, scenario.plan, seed, folder)
@@ -111,6 +115,23 @@ def _changes_aggregation(old: AnyScenario, new: AnyScenario) -> bool:
     methods = parse_methods(new.method)
     needs_more = any(m.combines_teachers or m.requirements.follow_ups for m in methods)
     return needs_more or new.aggregation != old.aggregation
+
+
+def _has_same_student(old: AnyScenario, new: AnyScenario) -> bool:
+    """Return whether the new students can start from the best student of the old rounds."""
+    if not (isinstance(old, Scenario) and isinstance(new, Scenario)):
+        return False
+    return has_same_architecture(*(parse_model(s.student, "student") for s in (old, new)))
+
+
+def _copy_kept_student(source: RunDirectory, folder: RunDirectory, scenario: AnyScenario) -> None:
+    """Copy the student that the final students of ``source`` started from, if there is one."""
+    start = source.kept_student  # if that run was redistilled itself
+    for record in read_result(source).rounds:
+        if record["kept"]:
+            start = source.at_round(record["round"]).student(parse_methods(scenario.method)[0].key)
+    if start.is_dir():
+        shutil.copytree(start, folder.kept_student)
 
 
 def _check_rounds(source: RunDirectory, *, needs_teachers: bool) -> None:
