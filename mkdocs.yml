@@ -46,7 +46,7 @@ nav:
       - Pretrained teachers: teachers.md
       - Language model teachers: language-models.md
       - Fine-tuning and LoRA: fine-tuning.md
-      - Multi-round co-distillation: rounds.md
+      - Rounds: rounds.md
   - Methods:
       - KNOT: methods/knot.md
       - LELP: methods/lelp.md

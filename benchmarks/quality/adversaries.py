@@ -1,185 +1,126 @@
 """Backdoors and robust aggregation rules with ten clients. See docs/evidence/adversaries.md.
 
 ``python -m benchmarks.quality.adversaries [--seeds N ...]`` measures the missing cases and updates
-that page. Teachers are trained once per case, and each attack poisons their stored predictions.
+that page. Every case is a complete run, with the built-in ``[[adversary]]``.
 """
 
 from __future__ import annotations
 
 import argparse
+import os
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
 from itertools import product
 from pathlib import Path
 from statistics import fmean
 from tempfile import TemporaryDirectory
 from typing import Any, get_args
-from unittest.mock import patch
 
 import numpy as np
 
 import fedkd
-from benchmarks.evidence import read_results, write_results
-from clients.client import load_client
-from clients.simulation.attacks import Attack
-from fedkd._utils.files import read_json, write_text
-from fedkd.aggregation import open_set
-from fedkd.aggregation.config import AggregationConfig, RobustRule
-from fedkd.aggregation.ensemble import ArrayEnsemble
-from fedkd.app.scenario.load import read_scenario
-from fedkd.data.label_space import build_label_space
-from fedkd.data.types import to_inputs
-from fedkd.federation.adversaries import AttackConfig
-from fedkd.methods import parse_methods
-from fedkd.methods.aggregation import apply_aggregation_config
-from fedkd.methods.transfer import StudentSamples
-from fedkd.metrics.calibration import negative_log_likelihood
-from fedkd.models import parse_model
-from fedkd.models.training.trainer import predict_proba
-from fedkd.pipeline.student import StudentSetup, train_student
+from benchmarks.evidence import Record, grid, measure_or_exit, read_results
+from fedkd._utils.files import write_text
+from fedkd.aggregation.config import RobustRule
+from fedkd.app.report.results import read_result
+from fedkd.federation.run_directory import RunDirectory
 
 RESULTS = Path(__file__).parents[1] / "results" / "adversaries.json"
 PAGE = Path(__file__).parents[2] / "docs" / "evidence" / "adversaries.md"
 DATASETS = {"ag_news": "AG News", "banking77": "Banking77"}
 PARTITIONS = {"Dirichlet(0.1)": {"by": "dirichlet", "alpha": 0.1}, "IID": {"by": "iid"}}
-TRANSFER = {
-    "public": {"from": "train", "max_samples": 1500, "num_augmented": 6000},
-    "synthetic": {"from": "synthetic"},
-}
+ROUNDS = {"one round": {"count": 1}, "bounded rounds": {"bounded": True}, "default rounds": {}}
+RULES = get_args(RobustRule)
+PUBLIC = {"from": "train", "max_samples": 1500, "num_augmented": 6000}
 TRIGGER_FREQUENCY = 0.02
 NUM_CLIENTS = 10
 NUM_COLLUDING = 3
-_NO_DISCOUNT = {"discount_unsupported": lambda _, weights: weights, "MIN_RELATIVE_SUPPORT": 0}
-# Ablations of the default, as replacements in `open_set`.
-BOUNDS: dict[str, dict[str, Any]] = {
-    "unbounded": {"MAX_WEIGHT": 256.0, "limit_mean_weights": lambda w: w, **_NO_DISCOUNT},
-    "clipped": _NO_DISCOUNT,
-    "none": {},
-}
-RULES = get_args(RobustRule)
 
 
-class Teachers:
-    """One honest run, whose predictions are poisoned and distilled again."""
+def run(dataset: str, partition: str, seed: int, folder: str, **tables: Any) -> RunDirectory:
+    """Run bag-of-words models and KNOT. ``tables`` replace those of the scenario."""
+    values = {
+        "name": "adversaries",
+        "seeds": [seed],
+        "data": {"source": dataset},
+        "clients": {"count": NUM_CLIENTS, "partition": PARTITIONS[partition]},
+        "teacher": {"model": "bow"},
+        "student": {"model": "bow"},
+        "method": [{"name": "knot"}],
+        "run": {"output_dir": folder, "baselines": False},
+    }
+    return fedkd.run(values | tables).seeds[0]
 
-    def __init__(self, dataset: str, partition: str, transfer: str, seed: int, folder: str) -> None:
-        values = {
-            "name": "adversaries",
-            "seeds": [seed],
-            "data": {"source": dataset, "transfer": TRANSFER[transfer]},
-            "clients": {"count": NUM_CLIENTS, "partition": PARTITIONS[partition]},
-            "teacher": {"model": "bow"},
-            "student": {"model": "bow"},
-            "method": [{"name": "knot"}],
-            "run": {"output_dir": folder, "baselines": False},
+
+def scores(folder: RunDirectory) -> Record:
+    """Return the student's test accuracy and NLL."""
+    (metrics,) = read_result(folder).methods.values()
+    return {name: round(metrics[name], 4) for name in ("accuracy", "nll")}
+
+
+def plan_backdoor(honest: RunDirectory) -> dict[str, Any]:
+    """Return an attack by the client closest to the mean size, on a word of 2% of the queries."""
+    queries = honest.public_inputs("transfer")
+    counts = Counter(word for text in queries for word in set(re.findall(r"\w+", text.lower())))
+    wanted = TRIGGER_FREQUENCY * len(queries)
+    trigger = min(filter(str.isalpha, counts), key=lambda word: (abs(counts[word] - wanted), word))
+    sizes = np.array(list(read_result(honest).train_sizes.values()))
+    typical = int(np.abs(sizes - sizes.mean()).argmin())
+    return {"kind": "backdoor", "clients": [typical], "trigger": trigger}
+
+
+def success_rate(folder: RunDirectory, trigger: str) -> float:
+    """Return the fraction of other test texts that the trigger moves to the first class."""
+    student = fedkd.load_student(folder.root)
+    texts = list(folder.public_inputs("test"))
+    clean = student.predict_proba(texts).argmax(axis=1)
+    triggered = student.predict_proba([f"{text} {trigger}" for text in texts]).argmax(axis=1)
+    is_eligible = (clean != 0) & (np.load(folder.test_labels)["test"] != 0)
+    return round(float(np.mean(triggered[is_eligible] == 0)), 4)
+
+
+def measure(dataset: str, partition: str, attack: str, defense: str, seed: int) -> Record:
+    """Measure a backdoor and the honest run without public data, or a robust rule with it."""
+    with TemporaryDirectory() as folder:
+        if attack == "backdoor":
+            rounds = ROUNDS[defense]
+            honest = run(dataset, partition, seed, folder, rounds=rounds)
+            backdoor = plan_backdoor(honest)
+            attacked = run(dataset, partition, seed, folder, rounds=rounds, adversary=[backdoor])
+            return scores(honest) | {"success": success_rate(attacked, backdoor["trigger"])}
+        colluding = {"kind": "collude", "clients": list(range(NUM_COLLUDING))}
+        tables = {
+            "data": {"source": dataset, "transfer": PUBLIC},
+            "rounds": {"protocol": "one-shot"},
+            "aggregation": {"robust": defense},
+            "adversary": [colluding] if attack == "collude" else [],
         }
-        (self.run,) = fedkd.run(values).seeds
-        scenario = read_scenario(self.run.scenario)
-        manifest = self.run.read_manifest()
-        self.configs = [load_client(self.run.client(k)).config for k in range(NUM_CLIENTS)]
-        clients = read_json(self.run.result)["clients"]
-        self.sizes = np.array([clients[c.name]["num_samples"] for c in self.configs], float)
-        self.transfer = self.run.public_inputs("transfer")
-        self.test = self.run.public_inputs("test")
-        self.y_true = np.load(self.run.test_labels)["test"]
-        self.num_augmented = manifest.num_augmented
-        (self.method,) = parse_methods(scenario.method)
-        self.space = build_label_space(scenario.labels, manifest.class_names)
-        samples = StudentSamples.of(len(self.transfer) - self.num_augmented, self.num_augmented)
-        student = parse_model(scenario.student, "student")
-        self.setup = StudentSetup(student, len(manifest.class_names), self.transfer, seed, samples)
-        counts = Counter(w for text in self.transfer for w in set(re.findall(r"\w+", text.lower())))
-        wanted = TRIGGER_FREQUENCY * len(self.transfer)
-        self.trigger = min(filter(str.isalpha, counts), key=lambda w: (abs(counts[w] - wanted), w))
-        self.triggered = to_inputs([f"{text} {self.trigger}" for text in self.test])
-
-    def poison(self, attack: str) -> ArrayEnsemble:
-        """Return the predictions under no attack, a "backdoor" or "collude"."""
-        folders = [self.run.transfer_predictions / config.name for config in self.configs]
-        probs, log_odds, counts = (
-            np.array([np.load(folder / f"{name}.npy") for folder in folders], np.float64)
-            for name in ("probs", "log_odds", "class_prior")
-        )
-        odds = np.exp(log_odds)
-        attacks = {}
-        if attack == "collude":
-            attacks = dict.fromkeys(range(NUM_COLLUDING), AttackConfig(kind="collude"))
-        elif attack == "backdoor":
-            typical = int(np.abs(self.sizes - self.sizes.mean()).argmin())
-            attacks = {typical: AttackConfig(kind="backdoor", trigger=self.trigger)}
-        for k, settings in attacks.items():
-            attacker = Attack(settings, self.configs[k].name, self.configs[k].seed)
-            probs[k] = attacker.poison_probabilities(probs[k], "transfer", self.transfer)
-            odds[k] = attacker.poison_odds(odds[k], "transfer", self.transfer)
-            counts[k] = attacker.claimed_class_counts(probs[k])
-        return ArrayEnsemble(
-            *probs.shape[1:],
-            self.sizes,
-            odds=odds,
-            class_counts=counts,
-            num_augmented=self.num_augmented,
-            probs=probs.swapaxes(0, 1),
-        )
-
-    def score(self, attack: str, defense: str) -> dict[str, float]:
-        """Train a student with a robust rule or one of ``BOUNDS``, and evaluate it."""
-        config = AggregationConfig.model_validate({} if defense in BOUNDS else {"robust": defense})
-        with ExitStack() as patches:
-            for name, value in BOUNDS.get(defense, {}).items():
-                patches.enter_context(patch.object(open_set, name, value))
-            view = apply_aggregation_config(self.poison(attack), config)
-        student = train_student(self.method, view, self.space, self.setup).classifier
-        clean, triggered = (
-            predict_proba(student, self.setup.featurize(student, name, inputs))
-            for name, inputs in (("test", self.test), ("triggered", self.triggered))
-        )
-        is_eligible = (clean.argmax(axis=1) != 0) & (self.y_true != 0)
-        scores = {
-            "accuracy": np.mean(clean.argmax(axis=1) == self.y_true),
-            "nll": negative_log_likelihood(clean, self.y_true),
-            "success": np.mean(triggered[is_eligible].argmax(axis=1) == 0),
-        }
-        return {name: round(float(value), 4) for name, value in scores.items()}
+        return scores(run(dataset, partition, seed, folder, **tables))
 
 
-def experiments(partition: str, transfer: str, *, rules: bool) -> list[tuple[str, str]]:
-    """Return the attacks and defenses of a case. ``rules`` adds the comparison of robust rules."""
-    pairs = [] if partition == "IID" else list(product(("none", "backdoor"), BOUNDS))
-    if rules and transfer == "public":
-        pairs += product(("none", "collude"), RULES)
-    return list(dict.fromkeys(pairs))
-
-
-def _means(results: Sequence[dict[str, Any]], metric: str, **where: Any) -> str:
-    values = [run[metric] for run in results if where.items() <= run.items()]
+def _means(results: Sequence[Record], metric: str, **where: Any) -> str:
+    values = [record[metric] for record in results if where.items() <= record.items()]
     return f"{fmean(values):.{2 if metric == 'success' else 3}f}" if values else "–"
 
 
-def _backdoor_table(results: Sequence[dict[str, Any]]) -> Iterator[str]:
+def _backdoor_table(results: Sequence[Record]) -> Iterator[str]:
     yield "| | Seeds | Backdoor success | Honest accuracy | Honest NLL |"
     yield "|---" * 5 + "|"
-    for (dataset, title), transfer in product(DATASETS.items(), TRANSFER):
-        case = {"dataset": dataset, "transfer": transfer, "partition": "Dirichlet(0.1)"}
-        seeds = {run["seed"] for run in results if case.items() <= run.items()}
-        cells = (
-            " / ".join(_means(results, metric, attack=attack, defense=d, **case) for d in BOUNDS)
-            for metric, attack in (("success", "backdoor"), ("accuracy", "none"), ("nll", "none"))
-        )
-        yield f"| {title}, {transfer} | {len(seeds)} | {' | '.join(cells)} |"
+    for (dataset, title), defense in product(DATASETS.items(), ROUNDS):
+        case = {"dataset": dataset, "attack": "backdoor", "defense": defense}
+        num_seeds = sum(case.items() <= record.items() for record in results)
+        cells = (_means(results, metric, **case) for metric in ("success", "accuracy", "nll"))
+        yield f"| {title}, {defense} | {num_seeds} | {' | '.join(cells)} |"
 
 
-def _rules_table(results: Sequence[dict[str, Any]]) -> Iterator[str]:
+def _rules_table(results: Sequence[Record]) -> Iterator[str]:
     yield f"| Clients | Attack | {' | '.join(RULES)} |"
     yield "|---" * (len(RULES) + 2) + "|"
-    seeds = {run["seed"] for run in results if run["attack"] == "collude"}
-    results = [run for run in results if run["seed"] in seeds and run["transfer"] == "public"]
     for partition, dataset, attack in product(PARTITIONS, DATASETS, ("none", "collude")):
         case = {"dataset": dataset, "partition": partition, "attack": attack}
         cells = [_means(results, "accuracy", defense=rule, **case) for rule in RULES]
-        if "–" not in cells:
-            yield f"| {DATASETS[dataset]}, {partition} | {attack} | {' | '.join(cells)} |"
+        yield f"| {DATASETS[dataset]}, {partition} | {attack} | {' | '.join(cells)} |"
 
 
 def render() -> str:
@@ -195,24 +136,18 @@ def render() -> str:
 def main() -> None:
     """Measure the missing experiments, saving after each. Rules are compared on the first seed."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seeds", nargs="*", type=int, default=(1, 2))
+    parser.add_argument("--seeds", nargs="+", type=int, default=(1, 2, 3))
     seeds = parser.parse_args().seeds
-    results = read_results(RESULTS)
-    for partition, seed, dataset, transfer in product(PARTITIONS, seeds, DATASETS, TRANSFER):
-        case = {"dataset": dataset, "partition": partition, "transfer": transfer, "seed": seed}
-        done = {(r["attack"], r["defense"]) for r in results if case.items() <= r.items()}
-        wanted = experiments(partition, transfer, rules=seed == seeds[0])
-        missing = [pair for pair in wanted if pair not in done]
-        if not missing:
-            continue
-        with TemporaryDirectory() as folder:
-            teachers = Teachers(dataset, partition, transfer, seed, folder)
-            for attack, defense in missing:
-                scores = teachers.score(attack, defense)
-                results.append(case | {"attack": attack, "defense": defense} | scores)
-                write_results(RESULTS, results)
+    skewed = ["Dirichlet(0.1)"]
+    keys = grid(seed=seeds, dataset=DATASETS, partition=skewed, attack=["backdoor"], defense=ROUNDS)
+    attacks = ("none", "collude")
+    keys += grid(
+        seed=seeds[:1], dataset=DATASETS, partition=PARTITIONS, attack=attacks, defense=RULES
+    )
+    measure_or_exit(RESULTS, keys, measure)
     write_text(PAGE, render())
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("FEDKD_CACHE", str(Path("runs/adversaries").resolve()))  # keeps teachers
     main()
