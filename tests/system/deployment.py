@@ -43,8 +43,9 @@ class Deployment:
         for index, folder in enumerate(self.clients):
             imitate_client(folder, scenario, inline, index)
             share_noise(folder, inline.client(index))
-            anchors = load_client(inline.client(index)).anchors
-            rounds = "allow_anchored_rounds = true\n" if anchors else ""
+            simulated = load_client(inline.client(index))
+            rounds = "allow_anchored_rounds = true\n" if simulated.anchors else ""
+            rounds += "allow_validation = true\n" if simulated.validates else ""
             set_policy(folder, f"{consents}{rounds}[approval]\nautomatic = true\n")
             refresh_data(folder)
 

@@ -21,7 +21,7 @@ from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.load import read_scenario
 from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import PolicyError
-from fedkd.federation.privacy.policy import POLICY_FILE
+from fedkd.federation.privacy.policy import POLICY_FILE, accepts_validation
 from fedkd.federation.protocol.job import JOB_FILE
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 from fedkd.federation.run_directory import RunDirectory
@@ -83,8 +83,10 @@ def demo_policy(scenario: AnyScenario, index: int, name: str) -> dict[str, objec
     privacy = scenario.plan.privacy
     policy = privacy.for_client(index, name)
     server = scenario.server if isinstance(scenario, Scenario) else None
+    anchored = scenario.plan.anchored if isinstance(scenario, Scenario) else None
     needs = {
-        "allow_anchored_rounds": isinstance(scenario, Scenario) and bool(scenario.plan.anchored),
+        "allow_anchored_rounds": anchored is not None and anchored.count > 1,
+        "allow_validation": anchored is not None and accepts_validation(policy, deployed=False),
         "allow_codistillation": scenario.plan.rounds.count > 1,
         "allow_pretraining": bool(server and server.pretrain_teachers),
         "allow_student_evaluation": scenario.plan.clients.evaluate_student,

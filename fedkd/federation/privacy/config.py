@@ -190,8 +190,7 @@ class PrivacyPolicy(BasePolicy):
     allow_validation: bool | None = Field(
         None,
         description="Allow receiving each round's student, and reporting its loss on a tenth of "
-        "the training samples. Anchored rounds need this. Defaults to true in a simulation, and to "
-        "`allow_anchored_rounds` in a deployment.",
+        "the training samples. Anchored rounds need this. Defaults to `allow_anchored_rounds`.",
     )
     allow_pretraining: bool | None = Field(
         None,

@@ -317,8 +317,8 @@ def accepts_validation(policy: PrivacyPolicy, *, deployed: bool) -> bool:
         policy: The client's policy for the job.
         deployed: Whether it is deployed, and thus has to opt in to this or to anchored rounds.
     """
-    allowed = policy.allow_validation
-    has_consent = bool(policy.allow_anchored_rounds or not deployed) if allowed is None else allowed
+    answers = (policy.allow_validation, policy.allow_anchored_rounds, not deployed)
+    has_consent = next(answer for answer in answers if answer is not None)
     return has_consent and "anchor" in policy.effective_requests
 
 
