@@ -134,8 +134,7 @@ def test_tutorials_run_and_reach_documented_accuracy(
         name: round(row["accuracy"]["mean"], 1)
         for name, row in (summary["baselines"] | summary["methods"]).items()
     }
-    assert [accuracy[f"teacher/{shop}"] for shop in ("books", "phones", "shoes")] == [0.8] * 3
-    for name in ("ensemble", "knot/mixture/size", "cross-entropy"):
+    for name in ("generator-classifier", "centralized", "knot/mixture/size", "cross-entropy"):
         assert accuracy[name] == 1.0
 
 

@@ -12,6 +12,7 @@ from fedkd._utils.seeds import derive_seed
 from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ModelError, PolicyError, ReleaseError
+from fedkd.federation.privacy.description import ANCHORED_PROCESSING
 from fedkd.federation.privacy.secure_aggregation.terms import anchor_digest
 from fedkd.federation.protocol.encoding import probability_dtype
 from fedkd.federation.protocol.fields import Fields
@@ -110,7 +111,7 @@ class AnchoredClient:
             transfer_id=public_id,
             label_id=client.label_id,
             row_range=row_range,
-            mechanism=f"anchored teacher of round {self.state.index}",
+            mechanism=f"{ANCHORED_PROCESSING} of round {self.state.index}",
             origin=origin,
         )
 

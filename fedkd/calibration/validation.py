@@ -90,10 +90,10 @@ class ValidationSums:
         }
 
     def check(self, num_samples: int, noise: float) -> None:
-        """Raise ``ReleaseError`` for sums that one client cannot have.
+        """Raise ``ReleaseError`` for sums that so many samples cannot have.
 
         Args:
-            num_samples: The client's number of samples.
+            num_samples: The number of samples of the client, or of all clients in a total.
             noise: Standard deviation of the noise in each of ``observed``.
         """
         count = self.count.item()
@@ -106,7 +106,7 @@ class ValidationSums:
         }
         for name, is_possible in limits.items():
             if not is_possible:
-                message = "$key is impossible for the client's number of samples."
+                message = "$key is impossible for the number of samples."
                 raise ReleaseError(message, key=name, code="impossible_sums")
 
     def bounded(self, first: ValidationSums, num_samples: int) -> ValidationSums:

@@ -117,7 +117,8 @@ def run_locally(
         setup = ModuleSetup(**vars(setup))
     queries = draw_queries(source, collector)
     settings = replace(settings, rounds=rounds.settings)
-    settings = choose_first_round(settings, queries, rounds.clients.roster)
+    has_generator = queries.generator is not None
+    settings = choose_first_round(settings, rounds.clients.roster, has_generator=has_generator)
     with TemporaryDirectory() as folder:
         anchored = (rounds.clients, LocalRoundTrainer(setup, Path(folder)))
         return run_pipeline(queries, settings, collector, LocalTrainer(setup), anchored)

@@ -21,7 +21,6 @@ from fedkd.generators.perturbation import COUNT_NOISE
 from fedkd.methods import Method
 from fedkd.models.safe_load import architecture_hash, pack_weights
 from fedkd.models.serialization import METADATA_FILE
-from fedkd.pipeline.queries import Queries
 from fedkd.pipeline.rounds import (
     Anchoring,
     Reply,
@@ -117,7 +116,7 @@ class NodeRounds:
             contents[self._nodes[name]] = RecordDict({STEP: step, STUDENT: self._students[-1]})
         probs = self.exchange(MESSAGE_TYPE, contents, lambda r: self._read_probs(r, len(rows)))
         for node in sorted(probs, key=lambda node: probs[node].tobytes()):
-            yield Reply([_name(node)], probs[node], "float32")
+            yield Reply([_name(node)], probs[node])
 
     def warn(self, notice: Notice) -> None:
         """Write to Flower's log."""
@@ -197,13 +196,13 @@ class RoundPlanner:
 
         return read_and_note
 
-    def needs_teachers(self, queries: Queries, nodes: Sequence[int]) -> bool:
+    def needs_teachers(self, nodes: Sequence[int]) -> bool:
         """Return whether to ask for independent teachers, once the statistics have arrived."""
         roster = self._roster([_name(node) for node in nodes if node not in self.offers])
         if self._obstacle(roster):
             return True
         settings = replace(self._pipeline, rounds=self._settings)
-        return choose_first_round(settings, queries, roster).has_teachers
+        return choose_first_round(settings, roster, has_generator=True).has_teachers
 
     def plan(
         self,

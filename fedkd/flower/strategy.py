@@ -249,7 +249,7 @@ class DistillationStrategy(Strategy):
             self.generator = self._queries.generator
             assert self.generator is not None
             self._use(SyntheticSet(self.generator, self._shape[0], self._seed))
-            self._has_teachers = self._planner.needs_teachers(self._queries, nodes)
+            self._has_teachers = self._planner.needs_teachers(nodes)
         if not self._has_teachers:
             return []
         content = RecordDict({"config": config, "task": self._task, **self._recipe})

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Literal, Protocol
+from typing import Literal, Protocol, Self
 
 import numpy as np
 
@@ -27,14 +27,13 @@ from fedkd.aggregation.anchored import (
     anchored_targets,
     bound_change,
 )
-from fedkd.aggregation.chunks import iter_chunks, weighted_sum
+from fedkd.aggregation.chunks import chunk_slices, iter_chunks
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.priors import cap_client_sizes
 from fedkd.calibration.validation import VALIDATION_FRACTION, ValidationSums
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
 from fedkd.generators.perturbation import COUNT_NOISE
-from fedkd.pipeline.queries import Queries
 from fedkd.pipeline.settings import PipelineSettings, RoundSettings, query_range
 
 MIN_HELD_OUT_SAMPLES = 20  # over all clients; with fewer, validation would pick rounds at random
@@ -61,6 +60,34 @@ class Roster:
     others: Collection[str] = ()
     has_corrections: bool = False
     other_validators: Mapping[str, int] = field(default_factory=dict)
+
+    @classmethod
+    def of(cls, sizes: Mapping[str, int], roles: Mapping[str, str | None], *, secure: bool) -> Self:
+        """Combine the clients' answers.
+
+        Args:
+            sizes: Each client's number of samples.
+            roles: Whether its teacher continues the "student" or learns a "correction", or whether
+                it only accepts "validation", or nothing (None).
+            secure: Whether there is secure aggregation. All clients then do as little as the most
+                reluctant one, since sums over different clients can be subtracted.
+        """
+        if secure and None in roles.values():
+            roles = dict.fromkeys(roles)
+        elif secure and "validation" in roles.values():
+            roles = dict.fromkeys(roles, "validation")
+        others = [name for name, role in roles.items() if role in (None, "validation")]
+        return cls(
+            {name: size for name, size in sizes.items() if name not in others},
+            others,
+            has_corrections="correction" in roles.values(),
+            other_validators={name: sizes[name] for name in others if roles[name]},
+        )
+
+    @property
+    def needs_independent_teachers(self) -> bool:
+        """Whether any client has a teacher that cannot simply continue from student 0."""
+        return bool(self.others) or self.has_corrections
 
     @property
     def validators(self) -> dict[str, int]:
@@ -98,12 +125,12 @@ class Reply:
     Attributes:
         clients: Whose they are.
         probs: Probabilities at ``ANCHOR_TEMPERATURE``, shape (num_queries, num_classes).
-        dtype: The type to which each client rounded them.
+        encode: Applies the rounding or quantization with which each client sent them.
     """
 
     clients: Collection[str]
     probs: FloatArray
-    dtype: str
+    encode: Callable[[Float64Array], FloatArray] = np.asarray
 
 
 class AnchoredCollector(Protocol):
@@ -191,11 +218,13 @@ def check_roster(roster: Roster, settings: PipelineSettings) -> Iterator[Notice]
             "Anchored rounds need a trainable teacher and `allow_anchored_rounds = true`, on "
             "every client if there is secure aggregation."
         )
+        if set(roster.others) - set(roster.validators):
+            text += " Without `allow_validation = true`, their data has no say in when rounds stop."
         yield Notice(text, code="rounds_declined", clients=list(roster.others))
 
 
 def choose_first_round(
-    settings: PipelineSettings, queries: Queries, roster: Roster
+    settings: PipelineSettings, roster: Roster, *, has_generator: bool
 ) -> PipelineSettings:
     """Decide which teachers answer, now that the clients have said what they accept.
 
@@ -204,8 +233,8 @@ def choose_first_round(
 
     Args:
         settings: Settings with ``rounds``.
-        queries: The samples, and any generator.
         roster: What the clients agree to.
+        has_generator: Whether the clients' statistics give a classifier.
 
     Returns:
         Settings whose ``has_teachers`` refers to independent teachers, and whose ``rounds.count``
@@ -215,8 +244,8 @@ def choose_first_round(
     assert rounds is not None
     if not roster.validators or roster.is_capped(settings.aggregation.max_client_weight):
         return replace(settings, rounds=None)
-    can_skip = rounds.starts_from_statistics and queries.generator is not None
-    is_independent = bool(roster.others) or roster.has_corrections or not can_skip
+    can_skip = rounds.starts_from_statistics and has_generator
+    is_independent = roster.needs_independent_teachers or not can_skip
     count = rounds.count - is_independent if roster.sizes and roster.can_judge else 0
     return replace(settings, has_teachers=is_independent, rounds=replace(rounds, count=count))
 
@@ -255,7 +284,7 @@ def run_rounds(
                 collector.warn(_interruption(best))
                 break
             if roster.others:
-                change += _independent_change(view, roster.others, anchor, rows)
+                change += _independent_change(view, roster.others, student, settings)[rows]
             targets = _with_change(view, student, rows, anchored_targets(anchor, change))
             student = refit(index, targets, np.array(rows), student)
         else:
@@ -321,8 +350,7 @@ def _total_change(
     total = None
     for reply in replies:
         # All clients round alike, so the error would add up unless the anchor has it too.
-        rounded = anchor.astype(reply.dtype).astype(np.float64)
-        change = len(reply.clients) * (reply.probs - rounded)
+        change = len(reply.clients) * (reply.probs - reply.encode(anchor).astype(np.float64))
         if bounded:
             share = sum(sizes[name] for name in reply.clients) / sum(sizes.values())
             change = bound_change(anchor, change, share)
@@ -331,20 +359,27 @@ def _total_change(
 
 
 def _independent_change(
-    view: Ensemble, clients: Collection[str], anchor: Float64Array, rows: range
+    view: Ensemble, clients: Collection[str], student: RoundStudent, settings: RoundSettings
 ) -> Float64Array:
     """Return a pull toward the teachers that answered only once, by their weight on each query.
 
-    Without it, the rounds would unlearn whatever only these clients know.
+    Without it, the rounds would unlearn whatever only these clients know. It is bounded like any
+    other change, or a client could escape the bound by declining the rounds.
     """
-    is_other = np.array([[name in clients] for name in view.teacher_names], np.float32)
-    sums = []
-    for probs, weights in iter_chunks(view, "size"):
-        tempered = probs ** (1 / ANCHOR_TEMPERATURE)
-        tempered /= tempered.sum(axis=2, keepdims=True)
-        sums.append(weighted_sum(weights * is_other, tempered))
-    pull = np.concatenate(sums)[rows].astype(np.float64)
-    return np.asarray((pull - pull.sum(axis=1, keepdims=True) * anchor) / STEP_SIZE)
+    anchor = softmax(student.logits, ANCHOR_TEMPERATURE)
+    shares = view.client_sizes / view.client_sizes.sum()
+    indices = [index for index, name in enumerate(view.teacher_names) if name in clients]
+    total = np.zeros_like(anchor)
+    chunks = zip(chunk_slices(view, view.num_teachers), iter_chunks(view, "size"), strict=True)
+    for rows, (probs, weights) in chunks:
+        for index in indices:
+            tempered = probs[index] ** (1 / ANCHOR_TEMPERATURE)
+            tempered /= tempered.sum(axis=1, keepdims=True)
+            change = weights[index, :, None] * (tempered - anchor[rows]) / STEP_SIZE
+            if settings.bounded:
+                change = bound_change(anchor[rows], change, shares[index])
+            total[rows] += change
+    return total
 
 
 def _calibrated(

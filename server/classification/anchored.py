@@ -12,17 +12,19 @@ from dataclasses import asdict, dataclass, fields, replace
 
 import numpy as np
 
+from fedkd._utils.arrays import Float64Array, FloatArray
 from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
 from fedkd.calibration.validation import ValidationSums
-from fedkd.errors import Notice, PolicyError, QuorumError
+from fedkd.errors import Notice, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.privacy.secure_aggregation.fixed_point import fixed_point_scale
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.privacy.secure_aggregation.terms import anchor_digest, validation_digest
-from fedkd.federation.protocol.encoding import probability_dtype
+from fedkd.federation.protocol.encoding import probability_dtype, round_trip
 from fedkd.federation.protocol.fields import Scalar
 from fedkd.federation.releases.statistic import Query
 from fedkd.federation.releases.validation import StudentValidation
 from fedkd.federation.run_directory import ROUNDS_DIR, RunDirectory
+from fedkd.generators.perturbation import COUNT_NOISE
 from fedkd.models.safe_load import weights_hash
 from fedkd.pipeline.rounds import Reply, Roster, RoundStudent, Validation
 
@@ -42,8 +44,6 @@ _ROSTER_FILE = "roster.json"
 def read_roster(context: RunContext) -> Roster:
     """Ask the clients whether they accept validation and anchored rounds, or recall their answers.
 
-    Under secure aggregation either all do or none, since sums over other clients can be subtracted.
-
     Raises:
         QuorumError: If too few clients describe themselves.
     """
@@ -55,18 +55,7 @@ def read_roster(context: RunContext) -> Roster:
         if is_secure:
             sizes = eligible_members(context.folder, sizes)
         roles = {name: dispatcher.anchoring.get(name) for name in sizes}
-        if is_secure and None in roles.values():
-            roles = dict.fromkeys(roles)
-        elif is_secure and "validation" in roles.values():
-            roles = dict.fromkeys(roles, "validation")
-        others = [name for name, role in roles.items() if role in (None, "validation")]
-        roster = Roster(
-            {name: size for name, size in sizes.items() if name not in others},
-            others,
-            has_corrections="correction" in roles.values(),
-            other_validators={name: sizes[name] for name in others if roles[name]},
-        )
-        write_json(file, asdict(roster))
+        write_json(file, asdict(Roster.of(sizes, roles, secure=is_secure)))
     return Roster(**read_json(file))
 
 
@@ -122,12 +111,12 @@ class RoundsCollector:
                 clients = self._collect_predictions(store, sizes)
             write_json(folder.checkpoint, {"clients": clients})
         clients = read_json(folder.checkpoint)["clients"]
-        dtype = probability_dtype(context.plan.release.encoding)
         groups = {AGGREGATE_NAME: clients} if self._is_secure else {c: [c] for c in clients}
         predictions = store.load_predictions(dict.fromkeys(groups if clients else (), 1))
         for position, name in enumerate(predictions.clients):
             if predictions.mask is None or predictions.mask[position].all():
-                yield Reply(groups[name], predictions.read(position, slice(0, len(rows))), dtype)
+                probs = predictions.read(position, slice(0, len(rows)))
+                yield Reply(groups[name], probs, self._as_received)
 
     def warn(self, notice: Notice) -> None:
         """Record a warning in the run directory."""
@@ -136,6 +125,12 @@ class RoundsCollector:
     @property
     def _is_secure(self) -> bool:
         return self.context.plan.privacy.secure_aggregation
+
+    def _as_received(self, probs: Float64Array) -> FloatArray:
+        release = self.context.plan.release
+        if self._is_secure:  # Masked values are not quantized.
+            return probs.astype(probability_dtype(release.encoding))
+        return round_trip(probs, release.encoding, release.top_k)
 
     @contextmanager
     def _requesting(self, folder: RunDirectory, stage: str, index: int) -> Iterator[None]:
@@ -148,7 +143,7 @@ class RoundsCollector:
             dispatcher.folder = folder
             with folder.stage(stage, f"round {index}: {stage}"):
                 yield
-        except (PolicyError, QuorumError) as error:
+        except (PolicyError, QuorumError, ReleaseError) as error:
             error.hint = None  # It says to run again, which would not repeat this round.
             text = f"Round {index} has no {stage}. {error}"
             self.warn(Notice(text, code="round_failed", round=index))
@@ -175,8 +170,11 @@ class RoundsCollector:
         query = Query(len(self.settings.class_names), (), {"sha256": digest})
         asked = {name: sizes[name] for name in self._members(received)}
         total = collect(context, statistic, query, asked, secure=self._is_secure)
-        parts = total.parts or {AGGREGATE_NAME: total.arrays}
-        return {name: statistic.decode(arrays) for name, arrays in parts.items()}
+        if total.parts:
+            return {name: statistic.decode(arrays) for name, arrays in total.parts.items()}
+        sums = statistic.decode(total.arrays)  # No client's part of it could be checked.
+        sums.check(sum(asked.values()), COUNT_NOISE * len(asked) ** 0.5)
+        return {AGGREGATE_NAME: sums}
 
     def _collect_predictions(self, store: PredictionStore, sizes: Mapping[str, int]) -> list[str]:
         """Train the teachers, store their predictions, and return who delivered all of them."""

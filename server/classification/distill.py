@@ -232,12 +232,8 @@ class StudentTrainer:
         student = trained.classifier
         with single_thread():
             probs = predict_proba(student, setup.featurize(student, "test", self.test))
-        student.save(folder, self.class_names)
+        self.save(student, folder)
         save_calibration(folder, self.class_names, trained.calibration, trained.rule)
-        InputSpec.of(to_inputs(self.transfer), self.input_columns).save(folder)
-        self.labels.save(folder)
-        if self.bins is not None:
-            self.bins.save(folder)
         num_original = len(self.transfer) - predictions.num_augmented
         save_reference(folder, to_inputs(self.transfer)[:num_original].summarize())
         self._log_history(method, folder, trained.history)
@@ -251,6 +247,14 @@ class StudentTrainer:
             )
             self.folder.warn(Notice(message, code="student_untrained", method=method.key))
         return probs
+
+    def save(self, student: Classifier, folder: Path) -> None:
+        """Save a student with its input columns and labels, so that users can load it."""
+        student.save(folder, self.class_names)
+        InputSpec.of(to_inputs(self.transfer), self.input_columns).save(folder)
+        self.labels.save(folder)
+        if self.bins is not None:
+            self.bins.save(folder)
 
     def _log_history(self, method: Method, folder: Path, history: History) -> None:
         losses = history.val_loss
@@ -276,7 +280,7 @@ def _refit_student(
     @rescope_error_key("model", "student")
     def refit() -> None:
         student, logits = refit_student(method, predictions, space, trainer.setup, rows)
-        student.save(student_dir, trainer.class_names)
+        trainer.save(student, student_dir)
         test = predict_proba(student, trainer.test)
         write_arrays(file, {"transfer": logits.astype(np.float32), "test": test})
 

@@ -142,7 +142,8 @@ class ClassificationServer:
         roster = read_roster(self.context)
         for notice in check_roster(roster, self.pipeline):
             self.context.folder.warn(notice)
-        self.pipeline = choose_first_round(self.pipeline, self.queries, roster)
+        has_generator = self.queries.generator is not None
+        self.pipeline = choose_first_round(self.pipeline, roster, has_generator=has_generator)
         if not self.pipeline.has_teachers:
             self._skip_teachers()
         return Anchoring(roster, RoundsCollector(self.context, self.settings, roster))

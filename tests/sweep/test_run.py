@@ -30,10 +30,10 @@ TRANSFER_METRICS = ("transfer/agreement", "transfer/cross_entropy")
 
 
 @pytest.fixture
-def finished(completed_run: RunDirectory, tmp_path: Path) -> Scenario:
+def finished(public_run: RunDirectory, tmp_path: Path) -> Scenario:
     """A scenario with a writable copy of a completed run."""
-    scenario = small(tmp_path)
-    shutil.copytree(completed_run.root, scenario.folder(0))
+    scenario = small(tmp_path, public=True)
+    shutil.copytree(public_run.root, scenario.folder(0))
     return scenario
 
 

@@ -9,8 +9,8 @@ from fedkd._utils.files import read_json
 from tests.system.small import run, small
 
 
-def test_honest_clients_are_not_flagged_as_outliers(completed_run):
-    clients = read_json(completed_run.result)["clients"].values()
+def test_honest_clients_are_not_flagged_as_outliers(public_run):
+    clients = read_json(public_run.result)["clients"].values()
     assert [client["outlier"] for client in clients] == [False] * 4
 
 

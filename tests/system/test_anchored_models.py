@@ -49,30 +49,23 @@ def scores(folder, name):
     return result.rounds[0]["students"][key][name], final[name]
 
 
-def one_round_subjects(scenario):
-    return [choice.key for choice in scenario.plan.choices if choice.value == "answer one round"]
-
-
 @pytest.mark.parametrize(
-    ("changes", "has_rounds", "subjects"),
+    ("changes", "count", "chosen"),
     [
-        ({"teacher": TREES}, True, []),
-        ({"teacher": NEIGHBORS}, False, ["teachers"]),
-        ({"teacher": TREES, "student": TREES}, False, ["teachers"]),
-        (
-            {"teacher": TREES | {"override": [NEIGHBORS | {"clients": [0]}]}},
-            True,
-            ["some teachers"],
-        ),
+        ({"teacher": TREES}, 5, set()),
+        ({"teacher": NEIGHBORS}, 1, {"rounds.count"}),
+        ({"teacher": TREES, "student": TREES}, None, {"teachers"}),
+        ({"teacher": TREES | {"override": [NEIGHBORS | {"clients": [0]}]}}, 5, {"some teachers"}),
     ],
     ids=["boosting", "no regressor", "estimator student", "mixed"],
 )
 def test_plan_says_which_estimators_answer_one_round(
-    tmp_path, checkerboard, changes, has_rounds, subjects
+    tmp_path, checkerboard, changes, count, chosen
 ):
-    scenario = federation(tmp_path, checkerboard, **changes)
-    assert (scenario.plan.anchored is not None) == has_rounds
-    assert one_round_subjects(scenario) == subjects
+    plan = federation(tmp_path, checkerboard, **changes).plan
+    assert (plan.anchored and plan.anchored.count) == count
+    keys = {choice.key for choice in plan.choices}
+    assert keys & {"rounds.count", "teachers", "some teachers"} == chosen
 
 
 def test_boosted_trees_improve_the_student_beside_an_estimator_without_rounds(

@@ -55,19 +55,19 @@ ROUTES = {
     "public": ("text", PUBLIC),
 }
 
-TRAINING_REPLIES = {
-    "query.describe": {"client", "num_samples", "label_id", "teacher"},
+VALIDATION_FIELDS = {"count", "losses", "observed", "expected"}
+COMMON_REPLIES = {
+    "query.describe": {"client", "num_samples", "label_id", "teacher", "anchoring"},
+    "train.round_student": {"bytes"},
+}
+TRAINING_REPLIES = COMMON_REPLIES | {
     "train.teacher": {"num_samples", "epochs"},
 }
 PLAIN_REPLIES = TRAINING_REPLIES | {
     "query.predict": {"probs", "log_odds", "class_prior"},
     "evaluate.teacher": {"num_samples", "accuracy", "nll"},
 }
-ANCHORED_REPLIES = {
-    "query.describe": TRAINING_REPLIES["query.describe"] | {"anchoring"},
-    "train.round_student": {"bytes"},
-    "train.anchored": {"num_samples"},
-}
+ANCHORED_REPLIES = COMMON_REPLIES | {"train.anchored": {"num_samples"}}
 MASKED_REPLIES = {
     "query.secagg_keys": {"mask", "seal", "confirm"},
     "query.secagg_shares": {"dealings", "messages"},
@@ -77,13 +77,14 @@ MASKED_REPLIES = {
     "query.secagg_unmask": {"messages"},
 }
 EXPECTED_REPLIES = {
-    "text": PLAIN_REPLIES | {"query.statistic": {"sketch", "counts"}},
-    "table": PLAIN_REPLIES | {"query.statistic": {"histograms", "sums", "moments"}},
+    "text": PLAIN_REPLIES | {"query.statistic": {"sketch", "counts", *VALIDATION_FIELDS}},
+    "table": PLAIN_REPLIES
+    | {"query.statistic": {"histograms", "sums", "moments", *VALIDATION_FIELDS}},
     "secure text": TRAINING_REPLIES | MASKED_REPLIES,
     "secure table": TRAINING_REPLIES | MASKED_REPLIES,
     "anchored text": ANCHORED_REPLIES
     | {
-        "query.statistic": {"sketch", "counts", "count", "losses", "observed", "expected"},
+        "query.statistic": {"sketch", "counts", *VALIDATION_FIELDS},
         "query.anchored": {"probs"},
     },
     "anchored secure table": ANCHORED_REPLIES | MASKED_REPLIES,
@@ -281,8 +282,8 @@ def test_client_and_server_ledgers_match(traffic):
 @pytest.mark.parametrize(
     ("route", "releases"),
     [
-        ("text", {"words", "text_statistics"}),
-        ("table", {"table_statistics"}),
+        ("text", {"words", "text_statistics", "anchor", "validation"}),
+        ("table", {"table_statistics", "anchor", "validation"}),
         ("public", {"bias"}),
     ],
 )

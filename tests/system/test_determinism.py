@@ -63,7 +63,7 @@ def copy_incomplete(folder: RunDirectory, out: Path) -> RunDirectory:
 
 
 @pytest.mark.parametrize(
-    "deleted", ["students/cross-entropy", "teacher_predictions", "test_predictions"]
+    "deleted", ["students/cross-entropy", "teacher_predictions", "rounds/1/students"]
 )
 def test_resume_recreates_deleted_artifacts_identically(completed_run, tmp_path, deleted):
     shutil.rmtree(copy_incomplete(completed_run, tmp_path).root / deleted)

@@ -12,6 +12,10 @@ from fedkd.federation.protocol.encoding import Encoding, describe_encoding
 from tests.system.small import run, small
 
 
+def upload_sizes(folder) -> list[int]:
+    return [e["wire_bytes"] for e in folder.records("ledger") if e["kind"] == "probabilities"]
+
+
 @pytest.mark.parametrize(("encoding", "names"), [("uint8", None), ("top-k", ("label", "code"))])
 @pytest.mark.slow
 def test_quantized_encoding_reduces_traffic_and_preserves_accuracy(
@@ -19,13 +23,13 @@ def test_quantized_encoding_reduces_traffic_and_preserves_accuracy(
 ) -> None:
     folder = run(small(tmp_path, release={"encoding": encoding, "top_k": 3}))
     for client in read_json(folder.result)["clients"]:
-        stored = np.load(folder.transfer_predictions / client / "probs.npy", mmap_mode="r").dtype
+        stored = np.load(folder.at_round(1).transfer_predictions / client / "probs.npy").dtype
         assert stored.names == names and (names or stored == np.uint8)
     released = [e["processing"] for e in folder.records("ledger") if e["kind"] == "probabilities"]
-    assert set(released) == {describe_encoding("none", encoding, 3, 7)} != {"none"}
+    described = describe_encoding("none", encoding, 3, 7)
+    assert released and all(described in processing for processing in released)
     baseline, quantized = read_json(completed_run.result), read_json(folder.result)
-    for client, counts in quantized["bytes"].items():
-        assert counts["up"] < baseline["bytes"][client]["up"]
+    assert max(upload_sizes(folder)) < min(upload_sizes(completed_run))
     for method, scores in baseline["methods"].items():
         accuracy = quantized["methods"][method]["accuracy"]
         assert accuracy == pytest.approx(scores["accuracy"], abs=0.05)

@@ -46,40 +46,41 @@ def inject_nan(reply: Message) -> None:
     reply.content["release.arrays"] = ArrayRecord({"probs": Array(probs)})
 
 
-def test_run_continues_without_faulty_client_if_quorum_is_met(completed_run, tmp_path):
+def test_run_continues_without_faulty_client_if_quorum_is_met(public_run, tmp_path):
     scenario = small(
         tmp_path,
+        public=True,
         clients={"count": 4, "partition": {"by": "domain"}, "quorum": 3},
         method=[{"name": "cross-entropy"}],
     )
     client = FaultyClients(inject_nan)
     folder = run(scenario, client_app=client)
-    bad, *good = np.roll(list(read_json(completed_run.result)["clients"]), -BAD_NODE).tolist()
+    bad, *good = np.roll(list(read_json(public_run.result)["clients"]), -BAD_NODE).tolist()
     failures = events(folder, event="unusable reply")
     assert {event["client"] for event in failures} == {bad}
     assert failures == events(folder, error="ReleaseError", key="probs")
     assert failures[0]["reason"] in client.rejections
     assert not (folder.transfer_predictions / bad / "received.jsonl").exists()
     for peer in good:
-        expected = (completed_run.transfer_predictions / peer / "probs.npy").read_bytes()
+        expected = (public_run.transfer_predictions / peer / "probs.npy").read_bytes()
         assert (folder.transfer_predictions / peer / "probs.npy").read_bytes() == expected
     baselines = read_json(folder.result)["baselines"]
     teachers = {name for name in baselines if name.startswith("teacher/")}
     assert teachers == {f"teacher/{peer}" for peer in good}
 
 
-def test_transient_fault_is_retried_without_changing_results(completed_run, tmp_path):
-    folder = run(small(tmp_path), client_app=FaultyClients(inject_nan, attempts=1))
-    assert same_result(completed_run, folder)
+def test_transient_fault_is_retried_without_changing_results(public_run, tmp_path):
+    folder = run(small(tmp_path, public=True), client_app=FaultyClients(inject_nan, attempts=1))
+    assert same_result(public_run, folder)
     assert {event["attempt"] for event in events(folder, event="unusable reply")} == {0}
 
 
 @pytest.mark.slow
-def test_run_that_loses_quorum_keeps_received_predictions_and_resumes(completed_run, tmp_path):
-    scenario = small(tmp_path)
+def test_run_that_loses_quorum_keeps_received_predictions_and_resumes(public_run, tmp_path):
+    scenario = small(tmp_path, public=True)
     with raises(QuorumError, key="clients.quorum", value=3):
         run(scenario, client_app=FaultyClients(inject_nan))
     folder = RunDirectory(scenario.folder(0))
     assert len(list(folder.transfer_predictions.glob("*/received.jsonl"))) == 3
     assert not folder.done
-    assert same_result(completed_run, run(scenario))
+    assert same_result(public_run, run(scenario))

@@ -1,7 +1,9 @@
 """The student depends on the data, and not on the route by which the replies reach the pipeline.
 
 All runs use the default settings without public data. A simulation derives each client's noise
-from the seed, and the Flower nodes get the same keys.
+from the seed, and the Flower nodes get the same keys. ``fedkd.distill`` and nodes that only predict
+have no rounds, so they are compared with a one-shot run. For ``AnchoredNode``, see
+``tests/flower/test_anchored_rounds.py``.
 """
 
 from __future__ import annotations
@@ -75,6 +77,13 @@ def reference(request, tmp_path_factory):
     return Reference(request.param, run(scenario(request.param, tmp_path_factory.mktemp("plain"))))
 
 
+@pytest.fixture(scope="module")
+def one_shot(reference, tmp_path_factory):
+    root = tmp_path_factory.mktemp("one-shot")
+    folder = run(scenario(reference.kind, root, rounds={"protocol": "one-shot"}))
+    return Reference(reference.kind, folder)
+
+
 def student_with(reference, root, **tables):
     return fedkd.load_student(run(scenario(reference.kind, root, **tables)).root / "student")
 
@@ -96,29 +105,29 @@ def test_cap_that_binds_changes_the_student(reference, tmp_path):
     assert reference.distance(student) > TOLERANCE
 
 
-def test_distill_gives_the_servers_student(reference):
-    clients = reference.clients
-    folders = [reference.folder.transfer_predictions / client.config.name for client in clients]
+def test_distill_gives_the_servers_student(one_shot):
+    clients = one_shot.clients
+    folders = [one_shot.folder.transfer_predictions / client.config.name for client in clients]
     probs, log_odds, counts = (
         np.array([np.load(folder / f"{name}.npy") for folder in folders], np.float64)
         for name in ("probs", "log_odds", "class_prior")
     )
     student = fedkd.distill(
         list(probs / probs.sum(axis=2, keepdims=True)),
-        reference.folder.public_inputs("transfer"),
-        class_names=reference.class_names,
+        one_shot.folder.public_inputs("transfer"),
+        class_names=one_shot.class_names,
         sizes=[client.num_samples for client in clients],
         odds=np.exp(log_odds.T),
         class_counts=counts,
-        generator=reference.generator,
+        generator=one_shot.generator,
     )
-    assert reference.distance(student) <= TOLERANCE
+    assert one_shot.distance(student) <= TOLERANCE
 
 
-def test_flower_strategy_gives_the_servers_student(reference):
-    kind = reference.generator.kind
-    names = reference.class_names
-    samples = reference.folder.public_inputs("transfer")
+def test_flower_strategy_gives_the_servers_student(one_shot):
+    kind = one_shot.generator.kind
+    names = one_shot.class_names
+    samples = one_shot.folder.public_inputs("transfer")
     expected = pd.DataFrame(samples.to_python())
 
     def describe(client, message):
@@ -141,10 +150,10 @@ def test_flower_strategy_gives_the_servers_student(reference):
             perturbation=client.perturbation,
         )
 
-    nodes = [partial(predict, client) for client in reference.clients]
-    statistics = [partial(describe, client) for client in reference.clients]
+    nodes = [partial(predict, client) for client in one_shot.clients]
+    statistics = [partial(describe, client) for client in one_shot.clients]
     strategy = DistillationStrategy(kind, class_names=names, num_samples=NUM_SAMPLES)
     strategy.start(make_grid(nodes, statistics=statistics))
     assert not strategy.failures
-    assert strategy.generator.to_bytes() == reference.generator.to_bytes()
-    assert reference.distance(strategy.distilled) <= TOLERANCE
+    assert strategy.generator.to_bytes() == one_shot.generator.to_bytes()
+    assert one_shot.distance(strategy.distilled) <= TOLERANCE

@@ -17,15 +17,15 @@ from tests.system.small import PowerCutError, power_cut, run, same_result, small
 
 def count_prediction_messages(folder: RunDirectory) -> int:
     """Count the prediction requests and replies logged so far."""
-    return sum(record.get("kind") == "query.predict" for record in folder.records("wire"))
+    return sum(record.get("kind") == "query.anchored" for record in folder.records("wire"))
 
 
-# Eight messages each: description, words, word counts, generator, training, the transfer chunk,
-# two test chunks, and evaluation.
-SLOW = [pytest.param(message, marks=pytest.mark.slow) for message in (12, 21, 29, 36, 41, 60)]
+# Eight messages each: description, words, word counts and description. Then, in each round: the
+# student, its validation, training and predictions.
+SLOW = [pytest.param(message, marks=pytest.mark.slow) for message in (12, 21, 36, 41, 60, 77)]
 
 
-@pytest.mark.parametrize("message", [0, 68, *SLOW])
+@pytest.mark.parametrize("message", [0, 52, *SLOW])
 def test_run_resumes_after_server_crash_between_messages(message, completed_run, tmp_path):
     scenario = small(tmp_path)
     with pytest.raises(PowerCutError):
@@ -62,7 +62,7 @@ def chunked_run(tmp_path_factory) -> RunDirectory:
 def test_run_resumes_after_server_crash_between_transfer_chunks(chunked_run, tmp_path):
     scenario = small(tmp_path, chunk_size=64)
     with pytest.raises(PowerCutError):
-        run(scenario, tap=power_cut(49))
+        run(scenario, tap=power_cut(66))
     assert same_result(chunked_run, run(scenario))
 
 
@@ -84,7 +84,7 @@ def test_run_resumes_after_sigkill(chunked_run, tmp_path):
         time.sleep(0.002)
     process.kill()
     assert process.wait() == -signal.SIGKILL, "the run exited before SIGKILL"
-    assert not folder.done and not folder.checkpoint.is_file(), "killed after the prediction stage"
+    assert not folder.at_round(1).checkpoint.is_file(), "killed after the prediction stage"
     assert same_result(chunked_run, run(scenario))
 
 

@@ -51,9 +51,9 @@ def three_rounds(tmp_path_factory) -> RunDirectory:
     return run(rounds_scenario(tmp_path_factory.mktemp("three"), {"count": 3}))
 
 
-def test_single_round_equals_one_shot_run(completed_run, tmp_path):
-    folder = run(small(tmp_path, rounds={"count": 1}))
-    assert same_result(completed_run, folder)
+def test_single_consensus_round_equals_one_shot_run(public_run, tmp_path):
+    folder = run(small(tmp_path, public=True, rounds={"protocol": "consensus", "count": 1}))
+    assert same_result(public_run, folder)
     assert not read_json(folder.result)["rounds"]
 
 

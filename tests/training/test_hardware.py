@@ -100,7 +100,7 @@ def test_device_is_hashed_and_recorded(tmp_path, completed_run):
     hashes = [small(tmp_path, run=table).config_hash for table in tables]
     assert hashes[0] == hashes[1] and len(set(hashes)) == 3
     result = read_json(completed_run.result)
-    assert result["devices"] == dict.fromkeys(["teachers", "predictions", "students"], "cpu")
+    assert result["devices"] == dict.fromkeys(["teachers", "students"], "cpu")
 
 
 def test_out_of_memory_names_the_setting(tiny_bert, tmp_path, monkeypatch):
@@ -111,7 +111,7 @@ def test_out_of_memory_names_the_setting(tiny_bert, tmp_path, monkeypatch):
         train(tiny_bert, allocate)
     with monkeypatch.context() as patch, raises(QuorumError, mentions="teacher.batch_size"):
         patch.setattr(minibatches, "training_step", allocate)
-        run(small(tmp_path))
+        run(small(tmp_path, public=True))
 
 
 def test_gradient_checkpointing_recomputes_the_same_gradients(tiny_bert):

@@ -227,6 +227,11 @@ class PrivacyPolicy(BasePolicy):
         return specs
 
     @model_validator(mode="after")
+    def _check_consent_to_rounds(self) -> Self:
+        _check_rounds_have_validation(self)
+        return self
+
+    @model_validator(mode="after")
     def _check_unit_epsilon_and_requests(self) -> Self:
         name = self.mechanism.name
         unit = self.mechanism.resolve().unit
@@ -414,8 +419,9 @@ class PrivacyConfig(PrivacyPolicy, BasePrivacyConfig):
     override: tuple[PrivacyOverride, ...] = ()
 
     @model_validator(mode="after")
-    def _check_overridden_units(self) -> Self:
+    def _check_overrides(self) -> Self:
         for override in self.override:
+            _check_rounds_have_validation(override)
             mechanism = override.mechanism.resolve() if override.mechanism else None
             if mechanism and mechanism.conflicts_with(self.unit):
                 unit = mechanism.unit
@@ -470,3 +476,9 @@ def sends_only_statistics(policy: PrivacyPolicy) -> bool:
     is_requested = isinstance(policy, PrivacyConfig) and policy.statistics_only
     is_noisy = get_mechanism(policy).protection == "noisy-sums"
     return is_requested or is_noisy or any(s.name == CLASS_SUMS for s in policy.statistics)
+
+
+def _check_rounds_have_validation(table: PrivacyPolicy | PrivacyOverride) -> None:
+    if table.allow_anchored_rounds and table.allow_validation is False:
+        message = "$key is false, but `allow_anchored_rounds` needs it. Remove one of the two."
+        raise ScenarioError(message, key="allow_validation", value=False)

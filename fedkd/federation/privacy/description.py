@@ -25,8 +25,10 @@ DRAFTED_SCHEMA = (
     "words."
 )
 
+ANCHORED_PROCESSING = "anchored teacher"  # starts the `processing` of its ledger entries
 ANCHORED_DISCLOSURE = (
-    "Clients download each round's student, and their answers can reveal as much as a model update."
+    "Clients download each round's student. Their answers can reveal as much as a model update, "
+    "including exact class sizes."
 )
 
 
@@ -50,6 +52,8 @@ def describe_entry(entry: Mapping[str, Any]) -> str:
     processing = getattr(MECHANISMS.find(entry["mechanism"]), "description", entry["mechanism"])
     if processing == laplace_threshold.NAME:
         processing = "thresholded after adding Laplace noise"
+    if str(entry.get("processing", "")).startswith(ANCHORED_PROCESSING):
+        processing = "from an anchored teacher, which can reveal as much as a model update"
     if entry["epsilon_spent"] is None:
         return f"{subject} ({count}), {processing}; no privacy guarantee"
     cost = "no additional privacy cost" if entry["event"] is None else "spends privacy budget"

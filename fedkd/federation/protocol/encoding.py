@@ -149,6 +149,16 @@ def decode(stored: AnyArray, num_classes: int) -> Float32Array:
     return np.asarray(probs, np.float32)
 
 
+def round_trip(probs: FloatArray, encoding: Encoding, top_k: int) -> Float32Array:
+    """Return probabilities, shape (num_samples, num_classes), as the server would receive them.
+
+    >>> round_trip(np.array([[0.64, 0.3, 0.06]]), "top-k", top_k=1).round(2)
+    array([[0.64, 0.18, 0.18]], dtype=float32)
+    """
+    arrays = encode(probs.astype(probability_dtype(encoding)), encoding, top_k)
+    return decode(to_storage_format(arrays), probs.shape[1])
+
+
 def prediction_mask(stored: AnyArray) -> BoolArray:
     """Return a boolean mask of the samples that have a prediction, for any encoding.
 

@@ -27,7 +27,7 @@ class StudentValidation(Statistic):
     reveals: ClassVar[str] = (
         "the summed loss of each round's student on a held-out tenth of the samples, and the "
         "class sizes and summed predictions of the rest, from which a student built for the "
-        "purpose can reveal single samples"
+        "purpose can reveal single samples, including their rare words and categories"
     )
     exact_note = f"with noise of {COUNT_NOISE:g} people in each class size"
     protected_by: ClassVar[Protections] = WITHOUT_MECHANISM

@@ -272,8 +272,8 @@ def _check_routine(plan: JobPlan) -> None:
     seeds = len(plan.seeds)
     epochs = seeds * (rounds.count - 1) * (rounds.digest_epochs + rounds.revisit_epochs)
     anchored = plan.seeds[0].config.anchored
-    if anchored and plan.anchors and anchored.count > RoundsConfig().count:
-        message = "$value anchored rounds reveal more than the default, so they need approval."
+    if anchored and plan.validates and anchored.count > RoundsConfig().count:
+        message = "$value rounds reveal more than the default, so they need approval."
         raise PolicyError(message, value=anchored.count, code="expensive_job")
     steps = seeds * rounds.num_trainings * getattr(plan.mechanism, "steps", 0)
     if epochs > MAX_ROUTINE_EPOCHS or steps > MAX_ROUTINE_STEPS:

@@ -129,7 +129,8 @@ def _describe_anchored_rounds(plan: JobPlan) -> Iterator[str]:
         return
     if plan.validates:
         content = plan.policy.served_statistics[VALIDATION].describe_content(uses_dp=False)
-        yield Notice(f"  {VALIDATION}: {content}", code="release", kind=VALIDATION)
+        text = f"  {VALIDATION}, for up to {rounds.count + 1} students: {content}"
+        yield Notice(text, code="release", kind=VALIDATION)
     else:
         text = f"  {VALIDATION}: declined. It needs allow_validation = true and no DP"
         yield Notice(text, code="allow_validation", allowed=False)

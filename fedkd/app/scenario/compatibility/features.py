@@ -214,9 +214,6 @@ ANCHORED = Feature(
 )
 ANY_MECHANISM = Feature("a privacy mechanism", mechanisms(lambda mechanism: mechanism.protection))
 CONSENSUS_OPTIONS = Feature("options of consensus rounds", finders.consensus_options)
-COARSE_ENCODING = Feature(
-    "8-bit probabilities", keys("release.encoding", where=lambda name: name in ("uint8", "top-k"))
-)
 BOUNDED_ROUNDS = Feature("a strict bound on anchored rounds", keys("rounds.bounded"))
 ROUNDS = Feature(
     "consensus rounds",

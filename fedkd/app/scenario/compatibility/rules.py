@@ -126,7 +126,6 @@ _ANCHORED = (
     Rule(f.ANCHORED, f.LOCAL_STUDENT, "clients cannot rebuild it from its weights"),
     Rule(f.ANCHORED, f.LABEL_SETS, "teachers start from the student, with its classes"),
     Rule(f.ANCHORED, f.SERVER_DATA, "the rounds would unlearn it"),
-    Rule(f.ANCHORED, f.COARSE_ENCODING, "the teachers' changes would be rounded away"),
     Rule(f.ANCHORED, f.CONSENSUS_OPTIONS, "they have their own schedule and validation"),
     Rule(f.BOUNDED_ROUNDS, f.ROUNDS, "only anchored teachers have a change to bound"),
     Rule(f.BOUNDED_ROUNDS, f.SECURE_AGGREGATION, "no bound can be enforced inside a sum"),

@@ -16,6 +16,7 @@ from fedkd.app.report.terminal.dry_run import (
     describe_client_sampling,
 )
 from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.classification.anchored import RoundsForecast
 from fedkd.app.tasks.classification.communication import (
     follow_up_bytes,
     instance_weight_bytes,
@@ -44,25 +45,18 @@ from fedkd.errors import Notice, add_seed_to_errors
 from fedkd.federation.adversaries import attacks_by_client
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy
 from fedkd.federation.privacy.description import (
-    ANCHORED_DISCLOSURE,
     describe_guarantee,
     describe_statistics,
     disclaimers,
 )
-from fedkd.federation.privacy.policy import accepts_anchored_rounds
 from fedkd.federation.privacy.secure_aggregation.plan import (
     SecureAggregationPlan,
 )
-from fedkd.federation.releases import EVALUATION, VALIDATION
-from fedkd.federation.releases.statistic import Query
-from fedkd.federation.releases.validation import StudentValidation
+from fedkd.federation.releases import EVALUATION
 from fedkd.methods import Method, needs_bias, parse_methods
 from fedkd.methods.knot import KNOT
-from fedkd.models import parse_model, parse_teachers
+from fedkd.models import parse_teachers
 from fedkd.models.teachers.frozen import FrozenTeacher
-from fedkd.models.training.anchored import has_same_architecture
-from fedkd.pipeline.rounds import Roster
-from fedkd.pipeline.settings import query_range
 
 SMALL_TRANSFER_SIZE = 1000
 SMALL_CLIENT_SIZE = 100  # a smaller client may get no training samples with another seed
@@ -104,9 +98,8 @@ def dry_run(scenario: Scenario) -> DryRun:
     if secagg is None and needs_bias(methods):
         byte_counts["for the bias vector"] = release_bytes({"bias": np.zeros(num_classes, "f4")})
     has_teachers = scenario.plan.has_teachers
-    is_independent = has_teachers and not _skips_independent_teachers(
-        scenario, federation, resolved
-    )
+    anchored = RoundsForecast.of(scenario, federation, resolved.policies, spaces)
+    is_independent = anchored.has_independent_teachers
     weighted = [
         client.name
         for client in (federation.clients if scenario.plan.instance_weights else ())
@@ -123,7 +116,7 @@ def dry_run(scenario: Scenario) -> DryRun:
     if not is_independent:
         byte_counts.clear()
         queries = iter(())
-    byte_counts |= _anchored_bytes(scenario, num_transfer, num_classes)
+    byte_counts |= anchored.upload_bytes(scenario, num_transfer, num_classes)
     if scenario.plan.privacy.released_statistics:
         names = " and ".join(scenario.plan.privacy.released_statistics).replace("_", " ")
         byte_counts[f"for {names}"] = statistic_bytes(scenario, federation)
@@ -159,6 +152,7 @@ def dry_run(scenario: Scenario) -> DryRun:
             ("weights", _describe_instance_weights(len(weighted), len(clients))),
             *describe_sampling(scenario, federation, resolved.policies),
             *_describe_uploads(scenario, byte_counts, policies),
+            *anchored.describe(scenario),
             *_describe_privacy(scenario, federation, resolved),
             *(("", note) for note in signal if note.code != "low_signal"),
             *(
@@ -180,49 +174,11 @@ def dry_run(scenario: Scenario) -> DryRun:
                 Notice(f"{name} would refuse: {error}", code="client_would_refuse", key=error.key)
                 for name, error in resolved.refusals.items()
             ),
+            *anchored.warnings,
             *_bag_of_words_advice(scenario, num_original),
             *(_frozen_student_advice(scenario, federation) if has_teachers else ()),
             *(_label_skew_advice(scenario, methods, federation) if has_teachers else ()),
         ),
-    )
-
-
-def _anchored_bytes(scenario: Scenario, num_transfer: int, num_classes: int) -> dict[str, int]:
-    """Return the upload size of all anchored rounds under a description, if there are any."""
-    rounds = scenario.plan.anchored
-    if rounds is None or rounds.count == 1:
-        return {}
-    masked = scenario.plan.privacy.secure_aggregation
-    sizes = (len(query_range(index + 1, num_transfer)) for index in range(rounds.count))
-    total = sum(
-        prediction_bytes(
-            scenario.release, size, num_classes, scenario.run.chunk_size, masked=masked
-        )
-        for size in sizes
-    )
-    shapes = StudentValidation().shapes(Query(num_classes, ()))
-    dtype = np.uint32 if masked else np.int64
-    validation = release_bytes({name: np.zeros(shape, dtype) for name, shape in shapes.items()})
-    return {
-        f"for up to {rounds.count} rounds": total,
-        "for their validation": (rounds.count + 1) * validation,
-    }
-
-
-def _skips_independent_teachers(
-    scenario: Scenario, federation: Federation, resolved: ClientPolicies
-) -> bool:
-    """Return whether every teacher would start from the student, and that from the statistics."""
-    if not scenario.plan.starts_from_statistics:
-        return False
-    student = parse_model(scenario.student, "student")
-    names = [client.name for client in federation.clients]
-    policies = [resolved.policies.get(name, PrivacyPolicy()) for name in names]
-    roster = Roster({client.name: len(client.train) for client in federation.clients})
-    return (
-        all(accepts_anchored_rounds(p, scenario.student, deployed=False) for p in policies)
-        and all(has_same_architecture(t, student) for t in parse_teachers(scenario.teacher, names))
-        and not roster.is_capped(scenario.plan.aggregation.max_client_weight)
     )
 
 
@@ -392,14 +348,6 @@ def _describe_uploads(
             f"repeated in each of {rounds.count} rounds, with {sampling}; between rounds, "
             "teachers train on the consensus of all predictions",
         )
-    anchored = scenario.plan.anchored
-    if anchored and anchored.count > 1:
-        sampling = describe_client_sampling(anchored, scenario.clients.count)
-        text = f"up to {anchored.count}, with {sampling}. {ANCHORED_DISCLOSURE}"
-        yield "rounds", Notice(text, code="anchored_rounds", count=anchored.count)
-    if anchored:
-        content = StudentValidation.describe_content(uses_dp=False)
-        yield "statistic", Notice(f"{VALIDATION}: {content}", code="release", kind=VALIDATION)
     if scenario.plan.clients.evaluate_student:
         yield "student", _describe_client_evaluation(scenario.method[0].name, policies)
     yield "", "Clients send nothing else: no texts, model weights or private sample values."
