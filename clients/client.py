@@ -172,15 +172,15 @@ class Client:
     def num_teacher_samples(self) -> int | None:
         """Public size of the teacher's training set, or None if it is unknown.
 
-        If the client sends the statistics of a synthetic transfer set, the size of its private data
-        stands in for a pretrained teacher's, since the server plans and clips them for this size.
+        If the client sends a generator's statistics or validates students, the size of its private
+        data stands in for a pretrained teacher's, since the server checks these sums against it.
         """
         if self.config.declared_samples is not None:
             return self.config.declared_samples
         if not is_pretrained(self.config.teacher.model):
             return self.num_samples
         size: int | None = self.config.teacher.settings.get("num_train_samples")
-        if size is None and self._sends_generator_statistic:
+        if size is None and (self._sends_generator_statistic or self.validates):
             return self.num_samples if (self.folder / "private.jsonl").is_file() else None
         return size
 

@@ -25,6 +25,7 @@ from .pretrained import few_shot_examples, get_pretrained_teacher
 
 # Settings that never change a teacher's raw outputs, and those that only apply after training.
 _UNRELATED = (
+    "anchored",
     "public_dir",
     "plugins",
     "student",
@@ -54,7 +55,8 @@ def cached_anchored_teacher(
 ) -> None:
     """Restore an anchored teacher's predictions, or call ``teach`` to write ``folder / output``."""
     public_id = public_fingerprint(client.folder, client.config, "transfer")
-    key = [_settings(client, *_AFTER_TRAINING), client.folder / "private.jsonl", public_id, inputs]
+    settings = _settings(client, *_AFTER_TRAINING), client.config.anchored
+    key = [settings, client.folder / "private.jsonl", public_id, inputs]
     client.cache.run("teachers", key, folder, [output], teach)
 
 
@@ -84,6 +86,7 @@ def _settings(client: Client, *ignored: str) -> object:
     is_custom = teacher.model not in MODELS.builtin_paths or teacher.model == "callable"
     return (
         (teacher, config.code_version if is_custom or config.plugins else None, client.round),
+        client.validates,  # and thus holds out samples
         fields_except(config, "teacher", "runtime", "code_version", *_UNRELATED, *ignored),
         fields_except(policy, *_LIMITS, "mechanism", "epsilon", "delta"),
         (mechanism, policy.epsilon, policy.delta) if mechanism.trains_teacher else mechanism.name,

@@ -48,10 +48,10 @@ def held_out_losses(current: FloatArray, first: FloatArray, labels: Int64Array) 
     """
     losses = np.empty(_CURRENT.shape)
     rows = np.arange(len(labels))
-    for index in np.ndindex(losses.shape):
-        blend = _CURRENT[index] * current + _FIRST[index] * first
-        log_probs = scipy.special.log_softmax(blend, axis=1)[rows, labels]
-        losses[index] = np.minimum(-log_probs, MAX_LOSS).sum()
+    for index, scale in enumerate(SCALES):
+        blends = scale * current + SCALES[:, None, None] * first
+        log_probs = scipy.special.log_softmax(blends, axis=2)[:, rows, labels]
+        losses[index] = np.minimum(-log_probs, MAX_LOSS).sum(axis=1)
     return losses
 
 

@@ -24,6 +24,7 @@ from fedkd.models.standalone import make_standalone
 from fedkd.pipeline.queries import Queries, QuerySource, draw_queries
 from fedkd.pipeline.rounds import Anchoring, check_roster, choose_first_round
 from fedkd.pipeline.run import run_pipeline
+from fedkd.pipeline.settings import needs_independent_teachers
 from fedkd.pipeline.targets import add_server_teacher
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -56,7 +57,8 @@ class ClassificationServer:
         positive = declared_positive(plan.labels, manifest.class_names)
         self.pipeline = plan.pipeline(spaces, positive, context.seed)
         self.anchoring = self._ask_for_rounds() if plan.anchored else None
-        if context.folder.origin.is_file() and context.folder.soft_labels.is_file():
+        has_soft_labels = context.folder.origin.is_file() and context.folder.soft_labels.is_file()
+        if has_soft_labels and not needs_independent_teachers(plan.methods):
             self._skip_teachers()  # `fedkd redistill` has copied the result of the rounds.
         self.methods = tuple(self.pipeline.methods)
         own = resolve_label_sets(plan.labels, manifest, context.clients)

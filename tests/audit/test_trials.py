@@ -83,7 +83,9 @@ def test_audit_attacks_a_run_on_synthetic_embeddings(run, tmp_path):
     encoder = {"model": "encoder", "name": write_tiny_bert(tmp_path / "bert", texts)}
     one_client = {"count": 1, "partition": {"by": "iid"}}
     data = SYNTHETIC | {"max_samples": 240}
-    result = audit_seed(run(data=data, clients=one_client, teacher=encoder, student=encoder))
+    models = {"teacher": encoder, "student": encoder}
+    rounds = {"protocol": "anchored", "count": 2}
+    result = audit_seed(run(data=data, clients=one_client, rounds=rounds, **models))
     assert set(result.pooled) == {
         "class-sums",
         "second-moments",

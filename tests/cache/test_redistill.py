@@ -18,6 +18,7 @@ from tests.errors import codes, raises, run_cli
 
 pytestmark = pytest.mark.usefixtures("blank_charts")
 
+ONE_SHOT = {"rounds.protocol": "one-shot"}  # Validation would depend on the student.
 SECURE = {"privacy.secure_aggregation": True}
 LELP = {"teacher.hidden_size": 16, "method": [{"name": "lelp", "num_subclasses": 2}]}
 
@@ -36,8 +37,8 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
     ("task", "changes"),
     [
         (PATE | {"server.max_samples": 24}, {"student.hidden_size": 4, "method.0.name": "kd"}),
-        (SECURE, {"student.hidden_size": 4}),
-        (LELP, {"student.epochs": 1}),
+        (SECURE | ONE_SHOT, {"student.hidden_size": 4}),
+        (LELP | ONE_SHOT, {"student.epochs": 1}),
         (TOPICS, {"topics.student.num_topics": 4, "method.0.alpha": 0.5}),
     ],
 )
@@ -53,10 +54,23 @@ def test_student_equals_that_of_a_full_run_without_clients_or_data(task, changes
     assert result["ledger"] == ledger and hash_directory(first.root, "") == before
 
 
-@pytest.mark.parametrize("task", [{}, TOPICS])
+@pytest.mark.slow
+def test_validated_run_with_subclasses_is_reproduced(tmp_path):
+    first = complete(tiny(tmp_path, LELP))
+    assert outcome(fedkd.redistill(first.root).seeds[0])["hashes"] == outcome(first)["hashes"]
+
+
+def test_client_cannot_be_excluded_from_a_run_without_independent_teachers(source):
+    with raises(ScenarioError, key="rounds.count"):
+        fedkd.redistill(source.root, exclude=["client-1"])
+
+
+@pytest.mark.parametrize("task", [ONE_SHOT, TOPICS])
 @pytest.mark.slow
 def test_excluded_client_has_no_influence_on_the_student(task, tmp_path):
-    override = {f"{'topics.' * bool(task)}teacher.override": [{"clients": [1], "batch_size": 5}]}
+    override = {
+        f"{'topics.' * (task is TOPICS)}teacher.override": [{"clients": [1], "batch_size": 5}]
+    }
     runs = [complete(tiny(tmp_path, task, changes)) for changes in ({}, override)]
     name = list(runs[0].read_manifest().clients)[1]
     results = [fedkd.redistill(run.root, exclude=[name]) for run in runs]
@@ -65,7 +79,7 @@ def test_excluded_client_has_no_influence_on_the_student(task, tmp_path):
     ]
     assert students[0] != students[1] != students[2] == students[3]
     assert not list(results[0].folder.rglob(name))
-    assert ("excluded_vocabulary" in codes(results[0].warnings)) == bool(task)
+    assert ("excluded_vocabulary" in codes(results[0].warnings)) == (task is TOPICS)
 
 
 def test_interrupted_distillation_resumes_from_its_checkpoint(source, tmp_path, monkeypatch):

@@ -123,7 +123,7 @@ def test_sweep_over_students_trains_each_teacher_and_sends_each_prompt_once(
         run_cli("sweep", file, "--grid", "student.hidden_size=[0,4,8]")
     fits = {key: count for key, count in titles.items() if key[0].startswith("teacher")}
     assert len({title for title, _ in fits}) == 4 and set(fits.values()) == {1}
-    assert computed(tmp_path)["students"] == 3
+    assert computed(tmp_path)["students"] == 3 * 3  # students 0 and 1, and the final one
     assert "10/15 teachers" in "".join(capsys.readouterr())
     assert len(server.prompts) == len(set(server.prompts)) >= 60
 
@@ -185,7 +185,7 @@ def test_editing_a_module_imported_by_a_plugin_retrains_only_its_student(tmp_pat
         sys.modules.pop("cache_test_helper", None)
         monkeypatch.setattr(registry, "_plugins", {})  # as in a new process
         folders.append(complete(tiny(tmp_path, changes, {"name": scale})))
-    assert computed(folders[1].root) == {"students": 1}
+    assert computed(folders[1].root) == {"students": 2}  # student 0 and the final one
     with raises(DataError, code="inputs_changed"):
         check_resumable(tiny(tmp_path, changes, {"name": "1"}))
 

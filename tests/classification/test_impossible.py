@@ -156,4 +156,5 @@ def test_privacy_forecast_splits_budget_across_seeds_only_in_deployment(
 def test_single_round_conflicts_with_nothing(mechanism: str) -> None:
     privacy = {"mechanism": {"name": mechanism}, "epsilon": None if mechanism == "none" else 1}
     rounds = {"count": 1, "samples_per_round": 4, "early_stopping": {"metric": "coherence"}}
-    assert plan(privacy=privacy, rounds=rounds).releases == plan(privacy=privacy).releases
+    one_shot = plan(privacy=privacy, rounds={"protocol": "one-shot"})
+    assert plan(privacy=privacy, rounds=rounds).releases == one_shot.releases

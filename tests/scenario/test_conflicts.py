@@ -220,9 +220,10 @@ EXPECTED = {
     "one-prototypes": ["privacy.override"],
     # Anchored rounds
     **{f"anchored {name}": [] for name in ("secure", "fraction", "median", "lelp", "deployed")},
+    "anchored top-k": [],
     **{
         f"anchored {name}": ["rounds.protocol"]
-        for name in ("dp-sgd", "labels", "server", "top-k", "slices", "sklearn")
+        for name in ("dp-sgd", "labels", "server", "slices", "sklearn")
     },
     "anchored synthetic statistics-only": ["rounds.protocol"],
     "anchored bounded secure": ["rounds.bounded"],

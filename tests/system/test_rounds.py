@@ -295,7 +295,7 @@ def test_early_stopping_follows_the_likelihood_of_the_server_validation_set(tmp_
             ScenarioError,
             "clients.quorum",
         ),
-        ({"rounds": {}, "method": [{"name": "lelp"}]}, ScenarioError, "method.0.name"),
+        ({"rounds": {"count": 2}, "method": [{"name": "lelp"}]}, ScenarioError, "method.0.name"),
         (
             {"rounds": {"client_fraction": 0.8}, "privacy": {"secure_aggregation": True}},
             ScenarioError,

@@ -12,6 +12,7 @@ from flwr.app import ArrayRecord
 
 from fedkd._utils.files import read_rows
 from fedkd.app.scenario.load import parse_scenario
+from fedkd.calibration.validation import UNITS
 from fedkd.federation._flower.serde import decode_content
 from fedkd.generators import load_generator
 from fedkd.metrics.additive import UNIT
@@ -22,7 +23,7 @@ NUM_ILL = 3
 SIZES = {"private": 167, "test": 61}
 TOLERANCE = 1e-3  # in patients
 # These follow from the request or the settings, or count no patients.
-UNRELATED = {"start", "stop", "epochs", "bytes"}
+UNRELATED = {"start", "stop", "epochs", "bytes", "count", "losses", "expected"}
 
 
 def write_split(file, small_size: int, seed: int) -> None:
@@ -45,6 +46,7 @@ def traffic(tmp_path_factory):
     data |= {"input_type": "table", "label_column": "outcome", "domain_column": "site"}
     clients = {"count": 3, "partition": {"by": "domain"}, "evaluate_student": True}
     values = {"name": "counts", "data": data, "clients": clients}
+    values["rounds"] = {"count": 1}  # for both independent teachers and validation
     values |= {"method": [{"name": "cross-entropy"}], "run": {"output_dir": str(root / "runs")}}
     recorder = Recorder()
     folder = run(parse_scenario(values), tap=recorder)
@@ -67,7 +69,7 @@ def read(data: bytes) -> dict:
 
 
 def is_generator_statistic(kind: str, fields: dict) -> bool:
-    return kind == "query.statistic" and "totals" not in fields
+    return kind == "query.statistic" and "histograms" in fields
 
 
 def summaries(fields: dict) -> Iterator[tuple[str, np.ndarray]]:
@@ -78,6 +80,8 @@ def summaries(fields: dict) -> Iterator[tuple[str, np.ndarray]]:
         array = np.asarray(value, np.float64)
         if name in ("probs", "log_odds"):
             yield name, array.mean(axis=0)
+        elif name == "observed":
+            yield name, array / UNITS
         else:
             yield name, array.sum(axis=1) if name == "risks" else array
     if "log_odds" in fields:
@@ -99,7 +103,8 @@ def test_no_field_gives_the_number_of_ill_patients(traffic):
     _, replies = traffic
     others = [fields for kind, fields in replies if not is_generator_statistic(kind, fields)]
     found = [pair for fields in others for pair in summaries(fields)]
-    assert {"num_samples", "class_prior", "accuracy", "classes", "risks"} <= dict(found).keys()
+    expected = {"num_samples", "class_prior", "accuracy", "classes", "risks", "observed"}
+    assert expected <= dict(found).keys()
     assert not {name for name, values in found if gives_the_count(values)}
 
 

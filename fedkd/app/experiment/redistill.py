@@ -18,7 +18,7 @@ from fedkd.app.experiment.prepare import write_scenario
 from fedkd.app.experiment.results import RunResults
 from fedkd.app.experiment.runner import start_workers
 from fedkd.app.experiment.settings import flatten_keys
-from fedkd.app.report.results import read_result
+from fedkd.app.report.results import kept_round, read_result
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.load import load_scenario
 from fedkd.app.tasks.task_type import check_execution, get_task
@@ -114,7 +114,7 @@ def _changes_aggregation(old: AnyScenario, new: AnyScenario) -> bool:
         return False
     methods = parse_methods(new.method)
     needs_more = any(m.combines_teachers or m.requirements.follow_ups for m in methods)
-    return needs_more or new.aggregation != old.aggregation
+    return (needs_more and new.method != old.method) or new.aggregation != old.aggregation
 
 
 def _has_same_student(old: AnyScenario, new: AnyScenario) -> bool:
@@ -127,9 +127,8 @@ def _has_same_student(old: AnyScenario, new: AnyScenario) -> bool:
 def _copy_kept_student(source: RunDirectory, folder: RunDirectory, scenario: AnyScenario) -> None:
     """Copy the student that the final students of ``source`` started from, if there is one."""
     start = source.kept_student  # if that run was redistilled itself
-    for record in read_result(source).rounds:
-        if record["kept"]:
-            start = source.at_round(record["round"]).student(parse_methods(scenario.method)[0].key)
+    if records := read_result(source).rounds:
+        start = source.at_round(kept_round(records)).student(parse_methods(scenario.method)[0].key)
     if start.is_dir():
         shutil.copytree(start, folder.kept_student)
 

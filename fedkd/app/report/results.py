@@ -237,3 +237,8 @@ def read_result(folder: RunDirectory) -> SeedResult:
             hint="Run that seed again.",
         )
     return SeedResult(folder, **{name: values[name] for name in _STORED_FIELDS if name in values})
+
+
+def kept_round(records: Sequence[Mapping[str, Any]]) -> int:
+    """Return the round that validation selected, from the ``rounds`` of an anchored run."""
+    return int(next(record["round"] for record in records if record["kept"]))

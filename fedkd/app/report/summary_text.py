@@ -17,8 +17,7 @@ from fedkd.app.report.formatting import (
     join_words,
 )
 from fedkd.app.report.metrics import aggregate_seeds, compare_to_baseline, max_bootstrap_error
-from fedkd.app.report.results import SeedResult, load_results
-from fedkd.app.report.sections.anchored_rounds import describe_kept_rounds
+from fedkd.app.report.results import SeedResult, kept_round, load_results
 from fedkd.app.report.sections.client_evaluation import federated_headline
 from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.app.report.sites_text import describe_calibration, print_sites, site_headline
@@ -166,6 +165,16 @@ def describe_outliers(results: Sequence[SeedResult]) -> tuple[str, ...]:
         "or coding. If none applies, check these clients for a fault or for poisoned data."
     )
     return (Notice(text, code="outlier_clients", clients=list(flagged)),)
+
+
+def describe_kept_rounds(results: Sequence[SeedResult]) -> tuple[str, ...]:
+    """Say in a sentence which round each seed kept. Empty without anchored rounds."""
+    runs = [result.rounds for result in results if result.has_anchored_rounds]
+    if not runs:
+        return ()
+    kept = ", ".join(f"{kept_round(records)} of {records[-1]['round']}" for records in runs)
+    by_seed = ", by seed" if len(runs) > 1 else ""
+    return (f"The clients’ held-out loss selected round {kept}{by_seed}.",)
 
 
 def baseline_histories(results: Sequence[SeedResult], name: str) -> list[list[dict[str, float]]]:

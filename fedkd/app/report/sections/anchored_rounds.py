@@ -12,7 +12,7 @@ from fedkd.app.report.charts.svg import PANEL_SIZE, draw_svg
 from fedkd.app.report.formatting import DASH, format_bytes
 from fedkd.app.report.layout import SvgFigure
 from fedkd.app.report.parts import render_template
-from fedkd.app.report.results import SeedResult
+from fedkd.app.report.results import SeedResult, kept_round
 
 Record = Mapping[str, Any]
 Curves = Mapping[str, Callable[[Record], float | None]]
@@ -55,24 +55,10 @@ def anchored_section(results: Sequence[SeedResult], metric: str) -> str:
     )
 
 
-def describe_kept_rounds(results: Sequence[SeedResult]) -> tuple[str, ...]:
-    """Say in a sentence which round each seed kept. Empty without anchored rounds."""
-    runs = [result.rounds for result in results if result.has_anchored_rounds]
-    if not runs:
-        return ()
-    kept = ", ".join(f"{_kept_round(records)} of {records[-1]['round']}" for records in runs)
-    by_seed = ", by seed" if len(runs) > 1 else ""
-    return (f"The clients’ held-out loss selected round {kept}{by_seed}.",)
-
-
-def _kept_round(records: Sequence[Record]) -> int:
-    return int(next(record["round"] for record in records if record["kept"]))
-
-
 def _verdict(record: Record, records: Sequence[Record]) -> str:
     if record["kept"]:
         return "kept"
-    return "trained further" if record["round"] < _kept_round(records) else "discarded"
+    return "trained further" if record["round"] < kept_round(records) else "discarded"
 
 
 def _format_score(score: float | None) -> str:
@@ -88,7 +74,7 @@ def _draw(curves: Curves, runs: Mapping[int, Sequence[Record]]) -> SvgFigure:
                 (line,) = panel.plot(
                     list(points), list(points.values()), ".-", label=f"seed {seed}"
                 )
-                kept = _kept_round(records)
+                kept = kept_round(records)
                 if kept in points:
                     panel.plot(kept, points[kept], "o", ms=9, color=line.get_color())
             panel.set(xlabel="round", ylabel=name)
