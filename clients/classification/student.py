@@ -135,7 +135,7 @@ def _build_student(client: Client, model: TrainableModel, file: Path, fields: Fi
         with single_thread():
             _build_untrained(client, model).save(staging, client.config.class_names)
             check_architecture(staging, fields["structure"])
-            load_untrusted_weights(staging, data, model.vocab_weight_names)
+            load_untrusted_weights(staging, data, model.vocab_weight_names, client.cache_dir)
         InputSpec.of(client.public_inputs("transfer")).save(staging)
         shutil.rmtree(file.with_name(STUDENT_DIR), ignore_errors=True)
         staging.rename(file.with_name(STUDENT_DIR))

@@ -34,7 +34,7 @@ PRIOR_DESCRIPTIONS: dict[PriorSource, str] = {
     "validation": "Probabilities follow the model that the clients' held-out loss selected.",
     "none": "Probabilities are not calibrated to the class frequencies.",
 }
-UNCHECKED_CONFIDENCE = "Confidence is that of the teachers, and was not checked against labels."
+UNCHECKED_CONFIDENCE = "Confidence is that of the soft labels, and was not checked against labels."
 
 
 @dataclass(frozen=True)

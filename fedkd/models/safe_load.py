@@ -79,13 +79,16 @@ def weights_hash(folder: Path) -> str:
     return hashlib.sha256(pack_weights(folder)).hexdigest()
 
 
-def load_untrusted_weights(folder: Path, data: bytes, vocab_weight_names: Sequence[str]) -> None:
+def load_untrusted_weights(
+    folder: Path, data: bytes, vocab_weight_names: Sequence[str], cache_dir: Path | None = None
+) -> None:
     """Validate received weights and write them into a locally saved classifier.
 
     Args:
         folder: Directory of the locally built classifier. Discard it after an error.
         data: The peer's result of :func:`pack_weights`.
         vocab_weight_names: Tensors whose first dimension may differ from the local one.
+        cache_dir: Directory for the features of frozen encoders, which then need not be loaded.
 
     Raises:
         ReleaseError: If the data are not valid weights for this classifier.
@@ -95,7 +98,7 @@ def load_untrusted_weights(folder: Path, data: bytes, vocab_weight_names: Sequen
         names = read_weights(folder / prefix)
         write_weights(folder / prefix, {name: weights[prefix + name] for name in names})
     try:
-        classifier.load_classifier(folder)
+        classifier.load_classifier(folder, cache_dir)
     except (ModelError, *_LOAD_ERRORS) as error:
         message = "The received weights do not form a valid classifier ($value)."
         raise ReleaseError(

@@ -15,7 +15,7 @@ from fedkd.app.report.summary import MAJORITY_BASELINE
 from fedkd.calibration.decisions import DecisionRule
 from fedkd.data.transfer import held_out_start
 from fedkd.data.types.storage import fingerprint
-from fedkd.errors import DataError
+from fedkd.errors import DataError, Notice
 from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap
 from fedkd.metrics.calibration import PROB_FLOOR
 from fedkd.transport.ground_cost import LabelSpace
@@ -32,6 +32,12 @@ from .result import (
 )
 from .round import RoundOutcome
 
+_SELF_AGREEMENT = Notice(
+    "Without a test set or independent teachers, `agreement` only shows that the final student "
+    "matches the selected round. Judge it by the held-out loss or the clients' own evaluation.",
+    code="self_agreement",
+)
+
 
 def evaluate_agreement(
     context: RunContext,
@@ -43,7 +49,7 @@ def evaluate_agreement(
     """Compare the students with the clients' size-weighted mean on held-out transfer samples.
 
     The mean ignores the aggregation settings and any server teacher, so all models are scored
-    against the same targets. After anchored rounds, their soft labels take its place.
+    against the same targets. If all teachers were anchored, the rounds' soft labels take its place.
 
     Args:
         context: The run's settings and public data.
@@ -61,8 +67,10 @@ def evaluate_agreement(
     if not len(held_out):
         message = "No held-out sample has a teacher prediction. Predict more of the transfer set."
         raise DataError(message, code="no_held_out_predictions")
-    anchored = outcome.anchored
-    ensemble = anchored.soft_labels if anchored else mixture(outcome.replies.transfer)
+    ensemble = mixture(outcome.replies.transfer)
+    if outcome.anchored and not outcome.has_teachers:
+        ensemble = outcome.anchored.soft_labels
+        outcome.folder.warn(_SELF_AGREEMENT)
     targets = ensemble[held_out]
     classes = targets.argmax(axis=1)
     offset, _ = context.rounds.get_row_range(len(history) - 1, len(context.transfer.inputs))

@@ -19,7 +19,6 @@ from fedkd.app.report.results import read_result
 from fedkd.app.scenario.load import dump_scenario, load_scenario
 from fedkd.app.tasks.classification.schema import schema_warnings
 from fedkd.app.tasks.task_type import make_plan
-from fedkd.calibration import Calibration
 from fedkd.calibration.validation import VALIDATION_FRACTION
 from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError, PolicyError, ReleaseError, ScenarioError
@@ -148,7 +147,7 @@ def test_interrupted_run_resumes_without_asking_for_statistics_again(finished, t
 @pytest.mark.slow
 def test_generator_and_teachers_are_cached_until_the_data_changes(tmp_path, monkeypatch):
     monkeypatch.delenv("FEDKD_CACHE")
-    quick = {"teacher.epochs": 1, "student.epochs": 1, "run.baselines": False}
+    quick = {"teacher.epochs": 1, "student.epochs": 1, "run.baselines": False, "rounds.count": 1}
 
     def reused(name, rows=None, **changes):
         result = run(hospitals(tmp_path, rows, name=name, **quick | changes))
@@ -334,19 +333,6 @@ def test_bag_of_words_learns_from_hashed_words_under_dp(tmp_path, secure):
     spent = [e["epsilon_spent"] for e in result.folder.records("ledger") if e["arrays"]]
     assert spent and all(7.9 < epsilon <= 8 for epsilon in spent)
     assert accuracy(result) > 0.8
-
-
-@pytest.mark.slow
-def test_two_class_student_is_sharpened_toward_naive_bayes_also_when_redistilled(tmp_path):
-    # Teachers that have hardly been trained are underconfident.
-    changes = {"run.baselines": False, "teacher.epochs": 1, "teacher.learning_rate": 0.01}
-    folder = run(shops(tmp_path, **changes)).folder
-    temperature = Calibration.load(folder.student("cross-entropy")).temperature
-    assert temperature < 0.8
-    (again,) = redistill_run([folder], load_scenario(folder.scenario), ()).seeds
-    assert Calibration.load(again.student("cross-entropy")).temperature == pytest.approx(
-        temperature
-    )
 
 
 def test_check_warns_if_noise_would_drown_hashed_words(tmp_path):

@@ -92,7 +92,7 @@ def test_student_trains_on_the_chosen_samples(tmp_path, monkeypatch, test_size, 
     monkeypatch.setattr(
         training, "fit", lambda *a, **k: histories.append(fit(*a, **k)) or histories[-1]
     )
-    config = scenario(tmp_path, test_size=test_size)
+    config = scenario(tmp_path, test_size=test_size, rounds={"protocol": "one-shot"})
     total = run(config).read_manifest().num_transfer
     assert [history.num_train for history in histories] == [total - 8 - num_held_out]
     assert histories[0].best_epoch > 0

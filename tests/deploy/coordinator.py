@@ -19,7 +19,10 @@ from tests.deploy.reviews import reviews, write_csv
 PUBLIC = reviews(99, "public")
 FIXED_NOISE = "mechanism = { name = 'dp-sgd', steps = 2, noise_multiplier = 9 }\n"
 SECURE = {"privacy": {"secure_aggregation": True}, "aggregation": {"prior_correction": "none"}}
-ROUNDS = {"data": {"source": "public.csv", "transfer": {"from": "train"}}, "rounds": {"count": 3}}
+ROUNDS = {
+    "data": {"source": "public.csv", "transfer": {"from": "train"}},
+    "rounds": {"protocol": "consensus", "count": 3},
+}
 
 
 def ask(client: Path, run: str, message_type: str, **fields: Any) -> RecordDict:

@@ -26,7 +26,7 @@ def test_client_without_consent_approves_the_job_but_refuses_its_rounds(tmp_path
     assert details(approve(client, job), "allow_anchored_rounds", "allowed") == {False}
     for message_type in ("train.round_student", "train.anchored", "query.anchored"):
         reply = ask(client, job.runs[0], message_type, round_number=1)
-        assert_refused(reply, PolicyError, key="allow_anchored_rounds")
+        assert_refused(reply, PolicyError, key="allow_validation")
 
 
 @pytest.mark.slow
@@ -41,8 +41,9 @@ def test_consenting_clients_run_rounds_that_are_bounded_unless_they_are_masked(t
     assert bool(read_scenario(run.scenario).plan.anchored.bounded) != secure
 
 
-def test_more_rounds_than_the_default_are_never_approved_automatically(tmp_path):
-    root = hospitals.deploy(tmp_path, f"{CONSENT}approval.automatic = true\n")
+@pytest.mark.parametrize("consent", [CONSENT, f"{hospitals.CONSENT}allow_validation = true\n"])
+def test_more_rounds_than_the_default_are_never_approved_automatically(tmp_path, consent):
+    root = hospitals.deploy(tmp_path, f"{consent}approval.automatic = true\n")
     for count, is_approved in ((5, True), (6, False)):
         job = submit(root, f"rounds.count={count}")
         assert receive_job(root / "clients/a", job.to_bytes()) == is_approved

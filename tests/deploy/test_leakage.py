@@ -71,7 +71,7 @@ def test_job_that_reveals_nothing_is_within_the_limit_unless_it_is_partly_measur
     policy = f"min_document_frequency = 1000\nallow_codistillation = true\n{LIMIT}"
     client = deploy(root := tmp_path / "d", policy)
     assert receive_job(client, submit(root).to_bytes())
-    rounds = submit(root, "rounds.count=2")
+    rounds = submit(root, "rounds={count=2, protocol='consensus'}")
     assert not receive_job(client, rounds.to_bytes())
     approve(client, rounds)
 

@@ -115,5 +115,5 @@ def test_teacher_that_trains_for_five_times_the_timeout_finishes(tmp_path, monke
     monkeypatch.setattr(time, "monotonic", lambda: clock() + 5 * timeout * len(calls))
     monkeypatch.setattr(trainer, "fit", lambda *args, **kw: calls.append(1) or fit(*args, **kw))
     options = {"output_dir": str(tmp_path), "timeout": timeout, "max_retries": 0}
-    assert run(small(tmp_path, method=[{"name": "cross-entropy"}], run=options)).done
+    assert run(small(tmp_path, public=True, method=[{"name": "cross-entropy"}], run=options)).done
     assert len(calls) >= 4

@@ -166,7 +166,8 @@ def test_one_round_node_and_teacher_of_another_architecture_join_the_rounds():
     other = replace(NODES[1], teacher=STUDENT | {"hidden_sizes": [24]})
     result = run([NODES[0], other, legacy], num_rounds=3)
     assert result.steps(12) == ["query.statistics", "train"]
-    assert result.steps(11)[:4] == ["query.statistics", "train", ("validate", 0), ("teach", 1)]
+    first = ["query.statistics", "train", ("validate", 0), ("validate", 1), ("teach", 2)]
+    assert result.steps(11)[:5] == first
     assert list(result.strategy.failures) == [12]  # only for its statistics
     assert result.metrics["num-teachers"] == 3
     assert result.metrics["best-round"] > 0

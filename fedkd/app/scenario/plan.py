@@ -256,10 +256,12 @@ def _obstacle_to_anchoring(tables: ClassificationTables) -> str:
 
 
 def _reason_for_one_shot(tables: ClassificationTables) -> str:
-    """Return why validation would hide what a scenario compares, or "".
+    """Return why validation is impossible or would hide what a scenario compares, or "".
 
     Validation selects one set of soft labels, from which all methods then learn.
     """
+    if not tables.data.labeled:
+        return "`data.labeled` is false"
     methods = parse_methods(tables.method)
     for index, method in enumerate(methods):
         if len(methods) > 1 and method.combines_teachers:

@@ -82,7 +82,8 @@ MECHANISM_FILE = "mechanism.json"
 _MIN_TEST_SAMPLES = 20
 # Jobs that differ only in these fields of `ClientConfig` share a teacher and its noisy releases.
 _JOB_FIELDS = {"encoding", "top_k", "bias_estimator", "num_bias_inputs", "secure_aggregation"}
-_JOB_FIELDS |= {"student", "rounds", "runtime", "code_version", "instance_weights", "sum_weighting"}
+_JOB_FIELDS |= {"student", "rounds", "anchored", "runtime", "code_version"}
+_JOB_FIELDS |= {"instance_weights", "sum_weighting"}
 
 
 @dataclass(frozen=True)
@@ -366,6 +367,8 @@ class JobPlan:
         ]
         if not mechanism.unit:
             inputs.append(self.policy.min_document_frequency)
+        if config.anchored and policies.accepts_validation(self.policy, deployed=True):
+            inputs.append("holds out samples")
         if self.policy.protected_unit != mechanism.unit:  # Never replay under another unit.
             inputs.append(self.policy.protected_unit)
         if self.policy.statistics:
