@@ -324,13 +324,13 @@ class Client:
             **({"pretrains": int(self.pretrains)} if self.config.pretrain_teacher else {}),
         }
 
-    def load_private_data(self, name: str) -> StoredDataset:
+    def load_private_data(self, name: str, *, with_held_out: bool = False) -> StoredDataset:
         """Load the columns of the "private" training set or of the optional local "test" set.
 
-        The training set lacks any samples that are held out for validation.
+        Unless ``with_held_out``, the training set lacks the samples that are kept for validation.
         """
         data = self._load(name)
-        if name != "private" or not self.validates:
+        if name != "private" or with_held_out or not self.validates:
             return data
         train, _ = self._as_local_data(data).split
         return _select(data, train)

@@ -21,6 +21,7 @@ from fedkd.federation.protocol.client_config import TOPIC_CONFIG_FILE
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.release import PrivacyCost, Release, check_field
 from fedkd.federation.releases import EVALUATION, VALIDATION
+from fedkd.federation.releases.generators import GeneratorStatistic, Words
 from fedkd.federation.releases.statistic import (
     STATISTIC_ROWS,
     PrivateData,
@@ -150,7 +151,9 @@ class StatisticRequest:
             no_labels = np.empty(0, np.int64)
             return PrivateData((), no_labels, client.config.teacher, validation=self.validation)
         sampling = client.config.sampling
-        columns = client.load_private_data("private")
+        # Held-out samples must not shape student 0. A user's own statistic describes all of them.
+        is_for_generator = isinstance(self.statistic, GeneratorStatistic | Words)
+        columns = client.load_private_data("private", with_held_out=not is_for_generator)
         return PrivateData(
             inputs=columns["inputs"],
             labels=np.asarray(columns["label"], np.int64),

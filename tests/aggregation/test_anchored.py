@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import numpy as np
 import pytest
 
 from fedkd.aggregation.anchored import anchored_targets, bound_change
+from fedkd.aggregation.ensemble import ArrayEnsemble
+from fedkd.pipeline.rounds import RoundStudent, _independent_change
+from fedkd.pipeline.settings import RoundSettings
 
 
 def distributions(seed: int, concentration: float = 0.3) -> np.ndarray:
@@ -53,3 +58,13 @@ def test_bound_leaves_a_small_change_alone():
 def test_bounded_client_cannot_move_mass_to_a_class_that_the_student_rules_out():
     student = np.array([[1.0, 0.0]])
     np.testing.assert_array_equal(bound_change(student, np.array([[-1.0, 1.0]]), 0.5), 0)
+
+
+@pytest.mark.parametrize("bounded", [False, True])
+def test_client_cannot_escape_the_bound_by_answering_only_once(bounded):
+    student = distributions(0, 1.0)
+    probs = np.stack([student, np.eye(5)[np.zeros(300, int)]], axis=1)
+    view = ArrayEnsemble(300, 5, np.array([9.0, 1.0]), probs=probs)
+    start = RoundStudent(Path(), np.log(student))
+    change = _independent_change(view, view.teacher_names[1:], start, RoundSettings(1, bounded))
+    assert (np.abs(change).sum(axis=1).max() <= 0.05 + 1e-9) == bounded

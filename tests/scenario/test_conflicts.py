@@ -236,7 +236,7 @@ EXPECTED = {
     "shifts deployed": ["clients.label_shifts"],
     "shifts unlabeled": ["clients.label_shifts"],
     "pretraining saved-model": ["server.pretrain_teachers"],
-    "fraction quorum": ["clients.quorum"],
+    "consensus fraction quorum": ["clients.quorum"],
     "slices server": ["rounds.samples_per_round"],
     "stop-server": [METRIC],
     "stop-coherence": [METRIC],

@@ -27,7 +27,7 @@ from tests.system.small import small, write_scenario
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
-    return write_scenario(tmp_path / "small.toml", small(tmp_path / "runs"))
+    return write_scenario(tmp_path / "small.toml", small(tmp_path / "runs", public=True))
 
 
 def test_trial_equals_scenario_loaded_with_same_overrides(file: Path) -> None:

@@ -15,7 +15,7 @@ from fedkd.app.tasks.task_type import make_plan
 from fedkd.federation._flower.serde import decode_content
 from fedkd.federation.protocol.messages import ROUND
 from fedkd.federation.run_directory import RunDirectory
-from tests.errors import events
+from tests.errors import codes, events
 from tests.system.anchored import (
     CLIENTS,
     DATA,
@@ -184,6 +184,7 @@ def test_federation_mixes_a_declining_client_a_correction_and_anchored_teachers(
         teacher=FAST | {"override": [{"clients": [2], "hidden_sizes": [24]}]},
         privacy={"override": [{"clients": [0], "allow_anchored_rounds": False}]},
     )
+    assert "rounds_declined" in codes(make_plan(scenario).warnings)
     folder = run(scenario)
     assert warned(folder, "rounds_declined", clients=NAMES[:1])
     assert read_result(folder).has_independent_teachers
@@ -195,9 +196,36 @@ def test_federation_mixes_a_declining_client_a_correction_and_anchored_teachers(
 @pytest.mark.slow
 def test_one_declining_client_rules_out_secure_rounds_for_all(tmp_path):
     privacy = SECURE | {"override": [{"clients": [0], "allow_anchored_rounds": False}]}
-    folder = run(skewed(tmp_path, privacy=privacy))
-    assert warned(folder, "rounds_declined", clients=NAMES)
+    scenario = skewed(tmp_path, privacy=privacy)
+    forecast = make_plan(scenario)
+    assert "no_validation" in codes(forecast.warnings)
+    assert "anchored_rounds" not in codes(text for _, text in forecast.releases)
+    folder = run(scenario)
+    assert warned(folder, "no_validation")
     assert not anchoring_clients(folder)
+
+
+@pytest.mark.slow
+def test_impossible_secure_validation_is_discarded(tmp_path):
+    def subtract(masked):
+        is_validation = masked.shape[-1] > 100
+        return masked - np.uint32(80_000 * is_validation)
+
+    liar = FaultyClient(
+        0,
+        lambda name, index: name == "query.secagg_masked" and index > 1,
+        edit_array(subtract, "masked"),
+    )
+    folder = run(skewed(tmp_path, privacy=SECURE), client_app=liar)
+    assert warned(folder, "round_failed", round=1)
+    assert kept_round(folder) == 0
+
+
+def test_student_of_each_round_can_be_loaded(plain):
+    student = fedkd.load_student(plain.at_round(0).student("cross-entropy"))
+    probs = student.predict_proba(plain.public_inputs("test").to_python())
+    correct = probs.argmax(axis=1) == np.load(plain.test_labels)["test"]
+    assert correct.mean() == pytest.approx(round_accuracies(plain)[0], abs=0.002)
 
 
 @pytest.mark.slow
