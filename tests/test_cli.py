@@ -103,9 +103,7 @@ def test_check_prints_the_plan_without_writing_files(tmp_path):
 
 def test_check_prints_the_number_of_sweep_trials_seeds_and_runs(workspace):
     grid = "sweep.grid.student.hidden_size=[0,8]"
-    result = fedkd(
-        "check", "tiny.toml", "--set", grid, "--set", "sweep.method_index=1", cwd=workspace
-    )
+    result = fedkd("check", "tiny.toml", "--set", grid, cwd=workspace)
     assert result.returncode == 0, result.stderr
     assert re.findall(r"\d+", result.stdout.splitlines()[-1]) == ["2", "2", "4"]
 

@@ -51,7 +51,7 @@ def test_gradient_accumulation_matches_full_batch_and_clipping_bounds_norm() -> 
     def gradient(**settings: Any) -> torch.Tensor:
         model = Transformer(num_layers=1, hidden_size=16, vocab_size=300, max_steps=1, **settings)
         classifier = make(model, TEXTS)  # in evaluation mode, so without dropout
-        optimizer = Optimizer(classifier.module, model.learning_rate, model.weight_decay)
+        optimizer = Optimizer(classifier.module, model.peak_learning_rate, model.weight_decay)
         loss, inputs = trainer.hard_label_loss(Y_TRUE), classifier.featurize(TEXTS)
         indices = np.arange(len(TEXTS))
         minibatches.training_step(
