@@ -1,7 +1,8 @@
 """Anchored rounds where the quality suite does not run them, beside student 0 and one round.
 
-It covers LELP, public queries without statistics, boosted trees as teachers, and IID clients with a
-CNN against FedAvg. Like the suite, it resumes, and measures again when the code changes.
+It covers one round and the strict bound on the suite's tables, 100 clients, LELP, public queries
+without statistics, boosted trees as teachers, and IID clients with a CNN against FedAvg. Like the
+suite, it resumes, and measures again when the code changes.
 """
 
 from __future__ import annotations
@@ -28,8 +29,12 @@ from fedkd.app.scenario.load import parse_scenario
 
 RESULTS = Path(__file__).parents[1] / "results" / "rounds.json"
 OUTPUT = Path("runs/suite")  # for its cached embeddings
-ROUNDS = {"rounds": {"protocol": "anchored"}, "one round": {"count": 1}}
-COLUMNS = ("student 0", "rounds", "one round", "fedavg")
+ROUNDS = {
+    "rounds": {"protocol": "anchored"},
+    "one round": {"count": 1},
+    "bounded": {"bounded": True},
+}
+COLUMNS = ("student 0", "rounds", "one round", "bounded", "fedavg")
 
 
 @dataclass(frozen=True)
@@ -46,7 +51,7 @@ class Row:
     case: suite.Case
     tables: suite.Tables = field(default_factory=dict)
     num_public: int | None = None
-    runs: tuple[str, ...] = tuple(ROUNDS)
+    runs: tuple[str, ...] = ("rounds", "one round")
 
     def scenario(self, run: str, seed: int, folder: Path) -> Scenario:
         """Return the scenario of one run and seed, and write its files to ``folder``."""
@@ -64,14 +69,18 @@ def _iid_images(folder: Path, seed: int) -> suite.Tables:
 
 _LELP = {"method": [{"name": "lelp"}]}
 _IMAGES = suite.Case("Images", DATASETS["fashion_mnist"].model, _iid_images)
+_MANY_CLIENTS = {"clients": {"count": 100, "partition": PARTITIONS["non-iid"]}}
 ROWS = {
+    **{f"one/{n}": Row(suite.CASES[f"{n}/skew"], runs=("one round",)) for n in suite.TABLES},
+    **{f"bounded/{n}": Row(suite.CASES[f"{n}/skew"], runs=("bounded",)) for n in suite.TABLES},
+    "100/banking77": Row(suite.CASES["banking77/minilm"], _MANY_CLIENTS, runs=("rounds",)),
     "lelp/tic_tac_toe": Row(suite.CASES["tic_tac_toe/skew"], _LELP, runs=("rounds",)),
     "public/tic_tac_toe": Row(suite.CASES["tic_tac_toe/skew"], num_public=200),
     "public/optdigits": Row(suite.CASES["optdigits/skew"], num_public=1000),
     "public/banking77": Row(suite.CASES["banking77/minilm"], num_public=1500),
     "boosting/tic_tac_toe": Row(suite.CASES["tic_tac_toe/skew"], {"teacher": BOOSTING}),
     "boosting/car": Row(suite.CASES["car/skew"], {"teacher": BOOSTING}),
-    "cnn/fashion_mnist": Row(_IMAGES, num_public=1500, runs=(*ROUNDS, "fedavg")),
+    "cnn/fashion_mnist": Row(_IMAGES, num_public=1500, runs=("rounds", "one round", "fedavg")),
 }
 
 

@@ -389,7 +389,9 @@ class ClassifierClient:
         def compute() -> GenericArray:
             return np.log(open_set_odds(self.client, inputs)).astype(np.float16)
 
-        return cached_outputs(replace(self.client, round=0), f"odds-{name}", compute)
+        return cached_outputs(
+            replace(self.client, round=0), f"odds-{name}", compute, is_open_set=True
+        )
 
     def _class_prior(self, probs: GenericArray) -> Float32Array:
         """Return the class frequencies to send along with ``probs``, shape (num_classes,)."""

@@ -60,11 +60,13 @@ def cached_anchored_teacher(
     client.cache.run("teachers", key, folder, [output], teach)
 
 
-def cached_outputs(client: Client, name: str, compute: Callable[[], GenericArray]) -> GenericArray:
-    """Memory-map an output of the trained teacher. ``name`` must identify the query."""
+def cached_outputs(
+    client: Client, name: str, compute: Callable[[], GenericArray], *, is_open_set: bool = False
+) -> GenericArray:
+    """Memory-map an output of the teacher or open-set model. ``name`` must identify the query."""
     cache = client.cache
     key = [_settings(client), client.round_dir / "teacher"]
-    teacher = get_pretrained_teacher(client)
+    teacher = None if is_open_set else get_pretrained_teacher(client)
     if teacher is not None:
         # Simulated clients with the same teacher and examples share its outputs.
         key = [_settings(client, "name"), few_shot_examples(client, teacher)]

@@ -187,7 +187,7 @@ def run_pipeline(
         positive = default_positive(views[main.key], setup.samples)
 
     rounds = None
-    targets = views
+    soft_labels = settings.soft_labels
     start: Classifier | Path | None = start_from_prototypes(setup, queries)
     if settings.rounds is not None:
         assert anchored is not None, "anchored rounds need clients that train"
@@ -195,13 +195,16 @@ def run_pipeline(
         refit = partial(round_trainer.refit, main, spaces[main.key])
         starts = _first_targets(views[main.key], queries, settings)
         rounds = run_rounds(starts, settings.rounds, anchoring, refit)
-        targets = {key: view.with_soft_labels(rounds.soft_labels) for key, view in views.items()}
+        soft_labels = rounds.soft_labels
         start = rounds.history[rounds.best].student.folder
 
+    targets = views
+    if soft_labels is not None:
+        targets = {key: view.with_soft_labels(soft_labels) for key, view in views.items()}
     follow_ups = [q for m in methods for q in follow_up_queries(m, targets[m.key], spaces[m.key])]
     targets = collector.follow_up(targets, follow_ups)
     students = trainer.train(methods, targets, spaces, positive=positive, start=start)
-    return Outcome(queries, replies, views if rounds else targets, students, rounds)
+    return Outcome(queries, replies, targets if soft_labels is None else views, students, rounds)
 
 
 def _first_targets(

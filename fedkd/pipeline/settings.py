@@ -6,6 +6,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from fedkd._utils.arrays import Float32Array
 from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.methods.base import Method
@@ -62,6 +63,8 @@ class PipelineSettings:
         has_teachers: Whether the predictions come from teachers, and not from the generator alone.
         positive: Index of the positive class, or None to derive it from the class frequencies.
         rounds: The validation and anchored rounds that follow, if any.
+        soft_labels: The result of an earlier run's rounds, which then takes their place, shape
+            (num_samples, num_classes).
     """
 
     methods: Sequence[Method]
@@ -70,6 +73,7 @@ class PipelineSettings:
     has_teachers: bool = True
     positive: int | None = None
     rounds: RoundSettings | None = None
+    soft_labels: Float32Array | None = None
 
 
 def needs_independent_teachers(methods: Sequence[Method]) -> bool:

@@ -68,8 +68,8 @@ def evaluate_agreement(
         message = "No held-out sample has a teacher prediction. Predict more of the transfer set."
         raise DataError(message, code="no_held_out_predictions")
     ensemble = mixture(outcome.replies.transfer)
-    if outcome.anchored and not outcome.has_teachers:
-        ensemble = outcome.anchored.soft_labels
+    if outcome.folder.soft_labels.is_file() and not outcome.has_teachers:
+        ensemble = np.load(outcome.folder.soft_labels)
         outcome.folder.warn(_SELF_AGREEMENT)
     targets = ensemble[held_out]
     classes = targets.argmax(axis=1)

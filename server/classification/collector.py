@@ -83,8 +83,6 @@ class RoundCollector(StatisticStore, Collector[TeacherPredictions]):
             fine_labels=self._true_subclasses(),
             statistics=self._method_statistics(),
         )
-        if folder.origin.is_file() and folder.soft_labels.is_file():
-            predictions = predictions.with_soft_labels(np.load(folder.soft_labels))
         agreement = compute_agreement_scores(predictions, mean_predictions(predictions))
         return replace(self.as_replies(predictions, "transfer"), agreement=agreement)
 

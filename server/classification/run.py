@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
+import numpy as np
+
 from fedkd._utils.files import write_array
 from fedkd.app.report.results import SeedResult
 from fedkd.app.tasks.classification.label_sets import resolve_label_sets
@@ -57,9 +59,11 @@ class ClassificationServer:
         positive = declared_positive(plan.labels, manifest.class_names)
         self.pipeline = plan.pipeline(spaces, positive, context.seed)
         self.anchoring = self._ask_for_rounds() if plan.anchored else None
-        has_soft_labels = context.folder.origin.is_file() and context.folder.soft_labels.is_file()
-        if has_soft_labels and not needs_independent_teachers(plan.methods):
-            self._skip_teachers()  # `fedkd redistill` has copied the result of the rounds.
+        if context.folder.origin.is_file() and context.folder.soft_labels.is_file():
+            # `fedkd redistill` has copied the result of the rounds.
+            self.pipeline = replace(self.pipeline, soft_labels=np.load(context.folder.soft_labels))
+            if not needs_independent_teachers(plan.methods):
+                self._skip_teachers()
         self.methods = tuple(self.pipeline.methods)
         own = resolve_label_sets(plan.labels, manifest, context.clients)
         self.label_sets = {client: label_set.groups for client, label_set in own.items()}

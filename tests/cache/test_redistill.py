@@ -60,9 +60,10 @@ def test_validated_run_with_subclasses_is_reproduced(tmp_path):
     assert outcome(fedkd.redistill(first.root).seeds[0])["hashes"] == outcome(first)["hashes"]
 
 
-def test_client_cannot_be_excluded_from_a_run_without_independent_teachers(source):
+def test_client_cannot_be_excluded_from_a_run_without_independent_teachers(tmp_path):
+    first = complete(tiny(tmp_path, {"run.baselines": False}))
     with raises(ScenarioError, key="rounds.count"):
-        fedkd.redistill(source.root, exclude=["client-1"])
+        fedkd.redistill(first.root, exclude=["client-1"])
 
 
 @pytest.mark.parametrize("task", [ONE_SHOT, TOPICS])

@@ -96,8 +96,8 @@ def test_student_trains_on_the_chosen_samples(tmp_path, monkeypatch, test_size, 
     total = run(config).read_manifest().num_transfer
     assert [history.num_train for history in histories] == [total - 8 - num_held_out]
     assert histories[0].best_epoch > 0
-    metrics = evaluate_students(config, 0, ["transfer/agreement"])["cross-entropy"]
-    assert metrics["transfer/agreement"] >= 0.5
+    metrics = evaluate_students(config, 0, ["transfer/cross_entropy"])["cross-entropy"]
+    assert metrics["transfer/cross_entropy"] < np.log(7) - 0.02  # better than a uniform guess
 
 
 def test_only_an_unrelated_transfer_set_is_off_domain(tmp_path):

@@ -122,6 +122,7 @@ class FiveClients:
                 "teacher": {"model": "bow", "override": override},
                 "student": {"model": "bow"},
                 "method": [{"name": "cross-entropy"}],
+                "rounds": {"bounded": True},  # as in a deployment
                 "run": {"output_dir": str(self.folder / backend), "backend": backend},
             }
         )

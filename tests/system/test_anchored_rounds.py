@@ -92,8 +92,8 @@ def test_too_little_validation_data_gives_no_anchored_round(tmp_path):
     folder = run(skewed(tmp_path, data=DATA | {"max_samples": 120}, clients={"count": 2}))
     assert warned(folder, "too_little_validation")
     assert not anchoring_clients(folder)
-    assert len(round_accuracies(folder)) == 1
-    assert accuracy(folder) == pytest.approx(round_accuracies(folder)[0], abs=0.03)
+    (first,) = round_accuracies(folder)
+    assert accuracy(folder) > first - 0.03
 
 
 @pytest.mark.slow

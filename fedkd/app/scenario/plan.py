@@ -294,7 +294,8 @@ def _anchoring_by_table(teacher: TeacherSpec) -> dict[str, bool]:
 def _explain_one_round_teachers(draft: _Draft[ClassificationTables]) -> None:
     """Name the simulated teachers that cannot take part in a run's anchored rounds."""
     tables = draft.tables
-    if not draft.is_anchored or tables.run.backend == "remote":
+    has_rounds = draft.is_anchored and tables.rounds is not None and tables.rounds.count > 1
+    if not has_rounds or tables.run.backend == "remote":
         return
     for key, anchors in _anchoring_by_table(tables.teacher).items():
         if not anchors:
