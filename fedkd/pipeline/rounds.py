@@ -350,7 +350,9 @@ def _total_change(
     total = None
     for reply in replies:
         # All clients round alike, so the error would add up unless the anchor has it too.
-        change = len(reply.clients) * (reply.probs - reply.encode(anchor).astype(np.float64))
+        change = len(reply.clients) * np.subtract(
+            reply.probs, reply.encode(anchor), dtype=np.float64
+        )
         if bounded:
             share = sum(sizes[name] for name in reply.clients) / sum(sizes.values())
             change = bound_change(anchor, change, share)
