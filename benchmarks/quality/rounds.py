@@ -108,11 +108,11 @@ def format_table(records: Sequence[Record]) -> Iterator[str]:
     """Yield a header, and then the accuracy and NLL of each case and seed."""
     rows: dict[str, Record] = {}
     for record in records:
-        rows.setdefault(f"{record['case']}, seed {record['seed']}", {}).update(record["models"])
-    yield f"{'accuracy / NLL':30}" + "".join(f"{name:>15}" for name in COLUMNS)
+        rows.setdefault(f"{record['case']} {record['seed']}", {}).update(record["models"])
+    yield f"{'accuracy/NLL by seed':24}" + "".join(f"{name:>11}" for name in COLUMNS)
     for title, models in rows.items():
-        cells = {name: f"{m['accuracy']:.3f} / {m['nll']:.3f}" for name, m in models.items()}
-        yield f"{title:30}" + "".join(f"{cells.get(name, '–'):>15}" for name in COLUMNS)
+        cells = {name: f"{m['accuracy']:.3f}/{m['nll']:.2f}" for name, m in models.items()}
+        yield f"{title:24}" + "".join(f"{cells.get(name, '–'):>11}" for name in COLUMNS)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
