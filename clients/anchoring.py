@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+import numpy as np
+
 from fedkd._utils.files import read_arrays, read_json_or_none
 from fedkd.calibration.validation import ValidationSums
 from fedkd.errors import PolicyError, ReleaseError
@@ -72,4 +74,5 @@ class RoundState:
         if digest != validation_digest(self.student_hash, first.student_hash, transfer_id):
             message = "This client received another $key, student 0 or transfer set."
             raise ReleaseError(message, key="student")
-        return ValidationSums(**read_arrays(self.folder / VALIDATION_FILE))  # type: ignore[arg-type]
+        arrays = read_arrays(self.folder / VALIDATION_FILE)
+        return ValidationSums(**{name: np.asarray(a, np.float64) for name, a in arrays.items()})

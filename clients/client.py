@@ -291,7 +291,7 @@ class Client:
     def anchors(self) -> bool:
         """Whether the client also trains anchored teachers."""
         config = self.config
-        if config.anchored is None or config.anchored.count == 1 or not self.validates:
+        if not (config.has_anchored_rounds and self.validates):
             return False
         return accepts_anchored_rounds(self.policy, config.teacher, deployed=config.deployed)
 

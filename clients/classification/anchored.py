@@ -23,7 +23,7 @@ from fedkd.models import Classifier, TrainableModel, parse_model, parse_teacher
 from fedkd.models.base import EstimatorModel
 from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import single_thread
-from fedkd.models.training.trainer import predict_logits
+from fedkd.pipeline.local_data import finite_logits
 from fedkd.pipeline.settings import query_range
 
 from ..anchoring import VALIDATION_FILE, RoundState
@@ -176,5 +176,5 @@ class AnchoredClient:
         client = self.state.client
         message = f"The teacher of round {self.state.index} diverged. Lower $key."
         log_error(client, ModelError(message, key="teacher.learning_rate"))
-        logits = predict_logits(self._load_student(self.state.index), self._queries)
-        return softmax(np.nan_to_num(logits, nan=0, posinf=0, neginf=0), ANCHOR_TEMPERATURE)
+        logits = finite_logits(self._load_student(self.state.index), self._queries)
+        return softmax(logits, ANCHOR_TEMPERATURE)

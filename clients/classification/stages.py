@@ -53,7 +53,15 @@ def cached_teacher(client: Client, fit: Callable[[], Metrics], *inputs: object) 
 def cached_anchored_teacher(
     client: Client, folder: Path, output: str, teach: Callable[[], None], *inputs: object
 ) -> None:
-    """Restore an anchored teacher's predictions, or call ``teach`` to write ``folder / output``."""
+    """Restore an anchored teacher's predictions, or call ``teach`` to write them.
+
+    Args:
+        client: The client.
+        folder: The round's directory.
+        output: Name of the file in it that ``teach`` writes.
+        teach: Trains the teacher and saves its predictions.
+        inputs: Whatever else they depend on, such as the student's hash.
+    """
     public_id = public_fingerprint(client.folder, client.config, "transfer")
     settings = _settings(client, *_AFTER_TRAINING), client.config.anchored
     key = [settings, client.folder / "private.jsonl", public_id, inputs]
@@ -63,7 +71,14 @@ def cached_anchored_teacher(
 def cached_outputs(
     client: Client, name: str, compute: Callable[[], GenericArray], *, is_open_set: bool = False
 ) -> GenericArray:
-    """Memory-map an output of the teacher or open-set model. ``name`` must identify the query."""
+    """Memory-map an output of the teacher or open-set model.
+
+    Args:
+        client: The client.
+        name: Identifies the query.
+        compute: Returns the output, if it is not cached.
+        is_open_set: Whether it comes from the open-set model, which no other client shares.
+    """
     cache = client.cache
     key = [_settings(client), client.round_dir / "teacher"]
     teacher = None if is_open_set else get_pretrained_teacher(client)

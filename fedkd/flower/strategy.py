@@ -46,9 +46,7 @@ from fedkd.flower.synthetic import RECORD, SyntheticSet
 from fedkd.generators import Generator, GeneratorKind
 from fedkd.methods.subclass.query import FollowUpQuery
 from fedkd.pipeline.queries import Queries, QuerySource, draw_queries
-from fedkd.pipeline.settings import (
-    DEFAULT_NUM_ROUNDS,
-)
+from fedkd.pipeline.settings import DEFAULT_NUM_ROUNDS
 
 TRIAL_SAMPLES = 16
 T = TypeVar("T")
@@ -80,7 +78,7 @@ class DistillationStrategy(Strategy):
         input_column: The input column of a DataFrame or Dataset, or a list for pairs or tables.
         num_samples: Size of a synthetic transfer set, 8,000 by default.
         bounded: Whether to strictly limit each node's influence on anchored rounds, which stops
-            backdoors but slows learning. By default, only with ``robust`` or ``max_client_weight``.
+            backdoors but slows learning. By default, only with ``robust``.
         options: Further arguments of ``distill``, such as ``method``, ``cost`` and ``epochs``.
 
     Attributes:

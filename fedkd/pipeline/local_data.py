@@ -75,7 +75,7 @@ class LocalData:
         """
         train, held_out = self.split
         inputs = self._common_features(model)
-        logits = np.stack([_finite_logits(student, inputs) for student in (current, first)])
+        logits = np.stack([finite_logits(student, inputs) for student in (current, first)])
         people = self._people(train)
         return ValidationSums(
             count=np.array([float(len(held_out))]),
@@ -115,7 +115,7 @@ class LocalData:
         if isinstance(teacher, TrainableModel) and has_same_architecture(teacher, model):
             return task.teach_from_student(student, teacher)
         parts = (queries, self.training_inputs(model))
-        offsets = np.concatenate([_finite_logits(student, inputs) for inputs in parts])
+        offsets = np.concatenate([finite_logits(student, inputs) for inputs in parts])
         return task.teach_correction(offsets, teacher, cache_dir)
 
     def _common_features(self, model: ModelConfig) -> Any:
@@ -127,6 +127,6 @@ class LocalData:
         return np.unique(names, return_inverse=True)[1]
 
 
-def _finite_logits(student: Classifier, inputs: Any) -> Float64Array:
+def finite_logits(student: Classifier, inputs: Any) -> Float64Array:
     """Predict without overflows, since a visible failure could reveal the sample that causes it."""
     return np.nan_to_num(predict_logits(student, inputs), nan=0, posinf=0, neginf=0)

@@ -67,10 +67,11 @@ def evaluate_agreement(
     if not len(held_out):
         message = "No held-out sample has a teacher prediction. Predict more of the transfer set."
         raise DataError(message, code="no_held_out_predictions")
-    ensemble = mixture(outcome.replies.transfer)
     if outcome.folder.soft_labels.is_file() and not outcome.has_teachers:
         ensemble = np.load(outcome.folder.soft_labels)
         outcome.folder.warn(_SELF_AGREEMENT)
+    else:
+        ensemble = mixture(outcome.replies.transfer)
     targets = ensemble[held_out]
     classes = targets.argmax(axis=1)
     offset, _ = context.rounds.get_row_range(len(history) - 1, len(context.transfer.inputs))

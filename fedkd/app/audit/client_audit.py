@@ -98,7 +98,7 @@ class ClientAudit:
         """Whether the job has anchored rounds, and the client takes part in them."""
         config = self.config
         accepts = accepts_anchored_rounds(self.policy, config.teacher, deployed=config.deployed)
-        return accepts and config.anchored is not None and config.anchored.count > 1
+        return accepts and config.has_anchored_rounds
 
     @property
     def attacks_anchored_teacher(self) -> bool:

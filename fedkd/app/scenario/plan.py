@@ -48,6 +48,12 @@ class _Draft(Generic[TablesT]):
         rounds = self.tables.rounds
         return isinstance(rounds, RoundsConfig) and rounds.protocol == "anchored"
 
+    @property
+    def has_anchored_rounds(self) -> bool:
+        """Whether that protocol has more than one round, so that teachers can be anchored."""
+        rounds = self.tables.rounds
+        return self.is_anchored and rounds is not None and rounds.count > 1
+
     def set(self, key: str, value: object) -> None:
         """Set a dotted key, given by the names of its attributes."""
 
@@ -294,8 +300,7 @@ def _anchoring_by_table(teacher: TeacherSpec) -> dict[str, bool]:
 def _explain_one_round_teachers(draft: _Draft[ClassificationTables]) -> None:
     """Name the simulated teachers that cannot take part in a run's anchored rounds."""
     tables = draft.tables
-    has_rounds = draft.is_anchored and tables.rounds is not None and tables.rounds.count > 1
-    if not has_rounds or tables.run.backend == "remote":
+    if not draft.has_anchored_rounds or tables.run.backend == "remote":
         return
     for key, anchors in _anchoring_by_table(tables.teacher).items():
         if not anchors:
@@ -322,9 +327,8 @@ def _choose_bound(draft: _Draft[ClassificationTables]) -> None:
 
 def _explain_teacher_schedule(draft: _Draft[ClassificationTables]) -> None:
     """Say if keys for independent teachers are set, since anchored ones do not read them."""
-    tables = draft.tables
-    keys = [key for key in ("epochs", "patience") if key in tables.teacher.settings]
-    if keys and draft.is_anchored and tables.rounds is not None and tables.rounds.count > 1:
+    keys = [key for key in ("epochs", "patience") if key in draft.tables.teacher.settings]
+    if keys and draft.has_anchored_rounds:
         reason = f"`teacher.{keys[0]}` is for independent ones; `teacher.max_steps` changes both"
         draft.choices.append(Choice("anchored teachers", "take a fixed number of steps", reason))
 

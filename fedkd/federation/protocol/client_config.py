@@ -122,6 +122,11 @@ class ClientConfig:
     sampling: Sampling | None = None
 
     @property
+    def has_anchored_rounds(self) -> bool:
+        """Whether the job asks for anchored teachers, and not only for validation."""
+        return self.anchored is not None and self.anchored.count > 1
+
+    @property
     def has_transport_loss(self) -> bool:
         """Whether the teacher's loss uses ``ground_cost``."""
         return self.teacher.settings.get("loss") == "transport"

@@ -80,7 +80,6 @@ class TableKind(TableLayout):
     noun: ClassVar[str] = "rows"
     input_types: ClassVar[tuple[str, ...]] = ("table",)
     planned_fields: ClassVar[tuple[str, ...]] = ("num_bins", "moments")
-    # It pools the evidence that small or one-class sites cannot learn from alone.
     class_array: ClassVar[str] = "histograms"
     has_only_counts: ClassVar[bool] = True
 

@@ -74,6 +74,7 @@ class Transformer(TrainableModel):
 
     model: Literal["transformer"] = "transformer"
     epochs: Epochs = Field(30, description="Maximum training epochs (default 4 if fine-tuning).")
+    # Wider than in the base class, so training code reads `peak_learning_rate` instead.
     learning_rate: LearningRate | None = Field(  # type: ignore[assignment]
         None,
         description="Learning rate of the body or LoRA. The default is 5e-4, or for full "

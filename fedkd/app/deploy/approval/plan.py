@@ -194,10 +194,9 @@ class JobPlan:
     @property
     def anchors(self) -> bool:
         """Whether the job has anchored rounds, and the client takes part in them."""
-        rounds = self.seeds[0].config.anchored
         teacher = self.settings.teacher
         accepts = policies.accepts_anchored_rounds(self.policy, teacher, deployed=True)
-        return accepts and rounds is not None and rounds.count > 1
+        return accepts and self.seeds[0].config.has_anchored_rounds
 
     @property
     def models(self) -> list[str]:
