@@ -131,7 +131,7 @@ class ClientAccountant:
             return None
         start, stop = release.row_range
         event = mechanism.event(stop - start, len(self.client.config.class_names))
-        if release.privacy_cost.event:  # The client added its share of a masked sum's noise.
+        if release.privacy_cost.event:  # The handler has added the noise, and knows its level.
             event = PrivacyEvent.from_dict(release.privacy_cost.event)
         # A replay is free in any encoding, and whether or not it is masked.
         is_replay = event and release.origin and self.budget.is_accounted(event, release.origin)

@@ -35,6 +35,7 @@ from fedkd.federation.privacy.keystream import (
 from fedkd.federation.privacy.mechanisms.base import TeacherSetup
 from fedkd.federation.privacy.policy import (
     accepts_anchored_rounds,
+    accepts_private_rounds,
     accepts_validation,
     check_accepts,
     read_policy,
@@ -296,6 +297,14 @@ class Client:
         return accepts_anchored_rounds(self.policy, config.teacher, deployed=config.deployed)
 
     @property
+    def teaches_privately(self) -> bool:
+        """Whether the job may have anchored rounds under DP, and the client accepts them."""
+        config = self.config
+        if config.private_rounds is None:
+            return False
+        return accepts_private_rounds(self.policy, config.teacher, deployed=config.deployed)
+
+    @property
     def starts_from_student(self) -> bool:
         """Whether an anchored teacher continues the student, rather than learning a correction."""
         assert self.config.anchored is not None
@@ -313,6 +322,8 @@ class Client:
             anchoring["anchoring"] = "student" if self.starts_from_student else "correction"
         elif self.validates:
             anchoring["anchoring"] = "validation"
+        elif self.teaches_privately:
+            anchoring["anchoring"] = "private"
         return {
             **anchoring,
             **({"sends_statistics": 0} if declines else {}),

@@ -43,7 +43,8 @@ from fedkd.federation.protocol.messages import (
 )
 from fedkd.federation.protocol.receipts import attach_receipt
 from fedkd.federation.protocol.release import PrivacyCost, Release, RowRange
-from fedkd.federation.releases.predictions import Probabilities
+from fedkd.federation.releases import NOISY_VALIDATION
+from fedkd.federation.releases.predictions import PrivateProbabilities, Probabilities
 from fedkd.federation.requests import REQUESTS, RequestKind
 
 from .accounting import ClientAccountant, teacher_origin
@@ -201,14 +202,16 @@ class Gate:
             event = self.accountant.release_event(release, mechanism, repeated=False)
             if event and self.budget.run:
                 self.accountant.check_budget(event)  # Do not store what can never be sent.
-            if self.budget.run and (event or self.accountant.is_prepaid(mechanism)):
+            is_counted = release.kind != NOISY_VALIDATION  # It is a share of another statistic.
+            if self.budget.run and is_counted and (event or self.accountant.is_prepaid(mechanism)):
                 self.accountant.reserve(purpose, stop - start)
             return draw(stream)
 
         return self.client.release_once(purpose, mechanism.name, draw_within_budget)
 
     def _encode(self, release: Release) -> Release:
-        if release.kind != Probabilities.kind:
+        is_plain = release.kind in (Probabilities.kind, PrivateProbabilities.kind)
+        if not is_plain or "masked" in release.arrays:
             return release
         encoding = self.client.config.encoding
         top_k = self.client.config.top_k

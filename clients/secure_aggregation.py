@@ -28,6 +28,7 @@ from fedkd.federation.privacy.secure_aggregation.terms import Committee, Terms, 
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.protocol.signatures import NODE_KEY_FILE, PEERS_DIR, sign, verify_signature
+from fedkd.federation.releases.predictions import PrivateProbabilities
 
 from .client import Client
 
@@ -54,7 +55,8 @@ class SecureAggregationClient:
         if not client.config.secure_aggregation:
             raise ReleaseError("$key is not enabled on this client.", key="secure_aggregation")
         terms = Terms.parse(str(fields["terms"]))
-        subjects = "|".join(["transfer", "test", *client.policy.served_statistics])
+        statistics = client.policy.served_statistics
+        subjects = "|".join(["transfer", "test", PrivateProbabilities.kind, *statistics])
         if not re.fullmatch(rf"({subjects})-[0-9a-f]{{12}}(-round-\d{{1,4}})?", terms.session):
             raise ReleaseError("Invalid session ID $value.", key="session", value=terms.session)
         if client.config.deployed and not terms.masked:

@@ -12,6 +12,8 @@ from fedkd._utils.arrays import GenericArray, Int64Array
 from fedkd._utils.files import read_json, write_json
 from fedkd.calibration.validation import ValidationSums
 from fedkd.errors import DataError, PolicyError, ReleaseError
+from fedkd.federation.privacy.accountant import PrivacyEvent
+from fedkd.federation.privacy.budget_split import share_noise
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.keystream import NoiseStream
@@ -20,7 +22,7 @@ from fedkd.federation.privacy.policy import check_statistics
 from fedkd.federation.protocol.client_config import TOPIC_CONFIG_FILE
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.release import PrivacyCost, Release, check_field
-from fedkd.federation.releases import EVALUATION, VALIDATION
+from fedkd.federation.releases import EVALUATION, NOISY_VALIDATION, VALIDATION
 from fedkd.federation.releases.generators import GeneratorStatistic, Words
 from fedkd.federation.releases.statistic import (
     STATISTIC_ROWS,
@@ -35,6 +37,7 @@ from .client import Client
 from .declarations import check_layout
 from .evaluation import bind_test_set, check_evaluation, load_test_data
 from .gate import get_gate
+from .private_rounds import claim_share, load_validation_data
 from .public_sets import read_template
 from .secure_aggregation import SecureAggregationClient
 
@@ -50,6 +53,7 @@ class StatisticRequest:
     query: Query
     public_id: str
     validation: ValidationSums | None = None
+    budget_share: float = 1.0
 
     @classmethod
     def parse(cls, client: Client, fields: Fields) -> StatisticRequest:
@@ -76,8 +80,9 @@ class StatisticRequest:
             query = template.query(num_classes, parameters)
         else:
             query = Query(num_classes, client.check_public_set("transfer", public_id), parameters)
+        share = claim_share(client, name, float(fields.get("budget_share", 1)))
         # A statistic does not depend on the round, so naming another must not draw new noise.
-        return cls(client.at_round(0), statistic, query, public_id, validation)
+        return cls(client.at_round(0), statistic, query, public_id, validation, share)
 
     @property
     def header(self) -> Release:
@@ -90,7 +95,7 @@ class StatisticRequest:
     def noise_multiplier(self) -> float:
         """The noise that the client's policy requires, or 0."""
         mechanism = get_mechanism(self.client.policy)
-        return mechanism.scale if mechanism.unit else 0.0
+        return share_noise(mechanism.scale, self.budget_share) if mechanism.unit else 0.0
 
     def admit(self) -> None:
         """Raise a ``FedkdError`` for a query that the job does not allow, before computing it."""
@@ -147,6 +152,8 @@ class StatisticRequest:
         client = self.client
         if self.statistic.name == EVALUATION:
             return load_test_data(client)
+        if self.statistic.name == NOISY_VALIDATION:
+            return load_validation_data(client)
         if self.validation is not None:
             no_labels = np.empty(0, np.int64)
             return PrivateData((), no_labels, client.config.teacher, validation=self.validation)
@@ -204,9 +211,14 @@ def release_statistic(client: Client, fields: Fields) -> Release:
 
     # Noisy values are replayed to later jobs. Exact ones only limit a job to one release per query.
     job = None if mechanism.unit else client.run_name
-    subject = (statistic.model_dump(), statistic.replay_key(query), job)
-    arrays, origin = get_gate(client).draw_once(request.header, subject, draw)
-    return replace(request.header, arrays=arrays, origin=origin, applied_mechanism=mechanism.name)
+    subject: tuple[object, ...] = (statistic.model_dump(), statistic.replay_key(query), job)
+    header = request.header
+    if request.budget_share < 1:
+        subject += (request.budget_share,)
+        cost = PrivacyCost(event=PrivacyEvent("gaussian", share.noise_multiplier).to_dict())
+        header = replace(header, privacy_cost=cost)
+    arrays, origin = get_gate(client).draw_once(header, subject, draw)
+    return replace(header, arrays=arrays, origin=origin, applied_mechanism=mechanism.name)
 
 
 def contribute_statistic(

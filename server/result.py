@@ -9,6 +9,7 @@ from pathlib import Path
 from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_json_or_none, slugify
 from fedkd.app.report.results import SeedResult
+from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.run_directory import RunDirectory
 
 from .requests import parse_round_index
@@ -26,15 +27,18 @@ def write_result(result: SeedResult, context: AnyContext) -> None:
     excluded = (read_json_or_none(folder.origin) or {}).get("excluded", ())
     used = sorted({(s["stage"], d) for s in read_stamps(folder.root) for d in s.get("devices", ())})
     num_original = manifest.num_transfer - manifest.num_augmented
+    split = BudgetSplit.read(folder.budget_split)
+    choices = [*context.plan.choices, *([split.describe()] if split.reason else [])]
     replace(
         result,
         scenario=context.plan.name,
-        choices=[str(choice) for choice in context.plan.choices],
+        choices=[str(choice) for choice in choices],
         class_names=manifest.class_names,
         num_transfer=manifest.num_transfer,
         num_augmented=manifest.num_augmented,
         num_disclosed=num_original if context.plan.data.discloses_samples else 0,
-        has_teachers=context.plan.has_teachers,
+        has_teachers=context.plan.has_teachers or bool(split.num_rounds),
+        statistics_share=split.statistics_share,
         clients={
             name: {**info, **result.clients.get(name, {}), **pretrained.get(name, {})}
             for name, info in manifest.clients.items()

@@ -13,6 +13,7 @@ from flwr.app import RecordDict
 
 from fedkd._utils.arrays import Float64Array
 from fedkd.errors import Notice, PolicyError, ReleaseError
+from fedkd.federation.privacy.budget_split import share_noise
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.secure_aggregation.terms import max_spare_clients
 from fedkd.federation.protocol.fields import Scalar
@@ -82,6 +83,7 @@ def collect(
     sizes: Mapping[str, int],
     *,
     secure: bool,
+    budget_share: float = 1.0,
 ) -> Total:
     """Sum a statistic over the clients. Each client's policy decides whether there is noise.
 
@@ -95,12 +97,15 @@ def collect(
             strictest of them needs, and any that needs far more than the others is left out.
             Otherwise each adds its own, clients whose noise would drown the total are left out,
             and the statistic may clip the others.
+        budget_share: The fraction of a statistic's privacy budget that it spends.
 
     Raises:
         PolicyError: If a masked sum could overflow.
         QuorumError: If too few clients deliver valid values.
     """
     fields = {**query.parameters, "statistic": statistic.name, "transfer_id": context.transfer.id}
+    if budget_share < 1:
+        fields["budget_share"] = budget_share
     if secure:
         return _collect_masked(context, statistic, query, sizes, fields)
     limit = statistic.max_reply_bytes(query)
@@ -124,7 +129,8 @@ def collect(
         declared = statistic.declare(query)
         declared.check(release, context.transfer.id, context.label_id, STATISTIC_ROWS)
         statistic.check(release.arrays, query, sizes[request.client])
-        stddev = _stddev(NoiseShare(_reported_noise(release), sensitivity))
+        noise_multiplier = share_noise(_reported_noise(release), budget_share)
+        stddev = _stddev(NoiseShare(noise_multiplier, sensitivity))
         sent = statistic.flatten(release.arrays, query).astype(np.float64)
         # Limit a dishonest client to about the influence that its size allows.
         max_norm = 2 * (signals[request.client] + (stddev * sent.size**0.5 or perturbation_norm))
@@ -218,7 +224,8 @@ def _collect_masked(
     demands = {client: dispatcher.noise_multipliers[client] for client in sizes}
     members = _drop_high_noise_clients(context, statistic.name, demands)
     num_dropped = len(sizes) - len(members)
-    noise = max(demands[client] for client in members)
+    strictest = max(demands[client] for client in members)
+    noise = share_noise(strictest, float(fields.get("budget_share", 1)))
     settings: dict[str, Scalar] = {
         "noise_multiplier": noise,
         **statistic.parameter_digests(query),

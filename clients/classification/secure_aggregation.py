@@ -29,11 +29,12 @@ from fedkd.federation.protocol.release import Release
 from fedkd.federation.protocol.request_fields import TERM_SETTINGS, CheckedFields
 from fedkd.federation.protocol.roster import read_roster
 from fedkd.federation.releases import VALIDATION
-from fedkd.federation.releases.predictions import MaskedPredictions
+from fedkd.federation.releases.predictions import MaskedPredictions, PrivateProbabilities
 
 from ..anchoring import RoundState
 from ..client import Client
 from ..gate import get_gate
+from ..private_rounds import PrivateRound
 from ..public_sets import PUBLIC_SETS, public_fingerprint
 from ..secure_aggregation import SecureAggregationClient
 from ..statistics import contribute_statistic
@@ -41,6 +42,7 @@ from .anchored import AnchoredClient
 from .client import ClassifierClient
 from .codistillation import consensus_history
 from .open_set import fit_class_scales, has_open_set, weigh_locally
+from .private_teacher import PrivateTeacher
 
 
 def release_masked(
@@ -62,6 +64,9 @@ def release_masked(
         ReleaseError: If the session is for another dataset or round.
     """
     session = SecureAggregationClient.from_request(client, fields)
+    if session.terms.session.startswith(f"{PrivateProbabilities.kind}-"):
+        teacher = PrivateTeacher(PrivateRound.from_request(client, fields))
+        return teacher.release_masked(session, fields)
     public_id = str(fields["transfer_id"])
     subject = str(fields["statistic"] if "statistic" in fields else fields["set"])
     is_anchored = client.config.anchored is not None and bool(fields.get(ROUND))

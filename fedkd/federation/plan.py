@@ -129,6 +129,10 @@ class Plan(BasePlan):
 
     Attributes:
         anchored: The ``[rounds]`` table if clients validate students, in one or more rounds.
+        private_rounds: The same if teachers may share the DP budget of the generator's statistics.
+            ``has_teachers`` is then false, since there are no independent ones. Whether they do
+            depends on the clients' sizes; see :func:`~fedkd.federation.public_facts.choose_split`.
+        requires_teachers: Whether the scenario asks for these teachers, whatever their noise.
         code_version: The user's version of custom code, for cache keys.
 
     Example:
@@ -144,12 +148,14 @@ class Plan(BasePlan):
     server: ServerConfig | None
     release: ReleaseConfig
     anchored: RoundsConfig | None
+    private_rounds: RoundsConfig | None
+    requires_teachers: bool
     code_version: str | None
 
     @property
     def tables(self) -> dict[str, BaseConfig]:
         """The tables that can differ from the scenario's, by name."""
-        return super().tables | {"rounds": self.anchored or self.rounds}
+        return super().tables | {"rounds": self.anchored or self.private_rounds or self.rounds}
 
     @property
     def starts_from_statistics(self) -> bool:

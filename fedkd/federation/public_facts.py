@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -10,12 +10,14 @@ from fedkd._utils.arrays import Float32Array
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.federation.plan import Plan
+from fedkd.federation.privacy.budget_split import BudgetSplit, gradient_snr
 from fedkd.federation.privacy.config import PrivacyConfig
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
-from fedkd.federation.privacy.public_features import frozen_features
+from fedkd.federation.privacy.public_features import NUM_LATENT_FEATURES, frozen_features
 from fedkd.federation.privacy.secure_aggregation.terms import plan_tolerance
 from fedkd.federation.protocol.sampling import Template
 from fedkd.generators import SENSITIVITY, PublicFacts
+from fedkd.models import parse_model
 
 
 class Census(NamedTuple):
@@ -55,6 +57,47 @@ def take_census(privacy: PrivacyConfig, sizes: Sequence[int], noise_multiplier: 
         share.check_range(num_units * SENSITIVITY, len(sizes))
         noise /= num_honest**0.5
     return Census(len(sizes), sum(sizes), float(noise))
+
+
+def choose_split(
+    plan: Plan,
+    public: Inputs,
+    num_classes: int,
+    sizes: Sequence[int],
+    noise_multiplier: float,
+    *,
+    declining: Collection[str] = (),
+    cache_dir: Path | None = None,
+) -> BudgetSplit:
+    """Decide whether teachers share the statistics' privacy budget, from public facts alone.
+
+    Args:
+        plan: The run's plan. Without ``private_rounds``, there is nothing to decide.
+        public: Samples of the transfer set's type and schema.
+        num_classes: Number of classes.
+        sizes: The declared size of each client.
+        noise_multiplier: The noise that the clients' budget requires of the statistics alone.
+        declining: The clients that do not accept teachers.
+        cache_dir: Directory for cached features, or None to disable caching.
+
+    Raises:
+        PolicyError: If the scenario asks for teachers, but a client declines.
+    """
+    if plan.private_rounds is None:
+        return BudgetSplit()
+    dim = parse_model(plan.student, "student").feature_dim
+    if dim is None and plan.student.model == "bow":
+        dim = NUM_LATENT_FEATURES
+    elif dim is None:
+        dim = generator_features(
+            plan, public, Template.of(public).placeholders(1), cache_dir
+        ).shape[1]
+    snr = (
+        gradient_snr(sizes, noise_multiplier, (dim + 1) * num_classes) if noise_multiplier else 0.0
+    )
+    return BudgetSplit.choose(
+        plan.private_rounds.count, snr, is_required=plan.requires_teachers, declining=declining
+    )
 
 
 def public_facts(

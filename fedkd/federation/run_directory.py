@@ -170,6 +170,11 @@ class RunDirectory:
         return self.root / "soft_labels.npy"
 
     @property
+    def budget_split(self) -> Path:
+        """File that says whether teachers share the privacy budget of the statistics, and why."""
+        return self.root / "budget_split.json"
+
+    @property
     def kept_student(self) -> Path:
         """Directory of the best student of the rounds, if ``fedkd redistill`` continues it."""
         return self.root / "kept_student"

@@ -16,6 +16,7 @@ from fedkd.aggregation.ensemble import Ensemble, EnsembleT, smooth_probs
 from fedkd.methods.base import Method, follow_up_queries
 from fedkd.methods.subclass.query import FollowUpQuery
 from fedkd.models import Classifier
+from fedkd.pipeline.private_rounds import PrivateRounds
 from fedkd.pipeline.queries import Queries, QuerySource, StatisticsCollector, draw_queries
 from fedkd.pipeline.rounds import Anchoring, RoundsResult, RoundStudent, Teachers, run_rounds
 from fedkd.pipeline.settings import PipelineSettings
@@ -152,7 +153,7 @@ def run_pipeline(
     settings: PipelineSettings,
     collector: Collector[EnsembleT],
     trainer: Trainer[EnsembleT, StudentT],
-    anchored: tuple[Anchoring, RoundTrainer] | None = None,
+    anchored: tuple[Anchoring | PrivateRounds, RoundTrainer] | None = None,
 ) -> Outcome[EnsembleT, StudentT]:
     """Run statistics, generator, queries, predictions, targets, rounds, student and calibration.
 
@@ -165,7 +166,8 @@ def run_pipeline(
         collector: The connection to the clients.
         trainer: Where the students are trained.
         anchored: The clients and the trainer of ``settings.rounds``, if there are any. See
-            :func:`~fedkd.pipeline.rounds.choose_first_round`.
+            :func:`~fedkd.pipeline.rounds.choose_first_round`. Rounds under DP have their own
+            settings.
 
     Raises:
         FedkdError: If the collector gets too few valid replies, or a student cannot be trained.
@@ -189,12 +191,16 @@ def run_pipeline(
     rounds = None
     soft_labels = settings.soft_labels
     start: Classifier | Path | None = start_from_prototypes(setup, queries)
-    if settings.rounds is not None:
-        assert anchored is not None, "anchored rounds need clients that train"
-        anchoring, round_trainer = anchored
+    clients, round_trainer = anchored or (None, None)
+    if settings.rounds is not None or isinstance(clients, PrivateRounds):
+        assert clients and round_trainer, "anchored rounds need clients that train"
         refit = partial(round_trainer.refit, main, spaces[main.key])
-        starts = _first_targets(views[main.key], queries, settings)
-        rounds = run_rounds(starts, settings.rounds, anchoring, refit)
+        if isinstance(clients, PrivateRounds):
+            rounds = clients.run(views[main.key], refit)
+        else:
+            assert settings.rounds is not None
+            starts = _first_targets(views[main.key], queries, settings)
+            rounds = run_rounds(starts, settings.rounds, clients, refit)
         soft_labels = rounds.soft_labels
         start = rounds.history[rounds.best].student.folder
 
@@ -202,6 +208,9 @@ def run_pipeline(
     if soft_labels is not None:
         targets = {key: view.with_soft_labels(soft_labels) for key, view in views.items()}
     follow_ups = [q for m in methods for q in follow_up_queries(m, targets[m.key], spaces[m.key])]
+    if rounds is not None and isinstance(clients, PrivateRounds):
+        clients.collector.store_follow_ups(rounds.history[rounds.best].student, follow_ups)
+        follow_ups = []
     targets = collector.follow_up(targets, follow_ups)
     students = trainer.train(methods, targets, spaces, positive=positive, start=start)
     return Outcome(queries, replies, targets if soft_labels is None else views, students, rounds)

@@ -32,6 +32,7 @@ from ..protocol import accept_metrics, collect_chunks, discover_clients
 from ..requests import Request
 from ..secure_aggregation import SecureAggregationServer
 from ..statistics import collect
+from ..store import PublicSet
 from ..task import RunContext
 from .client_evaluation import optional_statistic_context, send_student
 from .protocol import ProtocolSettings
@@ -104,7 +105,7 @@ class RoundsCollector:
         context = self.context
         folder = context.folder.at_round(index)
         public = replace(self.settings.transfer, query_range=(rows.start, rows.stop))
-        store, _ = replace(self.settings, transfer=public).stores(folder)
+        store = self._store(folder, public)
         if not folder.checkpoint.is_file():
             clients: list[str] = []
             with self._requesting(folder, "anchored teachers", index):
@@ -121,6 +122,10 @@ class RoundsCollector:
     def warn(self, notice: Notice) -> None:
         """Record a warning in the run directory."""
         self.context.folder.warn(notice)
+
+    def _store(self, folder: RunDirectory, public: PublicSet) -> PredictionStore:
+        store, _ = replace(self.settings, transfer=public).stores(folder)
+        return store
 
     @property
     def _is_secure(self) -> bool:
@@ -190,9 +195,16 @@ class RoundsCollector:
             return self._sum_securely(store, self._members(trained), digest)
         requests = [Request(name, "query.anchored", f"predict/transfer/{name}") for name in trained]
         collect_chunks(dispatcher, store, requests, f"{title}: predicting samples")
+        return self._delivered(store, trained, sizes)
+
+    def _delivered(
+        self, store: PredictionStore, trained: Iterable[str], asked: Iterable[str]
+    ) -> list[str]:
+        """Return the clients whose predictions are complete, and warn about the others."""
         delivered = [name for name in trained if not store.missing_chunks(name)]
-        if absent := [name for name in sizes if name not in delivered]:
-            text = f"Round {dispatcher.folder.round} lacks the teachers of {', '.join(absent)}."
+        if absent := [name for name in asked if name not in delivered]:
+            index = self.context.dispatcher.folder.round
+            text = f"Round {index} lacks the teachers of {', '.join(absent)}."
             self.warn(Notice(text, code="missing_teachers", clients=absent))
         return delivered
 

@@ -37,6 +37,7 @@ from .client_evaluation import evaluate_on_clients
 from .collector import RoundCollector
 from .consensus import Consensus
 from .distill import StudentTrainer
+from .private_rounds import private_rounds
 from .protocol import ProtocolSettings
 from .result import evaluate_classifiers
 from .round import RoundOutcome, method_ensembles
@@ -59,6 +60,7 @@ class ClassificationServer:
         positive = declared_positive(plan.labels, manifest.class_names)
         self.pipeline = plan.pipeline(spaces, positive, context.seed)
         self.anchoring = self._ask_for_rounds() if plan.anchored else None
+        self.private_rounds = private_rounds(context, self.settings)
         if context.folder.origin.is_file() and context.folder.soft_labels.is_file():
             # `fedkd redistill` has copied the result of the rounds.
             self.pipeline = replace(self.pipeline, soft_labels=np.load(context.folder.soft_labels))
@@ -93,7 +95,8 @@ class ClassificationServer:
                 trainer = replace(trainer, test=to_inputs(trainer.transfer)[self.held_out])
         queries = replace(self.queries, samples=trainer.transfer)
         collector = RoundCollector(self.context, settings, folder, self.label_sets, self.teacher)
-        anchored = (self.anchoring, trainer) if self.anchoring else None
+        clients = self.anchoring or self.private_rounds
+        anchored = (clients, trainer) if clients else None
         outcome = run_pipeline(queries, self.pipeline, collector, trainer, anchored)
         if outcome.rounds is not None:
             write_array(folder.soft_labels, outcome.rounds.soft_labels)

@@ -17,6 +17,7 @@ from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import write_dataset
 from fedkd.errors import DataError, Notice
+from fedkd.federation.privacy.budget_split import share_noise
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.sampling import Template, no_statistics_error
 from fedkd.federation.public_facts import Census, public_facts, take_census
@@ -28,6 +29,7 @@ from fedkd.pipeline.queries import StatisticsCollector, SummedStatistics
 
 from ..statistics import collect, discover_contributors, planned_noise
 from ..task import RunContext
+from .private_rounds import divide_budget
 from .secure_aggregation import eligible_members
 
 
@@ -126,8 +128,14 @@ class StatisticStore(StatisticsCollector):
         """Return the clients that a statistic was planned for, or else ask them now."""
         if self.context.folder.statistic(name).is_file():
             return Census(*json.loads(str(self._total(name, {})["_census"])))
-        noise = planned_noise(self.context, self._sizes)
+        noise = share_noise(planned_noise(self.context, self._sizes), self._budget_share(name))
         return take_census(self.context.plan.privacy, list(self._sizes.values()), noise)
+
+    def _budget_share(self, name: str) -> float:
+        """Return how much of its budget a statistic keeps. Teachers may share the generator's."""
+        if name != self.context.plan.privacy.generator_statistic:
+            return 1.0
+        return divide_budget(self.context, self._sizes).statistics_share
 
     def _vocabulary(self) -> list[str]:
         """Return the clients' words, the most widespread first."""
@@ -163,7 +171,9 @@ class StatisticStore(StatisticsCollector):
         query = Query(self._num_classes, context.transfer.inputs, parameters)
         if plan.sampling and plan.sampling.statistic:  # Statistics come before the transfer set.
             query = Template.read(context.folder.public).query(self._num_classes, parameters)
-        total = collect(context, self._statistics[name], query, sizes, secure=secure)
+        statistic = self._statistics[name]
+        share = self._budget_share(name)
+        total = collect(context, statistic, query, sizes, secure=secure, budget_share=share)
         absent = [client for client in context.clients if client not in total.clients]
         if absent:
             text = f"The summed statistics lack those of {', '.join(absent)}."

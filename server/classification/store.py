@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, GenericArray
-from fedkd._utils.files import write_array
+from fedkd._utils.files import append_jsonl, write_array
 from fedkd.aggregation.open_set import MAX_ODDS, MIN_ODDS
 from fedkd.errors import ReleaseError
 from fedkd.federation.protocol.encoding import prediction_mask, to_storage_format
@@ -172,6 +172,12 @@ class FollowUpStore(ClassificationStore):
     def write(self, client: str, release: Release, row_range: RowRange) -> None:
         """Write a chunk of a client's LELP pseudo-subclass probabilities or embeddings."""
         self._write_rows(self._path(client), release.arrays[self.query.kind], row_range, np.nan)
+
+    def write_whole(self, client: str, values: GenericArray) -> None:
+        """Store outputs that the server computed itself, with one row per sample."""
+        write_array(self._path(client), values)
+        for chunk in self.missing_chunks(client):
+            append_jsonl(self.folder / client / self.log_name, {"row_range": list(chunk)})
 
     def fill_missing(self, client: str) -> None:
         """Store all-NaN embeddings or LELP pseudo-subclass outputs if the client sent none."""

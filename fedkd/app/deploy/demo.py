@@ -84,8 +84,9 @@ def demo_policy(scenario: AnyScenario, index: int, name: str) -> dict[str, objec
     policy = privacy.for_client(index, name)
     server = scenario.server if isinstance(scenario, Scenario) else None
     anchored = scenario.plan.anchored if isinstance(scenario, Scenario) else None
+    requires_teachers = isinstance(scenario, Scenario) and scenario.plan.requires_teachers
     needs = {
-        "allow_anchored_rounds": anchored is not None and anchored.count > 1,
+        "allow_anchored_rounds": requires_teachers or (anchored is not None and anchored.count > 1),
         "allow_validation": anchored is not None and accepts_validation(policy, deployed=False),
         "allow_codistillation": scenario.plan.rounds.count > 1,
         "allow_pretraining": bool(server and server.pretrain_teachers),

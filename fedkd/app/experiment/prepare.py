@@ -30,7 +30,11 @@ from fedkd.data.types.storage import write_dataset
 from fedkd.federation.adversaries import attacks_by_client
 from fedkd.federation.misbehavior import Misbehavior
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
-from fedkd.federation.protocol.client_config import AnchoredRounds, ClientConfig
+from fedkd.federation.protocol.client_config import (
+    AnchoredRounds,
+    ClientConfig,
+    PrivateRoundsConfig,
+)
 from fedkd.federation.protocol.config import ReleaseConfig
 from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.run_directory import Manifest, RunDirectory
@@ -217,8 +221,12 @@ def build_client_config(
         return config
     secure_plan = scenario.plan.secure_sum
     anchored = scenario.plan.anchored
+    private_rounds = None
+    if rounds := scenario.plan.private_rounds:
+        private_rounds = PrivateRoundsConfig(rounds.count, scenario.student, scenario.clients.count)
     return replace(
         config,
+        private_rounds=private_rounds,
         anchored=AnchoredRounds(anchored.count, scenario.student) if anchored else None,
         sum_weighting=secure_plan.weighting if secure_plan else SumWeighting(),
         instance_weights=scenario.plan.instance_weights,

@@ -49,6 +49,8 @@ class SeedResult:
         num_augmented: Number of the ``num_transfer`` samples that augmentation derived from others.
         calibration: The temperature of each student, and the sources of it and of the class prior.
         has_teachers: False if students learned from a classifier fitted to the clients' statistics.
+        statistics_share: Under DP, the fraction of the budget that a generator's statistics kept.
+            It is below 1 if teachers were trained as well.
         positive: Index of the students' positive class, if there are two classes.
     """
 
@@ -77,6 +79,7 @@ class SeedResult:
     num_augmented: int = 0
     calibration: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     has_teachers: bool = True
+    statistics_share: float = 1.0
     positive: int = 1
 
     def write(self) -> None:
@@ -94,10 +97,15 @@ class SeedResult:
         return any("held_out_loss" in record for record in self.rounds)
 
     @property
+    def has_private_rounds(self) -> bool:
+        """Whether these rounds had DP, and thus a fixed schedule and no held-out samples."""
+        return self.statistics_share < 1
+
+    @property
     def has_independent_teachers(self) -> bool:
         """Whether clients sent the predictions of teachers that learned from their data alone."""
         kinds = {record.get("teachers", "independent") for record in self.rounds or [{}]}
-        return self.has_teachers and "independent" in kinds
+        return self.has_teachers and "independent" in kinds and not self.has_private_rounds
 
     @property
     def train_sizes(self) -> dict[str, int]:

@@ -169,7 +169,7 @@ def describe_outliers(results: Sequence[SeedResult]) -> tuple[str, ...]:
 
 def describe_kept_rounds(results: Sequence[SeedResult]) -> tuple[str, ...]:
     """Say in a sentence which round each seed kept. Empty without anchored rounds."""
-    runs = [result.rounds for result in results if result.has_anchored_rounds]
+    runs = [r.rounds for r in results if r.has_anchored_rounds and not r.has_private_rounds]
     if not runs:
         return ()
     kept = ", ".join(f"{kept_round(records)} of {records[-1]['round']}" for records in runs)

@@ -16,6 +16,7 @@ from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.config import SAMPLED_ORIGINS, DataConfig
 from fedkd.errors import ScenarioError
 from fedkd.federation.plan import Choice, Plan, RequestSettings, TopicPlan
+from fedkd.federation.privacy.budget_split import DEFAULT_NUM_PRIVATE_ROUNDS
 from fedkd.federation.privacy.config import MechanismSpec, PrivacyConfig, sends_only_statistics
 from fedkd.federation.protocol.client_config import Sampling
 from fedkd.federation.releases import CLASS_SUMS, TOPIC_STATISTICS, WORD_ANSWERS, WORDS
@@ -49,10 +50,16 @@ class _Draft(Generic[TablesT]):
         return isinstance(rounds, RoundsConfig) and rounds.protocol == "anchored"
 
     @property
+    def is_private(self) -> bool:
+        """Whether those rounds would share the DP budget of the generator's statistics."""
+        privacy = self.privacy
+        return self.is_anchored and privacy.has_noisy_generator and not privacy.statistics_only
+
+    @property
     def has_anchored_rounds(self) -> bool:
         """Whether that protocol has more than one round, so that teachers can be anchored."""
         rounds = self.tables.rounds
-        return self.is_anchored and rounds is not None and rounds.count > 1
+        return self.is_anchored and not self.is_private and rounds is not None and rounds.count > 1
 
     def set(self, key: str, value: object) -> None:
         """Set a dotted key, given by the names of its attributes."""
@@ -112,7 +119,9 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
         server=scenario.server,
         release=scenario.release,
         sampling=_sampling(draft),
-        anchored=draft.tables.rounds if draft.is_anchored else None,
+        anchored=draft.tables.rounds if draft.is_anchored and not draft.is_private else None,
+        private_rounds=draft.tables.rounds if draft.is_private else None,
+        requires_teachers=draft.is_private and bool(_key_asking_for_teachers(scenario)),
         code_version=scenario.run.code_version,
     )
 
@@ -183,13 +192,14 @@ def _choose_mechanism(draft: _Draft[ClassificationTables]) -> None:
         "privacy.override": any(override.mechanism for override in privacy.override),
         "privacy.allowed_requests": "train" in (privacy.allowed_requests or ()),
         "privacy.allowed_mechanisms": "gaussian" not in privacy.allowed_mechanisms,
+        "privacy.statistics_only": privacy.statistics_only is False,
     }
     ruling_out = [*keys_ruling_out(features.NO_TEACHERS, draft.tables), *filter(own.get, own)]
     name = "gaussian"
     if privacy.unit == "client":
         reason = "no other mechanism gives client-level DP"
     elif privacy.generator_statistic:
-        reason = "there is no public data, so the whole budget goes to the statistics"
+        reason = "there is no public data, so the queries come from noisy statistics"
     elif privacy.statistics or privacy.statistics_only:
         reason = "no other mechanism protects statistics"
     elif ruling_out:
@@ -214,7 +224,7 @@ def _choose_teachers(draft: _Draft[ClassificationTables]) -> None:
     if draft.privacy.statistics_only and transfer.from_ not in SAMPLED_ORIGINS:
         draft.release(CLASS_SUMS)
     kind = draft.privacy.generator
-    if kind is not None and sends_only_statistics(draft.privacy):
+    if kind is not None and sends_only_statistics(draft.privacy) and not draft.is_private:
         reason = f"students learn from the classifier of the {kind.statistic!r} alone"
         draft.choices.append(Choice("teachers", "are not trained", reason))
 
@@ -226,6 +236,43 @@ def _choose_instance_weights(draft: _Draft[ClassificationTables]) -> None:
     if tables.data.transfer.from_ == "schema" and is_default:
         reason = "they include class counts, and rows from the schema need no statistics"
         draft.choose("aggregation.instance_weights", "none", reason, "data.transfer.from")
+
+
+def _key_asking_for_teachers(tables: ClassificationTables) -> str:
+    """Return the key with which a scenario rules out learning from the statistics alone, or ""."""
+    rounds = tables.rounds
+    if tables.privacy.statistics_only is False:
+        return "privacy.statistics_only"
+    if rounds is not None and rounds.protocol == "anchored":
+        return "rounds.protocol"
+    if rounds is not None and rounds.count > 1 and "count" in rounds.model_fields_set:
+        return "rounds.count"
+    methods = enumerate(parse_methods(tables.method))
+    return next((f"method.{i}.name" for i, m in methods if m.requirements.follow_ups), "")
+
+
+def _choose_private_rounds(draft: _Draft[ClassificationTables]) -> None:
+    """Under DP and without public data, let teachers share the budget of the statistics."""
+    tables = draft.tables
+    rounds = tables.rounds or RoundsConfig()
+    if not draft.privacy.has_noisy_generator or draft.privacy.statistics_only:
+        return
+    cause = _key_asking_for_teachers(tables)
+    is_one_round = rounds.count == 1 and not cause
+    if is_one_round or rounds.protocol not in (None, "anchored"):
+        return
+    ruling_out = [] if cause else keys_ruling_out(features.PRIVATE_ROUNDS, tables)
+    if ruling_out:
+        reason = f"`{ruling_out[0]}` rules out teachers under DP"
+        draft.choices.append(Choice("the whole budget", "goes to the statistics", reason))
+        return
+    if "count" not in rounds.model_fields_set:
+        rounds = rounds.model_copy(update={"count": DEFAULT_NUM_PRIVATE_ROUNDS})
+    draft.set("rounds", rounds)
+    reason = "teachers can share the budget, if it is large enough for the clients' declared sizes"
+    if rounds.protocol is None:
+        reason = f"`{cause}` asks for teachers under DP" if cause else reason
+        draft.choose("rounds.protocol", "anchored", reason, cause)
 
 
 def _choose_rounds(draft: _Draft[ClassificationTables]) -> None:
@@ -320,7 +367,7 @@ def _choose_bound(draft: _Draft[ClassificationTables]) -> None:
         draft.choose("rounds.bounded", True, "one client could otherwise undo `aggregation.robust`")
     elif tables.run.backend == "remote":
         draft.choose("rounds.bounded", True, "a deployed client could be dishonest")
-    elif rounds.count > 1:
+    elif draft.has_anchored_rounds:
         reason = "simulated clients are trusted; without the bound, one can plant a backdoor"
         draft.choose("rounds.bounded", False, reason)
 
@@ -400,6 +447,7 @@ _CLASSIFICATION_STEPS: tuple[Callable[[_Draft[ClassificationTables]], None], ...
     _choose_transfer_set,
     _check_listed_statistics,
     _choose_mechanism,
+    _choose_private_rounds,
     _choose_rounds,
     _explain_one_round_teachers,
     _choose_bound,

@@ -23,6 +23,7 @@ from fedkd.federation.releases import (
     ARRAY_RELEASES,
     CLASS_SUMS,
     EVALUATION,
+    NOISY_VALIDATION,
     STATISTICS,
     VALIDATION,
     Statistic,
@@ -79,7 +80,7 @@ class StatisticSpec(ExtensibleConfig):
 
     @model_validator(mode="after")
     def _check_settings(self) -> Self:
-        if self.name in (*_RESERVED_NAMES, VALIDATION):  # Only anchored rounds can ask for that.
+        if self.name in (*_RESERVED_NAMES, VALIDATION, NOISY_VALIDATION):  # Only rounds use these.
             raise ScenarioError("A statistic cannot be named $value.", key="name", value=self.name)
         self.resolve()
         return self
@@ -183,9 +184,9 @@ class PrivacyPolicy(BasePolicy):
     )
     allow_anchored_rounds: bool | None = Field(
         None,
-        description="Allow training teachers from each round's student. Their answers can reveal "
-        "as much as model updates. Defaults to true in a simulation and false in a deployment, "
-        "where the client then answers one round.",
+        description="Allow training teachers from each round's student. Without DP, their answers "
+        "can reveal as much as model updates. Defaults to true in a simulation and false in a "
+        "deployment, where the client then answers one round, or under DP sends only statistics.",
     )
     allow_validation: bool | None = Field(
         None,
@@ -285,7 +286,9 @@ class PrivacyPolicy(BasePolicy):
         own opt-ins. Under DP the former must be listed, since it takes a share of the budget.
         """
         is_exact = self.mechanism.resolve().protection is None
-        names = (EVALUATION, VALIDATION) if is_exact else ()
+        names = [EVALUATION, VALIDATION] if is_exact else []
+        if self.has_noisy_generator:
+            names.append(NOISY_VALIDATION)
         implied = {name: STATISTICS.parse({"name": name}, "statistics") for name in names}
         return implied | self.released_statistics
 
@@ -294,6 +297,12 @@ class PrivacyPolicy(BasePolicy):
         """Name of the statistic behind a synthetic transfer set, or "" if there is none."""
         kinds = (spec.resolve().generator for spec in self.statistics)
         return next((kind.statistic for kind in kinds if kind and kind.has_sampler), "")
+
+    @property
+    def has_noisy_generator(self) -> bool:
+        """Whether the queries come from statistics with DP, whose budget teachers can share."""
+        is_noisy = self.mechanism.resolve().protection == "noisy-sums"
+        return is_noisy and bool(self.generator_statistic)
 
     @property
     def generator(self) -> type[GeneratorKind] | None:
@@ -410,11 +419,11 @@ class PrivacyConfig(PrivacyPolicy, BasePrivacyConfig):
         description="With distributed DP, how many clients a secure sum must still be able to lose "
         "when it starts to spend budget. With 0, one client can waste the others' budget.",
     )
-    statistics_only: bool = Field(
-        False,
+    statistics_only: bool | None = Field(
+        None,
         description="Train no teachers: each client sends only statistics, and students learn from "
-        "the generator's classifier, which with public data consists of class prototypes. Noisy "
-        "statistics imply this.",
+        "the generator's classifier, which with public data consists of class prototypes. Under "
+        "DP, false asks for teachers. If unset, they are trained if the budget is large enough.",
     )
     override: tuple[PrivacyOverride, ...] = ()
 
@@ -472,8 +481,8 @@ def get_mechanism(policy: PrivacyPolicy) -> Mechanism:
 
 
 def sends_only_statistics(policy: PrivacyPolicy) -> bool:
-    """Return whether a classifier fitted to statistics replaces the clients' teachers."""
-    is_requested = isinstance(policy, PrivacyConfig) and policy.statistics_only
+    """Return whether a classifier fitted to statistics replaces the independent teachers."""
+    is_requested = isinstance(policy, PrivacyConfig) and bool(policy.statistics_only)
     is_noisy = get_mechanism(policy).protection == "noisy-sums"
     return is_requested or is_noisy or any(s.name == CLASS_SUMS for s in policy.statistics)
 

@@ -335,6 +335,28 @@ def accepts_anchored_rounds(policy: PrivacyPolicy, teacher: ModelSpec, *, deploy
     return has_consent and accepts_validation(policy, deployed=deployed) and can_anchor(teacher)
 
 
+def accepts_private_rounds(policy: PrivacyPolicy, teacher: ModelSpec, *, deployed: bool) -> bool:
+    """Return whether a client lets anchored teachers share the DP budget of its statistics.
+
+    Args:
+        policy: The client's policy for the job.
+        teacher: Its model. A client that chose an estimator or a ready-made one declines.
+        deployed: Whether it is deployed, and thus has to opt in. So does one with limits on its
+            replies, which could end the rounds after the statistics have given up their share.
+    """
+    allowed = policy.allow_anchored_rounds
+    if allowed is None:
+        allowed = not (deployed or policy.max_queries or policy.max_bytes)
+    return (
+        allowed
+        and policy.allow_validation is not False
+        and policy.has_noisy_generator
+        and policy.protected_unit in ("record", "person")
+        and {"private_round", "predict_private"} <= set(policy.effective_requests)
+        and is_trainable(teacher.model)
+    )
+
+
 def check_dp_consent(own: ClientPolicy, policy: PrivacyPolicy) -> None:
     """Raise :class:`PolicyError` unless a deployed client has DP, or consents to go without it.
 

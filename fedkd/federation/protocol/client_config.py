@@ -60,6 +60,17 @@ class AnchoredRounds:
 
 
 @dataclass(frozen=True)
+class PrivateRoundsConfig(AnchoredRounds):
+    """The rounds that may share the DP budget of a job's statistics.
+
+    Attributes:
+        num_clients: The number of clients whose noise adds up, against which a teacher is damped.
+    """
+
+    num_clients: int
+
+
+@dataclass(frozen=True)
 class ClientConfig:
     """Settings of one client for one run, stored in its ``client.json``.
 
@@ -86,6 +97,7 @@ class ClientConfig:
         instance_weights: Whether the scenario asks for open-set odds and class frequencies.
         rounds: Co-distillation settings. If None, the client does not train on a consensus.
         anchored: The job's anchored rounds, if any.
+        private_rounds: The same under DP.
         student: Model settings of the student that the client agrees to evaluate, if any.
         pretrain_teacher: Whether the teacher is pretrained on the server's labeled data.
         declared_samples: Training set size that is reported in place of the exact one. With
@@ -115,6 +127,7 @@ class ClientConfig:
     instance_weights: bool = False
     rounds: RoundsConfig | None = None
     anchored: AnchoredRounds | None = None
+    private_rounds: PrivateRoundsConfig | None = None
     student: ModelSpec | None = None
     pretrain_teacher: bool = False
     declared_samples: int | None = None

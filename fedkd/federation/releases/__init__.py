@@ -9,7 +9,7 @@ derive from these classes. Whatever they do not declare is refused.
 :mod:`~fedkd.federation.releases.statistic`     additive statistics, which plugins can add
 :mod:`~fedkd.federation.releases.generators`    the statistics behind a synthetic transfer set
 :mod:`~fedkd.federation.releases.evaluation`    the statistic behind a student's test metrics
-:mod:`~fedkd.federation.releases.validation`    the statistic that selects among anchored rounds
+:mod:`~fedkd.federation.releases.validation`    the statistics that judge the students of rounds
 :mod:`~fedkd.federation.releases.word_queries`  a topic model's responses to word queries
 :mod:`~fedkd.federation.releases.replies`       scalar replies, such as metrics
 ==============================================  ================================================
@@ -31,6 +31,7 @@ ARRAY_RELEASES: Mapping[str, type[ArrayRelease]] = {
     declared.kind: declared
     for declared in (
         predictions.Probabilities,
+        predictions.PrivateProbabilities,
         predictions.Bias,
         predictions.Subclasses,
         predictions.Embeddings,
@@ -44,6 +45,7 @@ CLASS_SUMS = "class_sums"
 WORDS = "words"
 EVALUATION = "evaluation"
 VALIDATION = "validation"
+NOISY_VALIDATION = "noisy_validation"
 WORD_ANSWERS = "word_answers"
 # All that word queries can need. Only secure aggregation builds the vocabulary from statistics.
 TOPIC_STATISTICS = ("topic_words", "word_frequencies", WORD_ANSWERS)
@@ -77,6 +79,7 @@ STATISTICS = _StatisticRegistry(
         "class_sums": "fedkd.federation.releases.class_sums:ClassSums",
         "evaluation": "fedkd.federation.releases.evaluation:StudentEvaluation",
         "validation": "fedkd.federation.releases.validation:StudentValidation",
+        "noisy_validation": "fedkd.federation.releases.validation:NoisyValidation",
         "words": "fedkd.federation.releases.generators:Words",
         "topic_words": "fedkd.federation.releases.word_queries:TopicWords",
         "word_frequencies": "fedkd.federation.releases.word_queries:WordFrequencies",

@@ -116,6 +116,12 @@ class AnchoredReceipt(ScalarReply):
     public_fields = frozenset({"bytes", "num_samples"})
 
 
+class PrivateRoundReceipt(AnchoredReceipt):
+    """The same in a round under DP."""
+
+    protected_by = frozenset({"noisy-sums"})
+
+
 class PublicKeys(ScalarReply):
     """The first step of secure aggregation."""
 

@@ -75,7 +75,7 @@ class PrivateData:
         perturbation: The source of the noise that hides small cells, or None if DP noise will
             protect the values. By default, it has a random key.
         predictions: Only for the student's evaluation, which is on the test set: its
-            probabilities, shape (num_samples, num_classes).
+            probabilities, shape (num_samples, num_classes). For validation under DP, its logits.
         validation: Only for the validation of a round's student: its sums.
         topic_teacher: The topic model of a client that has one.
     """

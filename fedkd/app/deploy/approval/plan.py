@@ -83,7 +83,7 @@ _MIN_TEST_SAMPLES = 20
 # Jobs that differ only in these fields of `ClientConfig` share a teacher and its noisy releases.
 _JOB_FIELDS = {"encoding", "top_k", "bias_estimator", "num_bias_inputs", "secure_aggregation"}
 _JOB_FIELDS |= {"student", "rounds", "anchored", "runtime", "code_version"}
-_JOB_FIELDS |= {"instance_weights", "sum_weighting"}
+_JOB_FIELDS |= {"instance_weights", "sum_weighting", "private_rounds"}
 
 
 @dataclass(frozen=True)
@@ -199,13 +199,19 @@ class JobPlan:
         return accepts and self.seeds[0].config.has_anchored_rounds
 
     @property
+    def teaches_privately(self) -> bool:
+        """Whether teachers may share the DP budget of the statistics, and the client accepts."""
+        return policies.accepts_private_rounds(self.policy, self.settings.teacher, deployed=True)
+
+    @property
     def models(self) -> list[str]:
         """Hub IDs, paths and custom sizes of the models that the job makes this client load."""
         if isinstance(self.scenario, TopicScenario):
             encoder = self.scenario.topics.encoder
             return [] if re.fullmatch(r"lsa:\d+", encoder) else [encoder]
         evaluates = self.seeds[0].config.student and self.policy.allow_student_evaluation
-        values = self.scenario.student.settings if evaluates or self.validates else {}
+        gets_students = self.validates or self.teaches_privately
+        values = self.scenario.student.settings if evaluates or gets_students else {}
         keys = sorted(values.keys() - TrainableModel.model_fields.keys())
         return [", ".join(f"{key} = {values.get(key)}" for key in ("model", *keys))] if keys else []
 
@@ -378,6 +384,8 @@ class JobPlan:
             inputs.append(self.job.id)  # A replayed share of noise would cancel between two sums.
         if config.sampling and config.sampling.statistic and mechanism.protection != "noisy-sums":
             inputs.append(self.job.id)  # The teacher depends on a generator that is not known yet.
+        if self.teaches_privately:
+            inputs.append(self.job.id)  # Teachers learn from this job's students, at a new cost.
         transfer = self.job.public[config.seed].transfer
         settings = json.dumps([*inputs, *transfer.schema.items()], sort_keys=True)
         return fingerprint([settings, *transfer.content_keys()])[:32]

@@ -14,6 +14,7 @@ from fedkd.app.experiment.settings import flatten_keys
 from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.errors import Notice
 from fedkd.federation.privacy.budget import describe_budget, open_budget
+from fedkd.federation.privacy.budget_split import TEACHERS_SHARE, VALIDATION_SHARE
 from fedkd.federation.privacy.config import (
     PrivacyPolicy,
     get_mechanism,
@@ -29,6 +30,7 @@ from fedkd.federation.privacy.description import (
 from fedkd.federation.privacy.forecast import EXHAUSTED_FRACTION
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.releases import EVALUATION, VALIDATION
+from fedkd.federation.releases.validation import NoisyValidation
 from fedkd.federation.requests import REQUESTS
 from fedkd.models import parse_teacher
 from fedkd.models.coverage import TextUse, check_coverage
@@ -56,6 +58,7 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         text += ", with noise that hides small counts but not which classes occur"
         yield Notice(text, code="release", kind="instance_weights")
     yield from _describe_anchored_rounds(plan)
+    yield from _describe_private_rounds(plan)
     opt_ins = {
         "allow_codistillation": config.rounds is not None and config.rounds.count > 1,
         "allow_pretraining": config.pretrain_teacher,
@@ -153,6 +156,25 @@ def _describe_anchored_rounds(plan: JobPlan) -> Iterator[str]:
         yield Notice(text, code="partly_measured", key="approval.max_membership_auc")
 
 
+def _describe_private_rounds(plan: JobPlan) -> Iterator[str]:
+    """Say how teachers would share the DP budget of the statistics, or what they would need."""
+    rounds = plan.seeds[0].config.private_rounds
+    if rounds is None:
+        return
+    text = (
+        "  anchored rounds: declined, so the whole budget goes to the statistics. They need "
+        "allow_anchored_rounds = true in policy.toml and a trainable teacher, and cost no more"
+    )
+    if plan.teaches_privately:
+        text = (
+            f"  anchored rounds: allowed, at the same total epsilon. The server may give "
+            f"{TEACHERS_SHARE:.0%} of the statistics' budget to {rounds.count} teachers, which "
+            f"predict up to {MAX_ROUND_QUERIES} transfer samples each from one noisy gradient at "
+            f"its student, and {VALIDATION_SHARE:.0%} to {NoisyValidation.reveals}"
+        )
+    yield Notice(text, code="allow_anchored_rounds", allowed=plan.teaches_privately)
+
+
 def _sends_test_metrics(policy: PrivacyPolicy) -> bool:
     return "evaluate" in policy.effective_requests or EVALUATION in policy.released_statistics
 
@@ -164,6 +186,8 @@ def _describe_teachers(plan: JobPlan) -> Iterator[str]:
     for seed in plan.seeds:
         if plan.uses_teacher:
             text = f"{'reuses the' if seed.is_trained else 'uses a new'} {model} from client.toml"
+        elif plan.teaches_privately:
+            text = "sends statistics, and may train teachers from the student"
         else:
             text = "sends only statistics and trains no teacher"
         if seed.is_trained:

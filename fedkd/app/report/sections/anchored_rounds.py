@@ -31,7 +31,8 @@ def anchored_section(results: Sequence[SeedResult], metric: str) -> str:
         scores: Record = next(iter(record["students"].values()), {})
         return scores.get(metric)
 
-    curves: Curves = {"held-out loss": lambda record: record["held_out_loss"]}
+    is_private = any(result.has_private_rounds for result in results)
+    curves: Curves = {} if is_private else {"held-out loss": lambda r: r["held_out_loss"]}
     if any(record["students"] for records in runs.values() for record in records):
         curves = {**curves, f"test {metric}": test_score}
     rows = [
@@ -49,7 +50,8 @@ def anchored_section(results: Sequence[SeedResult], metric: str) -> str:
     scores = map(str.capitalize, curves)
     return render_template(
         "sections/anchored_rounds.html",
-        plot=_draw(curves, runs),
+        is_private=is_private,
+        plot=_draw(curves, runs) if curves else None,
         header=["Seed", "Round", "Learned from", "Student", *scores, "Sent and received"],
         rows=rows,
     )

@@ -134,7 +134,8 @@ class Settings:
         aggregation: The ``[aggregation]`` table.
         privacy: The ``[privacy]`` table, or its defaults.
         rounds: The ``[rounds]`` table if there are several rounds on a consensus, else None.
-        anchored: The same for any number of rounds with the anchored protocol.
+        anchored: The same for any number of rounds with the anchored protocol, without DP.
+        has_private_rounds: Whether that protocol shares the DP budget of the statistics instead.
     """
 
     def __init__(self, scenario: BaseScenario, deployed: bool) -> None:
@@ -149,7 +150,9 @@ class Settings:
         rounds = scenario.rounds if scenario.rounds and scenario.rounds.count > 1 else None
         is_anchored = self.get("rounds.protocol") == "anchored"
         self.rounds = None if is_anchored else rounds
-        self.anchored = scenario.rounds if is_anchored else None
+        can_share = self.privacy.has_noisy_generator and not self.privacy.statistics_only
+        self.has_private_rounds = is_anchored and can_share
+        self.anchored = scenario.rounds if is_anchored and not can_share else None
 
     def uses(self, feature: Feature) -> tuple[Use, ...]:
         """Return the settings that turn a feature on, which is off if there are none."""

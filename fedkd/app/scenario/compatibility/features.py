@@ -74,9 +74,11 @@ def _protection(name: str, protection: Protection) -> Feature:
 
 def _method_needing(kind: str) -> Feature:
     """Return the feature of all methods, including plugins, whose requirements list a release."""
+    find = methods(lambda method: kind in method.requirements.releases)
     return Feature(
         f"a method that needs each teacher's {kind}",
-        methods(lambda method: kind in method.requirements.releases),
+        # Teachers under DP have the student's hidden layers, so they need not release them.
+        lambda settings: () if settings.has_private_rounds else find(settings),
         release=ARRAY_RELEASES[kind],
         remedy=_OTHER_METHOD,
         is_purpose=True,
@@ -211,6 +213,21 @@ ANCHORED = Feature(
     "anchored rounds",
     keys("rounds.protocol", given=lambda settings: settings.anchored),
     remedy="Remove it, or set it to 'one-shot'.",
+)
+PRIVATE_ROUNDS = Feature(
+    "teachers under DP",
+    keys("rounds.protocol", given=lambda settings: settings.has_private_rounds),
+    remedy="Change one of the two. Without teachers, students learn from the statistics alone.",
+)
+UNMET_TEACHERS = Feature(
+    "a request for teachers",
+    keys(
+        "privacy.statistics_only",
+        where=lambda value: value is False,
+        given=lambda settings: not settings.has_private_rounds,
+    ),
+    remedy="Remove it. Under 'gaussian', teachers need a synthetic transfer set and anchored "
+    "rounds. With public data, use 'dp-sgd'.",
 )
 ANY_MECHANISM = Feature("a privacy mechanism", mechanisms(lambda mechanism: mechanism.protection))
 CONSENSUS_OPTIONS = Feature("options of consensus rounds", finders.consensus_options)

@@ -11,6 +11,7 @@ import numpy as np
 from fedkd.app.report.terminal.dry_run import PlanItem, describe_client_sampling
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.communication import prediction_bytes, release_bytes
+from fedkd.app.tasks.classification.synthetic import forecast_split
 from fedkd.data.federation import Federation
 from fedkd.errors import Notice
 from fedkd.federation.privacy.config import PrivacyPolicy
@@ -60,7 +61,8 @@ class RoundsForecast:
         """
         plan = scenario.plan
         if plan.anchored is None:
-            return cls(plan.has_teachers)
+            split = forecast_split(scenario, federation)
+            return cls(plan.has_teachers, split.num_rounds, warnings=tuple(split.warnings()))
         sizes = {}
         roles = {}
         for index, client in enumerate(federation.clients):
@@ -100,6 +102,10 @@ class RoundsForecast:
             "for validation": self.num_validations * validation,
         }
         return {purpose: count for purpose, count in counts.items() if count}
+
+    def source(self, stand_in: str) -> str:
+        """Name what students learn from without independent teachers: others, or ``stand_in``."""
+        return "anchored teachers with DP" if self.num_anchored else stand_in
 
     def describe(self, scenario: Scenario) -> Iterator[PlanItem]:
         """Say what these releases reveal."""

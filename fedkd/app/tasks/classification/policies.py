@@ -278,6 +278,8 @@ def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:
         optional = ()
     if scenario.plan.anchored:
         optional = (*optional, "anchor", "statistic")
+    if scenario.plan.private_rounds and policy.allow_anchored_rounds:
+        optional = (*optional, "private_round", "predict_private")
     if scenario.plan.clients.evaluate_student:
         optional = (*optional, "send_student", "evaluate")
         if EVALUATION in policy.served_statistics:
@@ -308,7 +310,7 @@ def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[Re
     if needs_bias(methods):
         kinds["bias"] = "weights = 'bias'"
     for method in methods:
-        if method.requirements.follow_ups:
+        if method.requirements.follow_ups and not scenario.plan.private_rounds:
             kinds |= {"send_consensus": repr(method.key), "follow_up": repr(method.key)}
     return kinds
 

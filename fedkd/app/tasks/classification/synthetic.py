@@ -28,13 +28,19 @@ from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import Texts
 from fedkd.errors import ArgumentError, DataError, Notice, ScenarioError
 from fedkd.federation.plan import Plan
+from fedkd.federation.privacy.budget_split import BudgetSplit, share_noise
 from fedkd.federation.privacy.config import (
     PrivacyPolicy,
     get_mechanism,
 )
-from fedkd.federation.privacy.policy import calibrate_policy
+from fedkd.federation.privacy.policy import accepts_private_rounds, calibrate_policy
 from fedkd.federation.protocol.sampling import Template, encode_generator
-from fedkd.federation.public_facts import generator_features, public_facts, take_census
+from fedkd.federation.public_facts import (
+    choose_split,
+    generator_features,
+    public_facts,
+    take_census,
+)
 from fedkd.federation.releases import WORDS
 from fedkd.federation.releases.generators import GeneratorStatistic, Words
 from fedkd.federation.releases.statistic import PrivateData, Query
@@ -100,6 +106,41 @@ def add_placeholders(federation: Federation, scenario: Scenario) -> Federation:
     return replace(federation, transfer=transfer, is_sampled=True)
 
 
+def _forecast_clients(scenario: Scenario, data: Federation) -> tuple[Sequence[int], float]:
+    """Return the clients' sizes, and the noise multiplier of a statistic with its whole budget."""
+    plan = scenario.plan
+    has_data = plan.data.has_source
+    sizes = public_sizes(scenario, data) if has_data else [ASSUMED_CLIENT_SIZE] * len(data.clients)
+    num_seeds = len(scenario.seeds) if scenario.run.backend == "remote" else 1
+    num_releases = num_seeds * len(plan.privacy.released_statistics)
+    mechanism = get_mechanism(calibrate_policy(plan.privacy, num_releases, len(data.class_names)))
+    return sizes, mechanism.scale if mechanism.unit else 0.0
+
+
+def forecast_split(scenario: Scenario, data: Federation) -> BudgetSplit:
+    """Decide as the server would whether teachers share the budget. Deployed clients may decline.
+
+    Raises:
+        PolicyError: If the scenario asks for teachers, but a simulated client declines.
+    """
+    plan = scenario.plan
+    if plan.private_rounds is None:
+        return BudgetSplit()
+    declining = []
+    for index, client in enumerate(data.clients):
+        policy = plan.privacy.for_client(index, client.name)
+        teacher = (
+            plan.student
+            if scenario.run.backend == "remote"
+            else plan.teacher.for_client(index, client.name)
+        )
+        if not accepts_private_rounds(policy, teacher, deployed=False):
+            declining.append(client.name)
+    sizes, noise = _forecast_clients(scenario, data)
+    inputs = data.transfer.inputs
+    return choose_split(plan, inputs, len(data.class_names), sizes, noise, declining=declining)
+
+
 def forecast_generator(
     scenario: Scenario, data: Federation
 ) -> tuple[GeneratorKind, dict[str, Query]]:
@@ -116,11 +157,9 @@ def forecast_generator(
     assert plan.generator is not None
     num_classes = len(data.class_names)
     has_data = plan.data.has_source
-    sizes = public_sizes(scenario, data) if has_data else [ASSUMED_CLIENT_SIZE] * len(data.clients)
-    num_seeds = len(scenario.seeds) if scenario.run.backend == "remote" else 1
-    num_releases = num_seeds * len(plan.privacy.released_statistics)
-    mechanism = get_mechanism(calibrate_policy(plan.privacy, num_releases, num_classes))
-    census = take_census(plan.privacy, sizes, mechanism.scale if mechanism.unit else 0.0)
+    sizes, noise = _forecast_clients(scenario, data)
+    share = forecast_split(scenario, data).statistics_share
+    census = take_census(plan.privacy, sizes, share_noise(noise, share))
 
     base = _plain_query(plan, data)
     queries = {}
@@ -217,13 +256,19 @@ def describe_sampling(
     text = "no samples"
     if sampling.statistic:
         kind, _ = forecast_generator(scenario, data)
-        if scenario.plan.has_teachers:
+        split = forecast_split(scenario, data)
+        if scenario.plan.has_teachers or split.num_rounds:
             blank = kind.build({name: np.zeros(s) for name, s in kind.parameter_shapes.items()})
             size = sum(len(str(field)) for field in encode_generator(blank.to_bytes()).values())
             samples = f"a pool of {len(data.pool):,} public texts" if data.pool else "no samples"
             text = f"a generator of {format_bytes(size)} per client, and {samples}"
+        if split.num_rounds:
+            text += "; the student's weights in each round"
+        if split.reason:
+            yield "teachers", split.describe()
         if get_mechanism(scenario.plan.privacy).unit:
-            yield "budget", Notice(kind.explain_budget(), code="budget_split")
+            scope = "Within the statistics' share: " if split.num_rounds else ""
+            yield "budget", Notice(scope + kind.explain_budget(), code="budget_split")
         declining = [name for name, policy in policies.items() if not policy.generator_statistic]
         if declining:
             note = f"{format_truncated(declining)}: predictions, but no statistics"

@@ -1,4 +1,4 @@
-"""Discrete Gaussian noise on additive statistics, which are then all that a client releases.
+"""Discrete Gaussian noise on additive statistics, and on the gradients of anchored teachers.
 
 Proof. A statistic's integers have the L2 sensitivity that it declares, and every value gets
 discrete Gaussian noise in proportion to it. Each statistic is therefore one Gaussian event. At
@@ -22,7 +22,7 @@ from fedkd.federation.privacy.mechanisms.base import Mechanism, PrivacyUnit
 
 
 class Gaussian(Mechanism):
-    """Release only noisy statistics, which replace the teachers. It supports every privacy unit."""
+    """Release noisy statistics, and the probabilities of teachers that share their budget."""
 
     name: str = "gaussian"
     noise_multiplier: PositiveFloat | None = Field(
@@ -34,7 +34,7 @@ class Gaussian(Mechanism):
     protects_clients = True
     protection = "noisy-sums"
     description = "with discrete Gaussian noise"
-    rationale = "releases noisy sums, such as class sums of features, once; no teacher is trained"
+    rationale = "uses private data only through noisy sums, such as class sums of features"
     noise_setting = "noise_multiplier"
 
     def event(self, num_samples: int, num_classes: int) -> PrivacyEvent:

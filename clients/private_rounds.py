@@ -1,0 +1,131 @@
+"""A client's state in rounds under DP, and its part in dividing the budget.
+
+See :mod:`fedkd.federation.privacy.budget_split`. The server chooses once per run whether there are
+teachers. Each release that follows from that choice has one draw of noise, so the shares that a
+run can spend sum to at most 1, in whatever order it is asked for them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Self
+
+import numpy as np
+
+from fedkd._utils.files import read_json, write_json
+from fedkd.errors import PolicyError, ReleaseError
+from fedkd.federation.privacy.budget_split import STATISTICS_SHARE, VALIDATION_SHARE
+from fedkd.federation.protocol.client_config import PrivateRoundsConfig
+from fedkd.federation.protocol.fields import Fields
+from fedkd.federation.protocol.messages import ROUND
+from fedkd.federation.releases import NOISY_VALIDATION
+from fedkd.federation.releases.statistic import PrivateData
+
+from .client import Client
+from .evaluation import STUDENT_METRICS_FILE
+
+PRIVATE_ROUNDS_DIR = "private_rounds"
+LOGITS_FILE = "logits.npy"
+_CHOICE_FILE = "has_teachers.json"
+
+
+@dataclass(frozen=True)
+class PrivateRound:
+    """The files of one round.
+
+    Attributes:
+        client: The client.
+        config: The rounds of its job.
+        index: The round, from 1. The last student is validated in round ``config.count`` + 1.
+    """
+
+    client: Client
+    config: PrivateRoundsConfig
+    index: int
+
+    @classmethod
+    def from_request(cls, client: Client, fields: Fields) -> Self:
+        """Return the round that a request names, and commit the run's budget to teachers.
+
+        Raises:
+            PolicyError: If the client declines, or its statistics had the whole budget.
+            ReleaseError: If the job has no such round.
+        """
+        config = _accepted_rounds(client)
+        index = int(fields.get(ROUND, 0))
+        if not 1 <= index <= config.count + 1:
+            raise ReleaseError("The job has no anchored round $value.", key="round", value=index)
+        _pin_choice(client, has_teachers=True)
+        return cls(client, config, index)
+
+    @property
+    def folder(self) -> Path:
+        """The round's directory."""
+        return self.client.folder / PRIVATE_ROUNDS_DIR / str(self.index)
+
+    def check_student(self) -> None:
+        """Raise ``ReleaseError`` unless the round's student has arrived."""
+        if not (self.folder / STUDENT_METRICS_FILE).is_file():
+            message = "The student of round $value has not been sent."
+            raise ReleaseError(message, key="student", value=self.index)
+
+
+def last_round(client: Client) -> PrivateRound:
+    """Return the round of the validation, or raise a ``FedkdError`` if it has no student."""
+    config = _accepted_rounds(client)
+    state = PrivateRound(client, config, config.count + 1)
+    state.check_student()
+    return state
+
+
+def load_validation_data(client: Client) -> PrivateData:
+    """Return the training set, with the last student's logits as its ``predictions``."""
+    columns = client.load_private_data("private")
+    return PrivateData(
+        columns["inputs"],
+        np.asarray(columns["label"], np.int64),
+        client.config.teacher,
+        groups=columns.get("group", ()),
+        perturbation=None,
+        predictions=np.load(last_round(client).folder / LOGITS_FILE, allow_pickle=False),
+    )
+
+
+def claim_share(client: Client, statistic: str, requested: float) -> float:
+    """Return the share of a release's budget that a statistic gets.
+
+    Raises:
+        PolicyError: If the request names another share than the job and the run's choice allow.
+        ReleaseError: If it asks for the validation of a student that has not been sent.
+    """
+    allowed = [1.0]
+    is_divided = statistic == client.policy.generator_statistic and client.teaches_privately
+    if is_divided:
+        allowed.append(STATISTICS_SHARE)
+    elif statistic == NOISY_VALIDATION:
+        last_round(client)
+        allowed = [VALIDATION_SHARE]
+    if requested not in allowed:
+        message = f"This client gives {statistic!r} a $key of {allowed}, not $value."
+        raise PolicyError(message, key="budget_share", value=requested)
+    if is_divided:
+        _pin_choice(client, has_teachers=requested < 1)
+    return requested
+
+
+def _accepted_rounds(client: Client) -> PrivateRoundsConfig:
+    config = client.config.private_rounds
+    if config is None or not client.teaches_privately:
+        message = "This client declines anchored rounds, or its job has none. See $key."
+        raise PolicyError(message, key="allow_anchored_rounds")
+    return config
+
+
+def _pin_choice(client: Client, *, has_teachers: bool) -> None:
+    file = client.folder / PRIVATE_ROUNDS_DIR / _CHOICE_FILE
+    if not file.is_file():
+        write_json(file, has_teachers)
+    if read_json(file) != has_teachers:
+        message = "This run has already divided its privacy budget in another way."
+        raise PolicyError(message, key="budget_share", code="second_split")

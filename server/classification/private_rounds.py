@@ -1,0 +1,197 @@
+"""The server's side of anchored rounds under DP: divide the budget, and collect the replies."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
+from fedkd.calibration.noisy_validation import Candidates
+from fedkd.data.types import to_inputs
+from fedkd.federation.privacy.budget_split import VALIDATION_SHARE, BudgetSplit
+from fedkd.federation.privacy.secure_aggregation.fixed_point import fixed_point_scale
+from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
+from fedkd.federation.protocol.fields import Scalar
+from fedkd.federation.public_facts import choose_split
+from fedkd.federation.releases.base import ArrayRelease
+from fedkd.federation.releases.predictions import PrivateProbabilities
+from fedkd.federation.releases.statistic import Query
+from fedkd.federation.releases.validation import NoisyValidation
+from fedkd.federation.run_directory import ROUNDS_DIR, RunDirectory
+from fedkd.methods.subclass.query import FollowUpQuery, follow_up_response
+from fedkd.models.classifier import load_classifier
+from fedkd.models.determinism import single_thread
+from fedkd.models.training.embeddings import embed, head_weights
+from fedkd.pipeline.private_rounds import NoisySums, PrivateRounds
+from fedkd.pipeline.rounds import Reply, Roster, RoundStudent
+
+from ..protocol import accept_metrics, collect_chunks
+from ..requests import Request
+from ..secure_aggregation import SecureAggregationServer
+from ..statistics import collect, planned_noise
+from ..store import PublicSet
+from ..task import RunContext
+from .anchored import RoundsCollector
+from .client_evaluation import optional_statistic_context, send_student
+from .protocol import ProtocolSettings
+from .secure_aggregation import store_aggregate
+from .store import FollowUpStore, PredictionStore
+
+_SIZES_FILE = "sizes.json"
+
+
+def divide_budget(context: RunContext, sizes: Mapping[str, int]) -> BudgetSplit:
+    """Choose between statistics only and teachers too, or recall the run's choice.
+
+    Args:
+        context: A run whose clients have described themselves, and released nothing yet.
+        sizes: The declared size of each client that will send statistics.
+
+    Raises:
+        PolicyError: If the scenario asks for teachers, but a client declines.
+    """
+    folder = context.folder
+    if context.plan.private_rounds is None or folder.budget_split.is_file():
+        return BudgetSplit.read(folder.budget_split)
+    split = choose_split(
+        context.plan,
+        to_inputs(context.transfer.inputs),
+        len(context.manifest.class_names),
+        list(sizes.values()),
+        planned_noise(context, sizes),
+        declining=[name for name in sizes if context.dispatcher.anchoring.get(name) != "private"],
+        cache_dir=folder.cache.root,
+    )
+    for notice in split.warnings():
+        folder.warn(notice)
+    if split.num_rounds:
+        write_json(folder.root / ROUNDS_DIR / _SIZES_FILE, dict(sizes))
+    split.write(folder.budget_split)
+    return split
+
+
+def private_rounds(context: RunContext, settings: ProtocolSettings) -> PrivateRounds | None:
+    """Return the rounds that the run's budget was divided for, unless it is being redistilled."""
+    folder = context.folder
+    count = BudgetSplit.read(folder.budget_split).num_rounds
+    config = context.plan.private_rounds
+    if config is None or not count or folder.origin.is_file():
+        return None
+    sizes = read_json(folder.root / ROUNDS_DIR / _SIZES_FILE)
+    collector = PrivateRoundsCollector(context, settings, Roster(sizes))
+    return PrivateRounds(count, sizes, collector, bounded=bool(config.bounded))
+
+
+@dataclass(frozen=True)
+class _PrivateStore(PredictionStore):
+    def declaration(self, client: str) -> ArrayRelease:
+        return PrivateProbabilities(num_classes=self.num_classes)
+
+
+class PrivateRoundsCollector(RoundsCollector):
+    """Implements :class:`fedkd.pipeline.private_rounds.PrivateCollector` with the run's clients.
+
+    Every reply has its own noise, so a secure sum may lack clients that an earlier one had.
+    """
+
+    _student: RoundStudent
+
+    def teach_from(self, index: int, student: RoundStudent, rows: range) -> Iterator[Reply]:
+        """Have the clients train the teachers of a round from a student, and predict queries."""
+        self._student = student
+        return self.teach(index, self.roster.sizes, rows)
+
+    def validate_last(self, student: RoundStudent, candidates: Candidates) -> NoisySums | None:
+        """Return the sums for the last student, or None if too few clients reply."""
+        rounds = self.context.plan.private_rounds
+        assert rounds is not None
+        folder = self.context.folder.at_round(rounds.count + 1)
+        if not folder.validation.is_file():
+            arrays = {}
+            with self._requesting(folder, "validation", rounds.count):
+                total = self._sum_validation(student, candidates)
+                arrays = {name: np.array(value) for name, value in total._asdict().items()}
+            write_arrays(folder.validation, arrays)
+        stored = read_arrays(folder.validation)
+        if not stored:
+            return None
+        sums = np.asarray(stored["sums"], np.float64)
+        return NoisySums(sums, int(stored["num_samples"]), float(stored["noise"]))
+
+    @single_thread()
+    def store_follow_ups(self, student: RoundStudent, queries: Sequence[FollowUpQuery]) -> None:
+        """Store the last student's embeddings or pseudo-subclasses as those of the only teacher."""
+        context = self.context
+        transfer, _ = self.settings.stores(context.folder)
+        public = transfer.public
+        for query in queries:
+            store = FollowUpStore(
+                transfer.folder, public, transfer.label_id, transfer.num_classes, query
+            )
+            if not store.missing_chunks(AGGREGATE_NAME):
+                continue
+            model = load_classifier(student.folder, context.folder.cache.root)
+            values = follow_up_response(
+                query,
+                embed(model, public.inputs),
+                head_weights(model),
+                AGGREGATE_NAME,
+                context.seed,
+            )
+            store.write_whole(AGGREGATE_NAME, values.astype(np.float32))
+
+    def _store(self, folder: RunDirectory, public: PublicSet) -> PredictionStore:
+        store = super()._store(folder, public)
+        return _PrivateStore(store.folder, public, store.label_id, store.num_classes)
+
+    def _send(self, student: RoundStudent) -> list[str]:
+        """Send a student, with the generator of the queries if it is the first."""
+        dispatcher = self.context.dispatcher
+        generator = self.settings.generator if dispatcher.folder.round == 1 else {}
+        clients = list(self.roster.sizes)
+        return send_student(dispatcher, student.folder, clients, generator, "train.private_student")
+
+    def _collect_predictions(self, store: PredictionStore, sizes: Mapping[str, int]) -> list[str]:
+        context = self.context
+        dispatcher = context.dispatcher
+        title = f"round {dispatcher.folder.round}"
+        received = self._send(self._student)
+        task: dict[str, Scalar] = {"total_samples": sum(sizes[name] for name in received)}
+        requests = [Request(c, "train.private_teacher", f"anchor/{c}", task) for c in received]
+        trained = dispatcher.send(requests, accept_metrics, f"{title}: training teachers")
+        if not self._is_secure:
+            requests = [
+                Request(c, "query.private_teacher", f"predict/transfer/{c}") for c in trained
+            ]
+            collect_chunks(dispatcher, store, requests, f"{title}: predicting samples")
+            return self._delivered(store, trained, sizes)
+        server = SecureAggregationServer(
+            dispatcher,
+            store.public,
+            trained,
+            {},
+            context.plan.privacy,
+            quorum=1,  # Secure aggregation has its own minimum.
+            statistic=PrivateProbabilities.kind,
+            is_noisy=True,
+        )
+        total, survivors = server.run(store.label_id, store.num_classes)
+        unit = fixed_point_scale(len(server.terms.members), "uniform")
+        store_aggregate(store, (total / (unit * len(survivors))).astype(np.float32))
+        return survivors
+
+    def _sum_validation(self, student: RoundStudent, candidates: Candidates) -> NoisySums:
+        sizes = {name: self.roster.sizes[name] for name in self._send(student)}
+        context = optional_statistic_context(self.context)
+        context.dispatcher.folder = context.folder  # A statistic belongs to no round.
+        statistic = NoisyValidation()
+        query = Query(len(self.settings.class_names), (), {"candidates": candidates.to_json()})
+        total = collect(
+            context, statistic, query, sizes, secure=self._is_secure, budget_share=VALIDATION_SHARE
+        )
+        num_samples = sum(sizes[name] for name in total.clients)
+        return NoisySums(
+            total.arrays["sums"] / statistic.units, num_samples, total.stddev / statistic.units
+        )
