@@ -11,6 +11,8 @@ from fedkd.federation.faults import FaultsConfig, FaultStage
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.requests import REQUESTS, RequestKind, request_kind
 
+PRIVATE = {"private_round", "predict_private"}
+
 
 def test_request_specs_cover_all_request_kinds_and_fault_injection_stages():
     assert tuple(REQUESTS) == get_args(RequestKind)
@@ -33,12 +35,13 @@ def test_kind_of_a_non_prediction_request_does_not_depend_on_the_dataset_split(k
 @pytest.mark.parametrize(
     ("mechanism", "refused"),
     [
-        ({"name": "none"}, set()),
-        ({"name": "hard-labels"}, {"statistic", "anchor", "send_consensus", "follow_up"}),
-        ({"name": "dp-sgd"}, {"statistic", "anchor", "evaluate"}),
+        ({"name": "none"}, PRIVATE),
+        ({"name": "hard-labels"}, PRIVATE | {"statistic", "anchor", "send_consensus", "follow_up"}),
+        ({"name": "dp-sgd"}, PRIVATE | {"statistic", "anchor", "evaluate"}),
         (
             {"name": "pate"},
-            {"statistic", "anchor", "predict_test", "bias"}
+            PRIVATE
+            | {"statistic", "anchor", "predict_test", "bias"}
             | {"send_consensus", "follow_up", "evaluate"},
         ),
         (

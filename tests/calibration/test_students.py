@@ -153,7 +153,12 @@ def test_decision_scores_by_hand():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("privacy", "source"), [({}, "validation"), ({"privacy": {"epsilon": 8.0}}, "class-counts")]
+    ("privacy", "source"),
+    [
+        ({}, "validation"),
+        ({"privacy": {"epsilon": 8.0, "statistics_only": True}}, "class-counts"),
+        ({"privacy": {"epsilon": 8.0}}, "validation"),
+    ],
 )
 def test_run_without_public_data_matches_the_class_frequencies(privacy, source, tmp_path):
     rng = np.random.default_rng(0)

@@ -123,11 +123,18 @@ def test_unsuitable_generator_is_refused(tmp_path, name, changes):
     [
         ({"teacher": {"model": "predictions", "path": "a.csv"}}, {"teacher.model"}),
         ({"method": [{"name": "lelp", "splitter": "oracle"}]}, {"method.0.splitter"}),
-        ({"privacy": {"epsilon": 3}, "rounds": {"count": 2}}, {"rounds.count", "privacy.epsilon"}),
+        (
+            {"privacy": {"epsilon": 3}, "rounds": {"count": 2, "protocol": "consensus"}},
+            {"rounds.count", "privacy.epsilon"},
+        ),
         ({"privacy": {"epsilon": 3, "unit": "client"}}, {"privacy.unit"}),
         (
-            {"privacy": {"epsilon": 3}, "method": [{"name": "lelp"}]},
-            {"privacy.epsilon", "method.0.name"},
+            {"privacy": {"epsilon": 3}, "method": [{"name": "lelp"}], "server": {"source": "a"}},
+            {"server", "server.warm_start", "method.0.name"},
+        ),
+        (
+            {"privacy": {"epsilon": 3, "statistics_only": False}, "server": {"source": "a"}},
+            {"privacy.statistics_only"},
         ),
     ],
 )

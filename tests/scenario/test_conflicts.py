@@ -129,6 +129,7 @@ OPTIONS = {
     "bounded": {"rounds.bounded": True},
     "top-k": {"release.encoding": "top-k"},
     "statistics-only": {"privacy.statistics_only": True},
+    "teachers": {"privacy.statistics_only": False},
     "client-level": {"privacy.mechanism.name": "gaussian", "privacy.unit": "client"},
     "person-level": {"privacy.unit": "person"},
     "groups": {"data.group_column": "patient"},
@@ -295,7 +296,23 @@ EXPECTED = {
     "schema": ["data.transfer.from"],
     "synthetic table epsilon own-teacher": [],
     "synthetic encoder epsilon": [],
-    "synthetic table epsilon rounds": ["rounds.count"],
+    **{
+        f"synthetic table epsilon {name}": []
+        for name in ("rounds", "teachers", "lelp", "lelp secure", "feddf secure", "sklearn-teacher")
+    },
+    **{
+        f"synthetic table epsilon {name}": ["rounds.protocol"]
+        for name in (
+            "teachers sklearn-teacher",
+            "teachers sklearn",
+            "teachers server",
+            "slices",
+            "fraction",
+        )
+    },
+    "synthetic table epsilon consensus": ["rounds.count"],
+    "epsilon teachers": [],
+    "prototypes teachers": ["privacy.statistics_only"],
     "synthetic statistics-only lelp": ["privacy.statistics_only"],
     "synthetic dp-sgd": [MECHANISM],
     "schema table dp-sgd": [],

@@ -20,7 +20,7 @@ from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_json, read_jsonl, write_json
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY
 from fedkd._utils.progress import LogFunction
-from fedkd.app.audit.attacks.canary import CANARY_NOTE, audit_class_sums
+from fedkd.app.audit.attacks.canary import CANARY_NOTE, audit_canaries
 from fedkd.app.audit.attacks.embeddings import compare_embeddings
 from fedkd.app.audit.attacks.label_distribution import infer_label_distributions
 from fedkd.app.audit.attacks.scoring import AttackResult
@@ -175,7 +175,7 @@ def audit_seed(
     guarantees = guarantees_by_client(entries)
     privacy = scenario.plan.privacy
     has_teachers = not sends_only_statistics(privacy)
-    canaries = {} if has_teachers else audit_class_sums(entries, seed, num_seeds)
+    canaries = {} if has_teachers else audit_canaries(entries, seed, num_seeds)
     notes: list[str] = [CANARY_NOTE] if canaries else []
     if not (canaries or scenario.data.has_test_set):
         message = "An audit needs private data and a labeled test set, but $value has no test set."

@@ -1,43 +1,72 @@
-"""A worst-case audit of class prototypes, by an attacker who knows all data but one canary."""
+"""A worst-case audit of the Gaussian mechanism, by an attacker who knows all but one canary."""
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array
+from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.fixed_point import scale_to_norm
 from fedkd.app.audit.attacks.scoring import AttackResult, evaluate_attack
+from fedkd.calibration.noisy_validation import OCTAVES, Candidates
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
+from fedkd.federation.privacy.dp_teacher import Anchor, Outputs
 from fedkd.federation.privacy.keystream import NoiseKey
+from fedkd.federation.releases import NOISY_VALIDATION
+from fedkd.federation.releases.predictions import PrivateProbabilities
+from fedkd.federation.releases.statistic import PrivateData, Query
+from fedkd.federation.releases.validation import NoisyValidation
 from fedkd.generators import SENSITIVITY
 from fedkd.generators.prototypes import ClassSumKind, Projection
+from fedkd.models.spec import ModelSpec
 
 NUM_TRIALS = 20_000
 CANARY_NOTE = (
     "The canary audit repeats the mechanism on synthetic data, with and without an extreme record "
-    "or client, at the noise level in the ledger. Clients with equal settings share one row."
+    "or client, at the noise levels in the ledger. It adds up the evidence of all releases, "
+    "including any rounds. Clients with equal settings share one row."
 )
+_CANARY = Outputs(features=np.zeros((1, 1)), logits=np.array([[1e9, -1e9]]))
+_CANARY_LABEL = np.ones(1, np.int64)
 
 
-def audit_class_sums(
+def audit_canaries(
     entries: Iterable[Mapping[str, Any]], seed: int, num_seeds: int = 1
 ) -> dict[str, dict[str, AttackResult]]:
-    """Audit each distinct setting in a ledger; return the results by client and attack."""
-    settings = {}
-    for entry in (entry for entry in entries if entry["unit"]):
-        parameters = entry["parameters"]
-        noise = entry["event"]["noise"] if entry["event"] else parameters["noise_multiplier"]
-        setting = (entry["unit"], noise, parameters.get("num_honest", 1), entry["delta"])
-        settings[setting] = entry["client"]
+    """Audit each distinct setting in a ledger; return the results by client and attack.
+
+    The attacker adds up the evidence of a client's statistics, teachers and validation.
+    """
+    releases = defaultdict(list)
+    guarantees = {}
+    for entry in entries:
+        is_later_chunk = entry["kind"] == PrivateProbabilities.kind and not entry["event"]
+        if entry["unit"] and not is_later_chunk:
+            # A statistic that is replayed from an earlier job has no event.
+            event = entry["event"] or {"noise": entry["parameters"]["noise_multiplier"]}
+            share = NoiseShare(event["noise"], SENSITIVITY, event.get("num_honest", 1))
+            releases[entry["client"]].append((entry["kind"], share))
+            guarantees[entry["client"]] = entry["unit"], entry["delta"]
+    settings = {(*guarantees[client], tuple(own)): client for client, own in releases.items()}
     results = {}
     count = num_seeds * len(settings)
-    for (unit, noise, num_honest, delta), client in settings.items():
-        share = NoiseShare(noise, SENSITIVITY, num_honest)
-        scores = canary_scores(share, NoiseKey(seed, "canary"), client_level=unit == "client")
-        result = evaluate_attack(*scores, delta=delta, seed=seed, num_attacks=count)
+    for (unit, delta, own), client in settings.items():
+        total = np.zeros((2, NUM_TRIALS))
+        precisions = np.array([share.noise_multiplier**-2 for _, share in own])
+        for index, (kind, share) in enumerate(own):
+            key = NoiseKey(seed, f"canary {index}")
+            if kind == PrivateProbabilities.kind:
+                scores = _teacher_scores(share.noise_multiplier, key)
+            elif kind == NOISY_VALIDATION:
+                scores = _validation_scores(share, key)
+            else:
+                scores = canary_scores(share, key, client_level=unit == "client")
+            total += precisions[index] / precisions.sum() * scores
+        result = evaluate_attack(*total.round(2), delta=delta, seed=seed, num_attacks=count)
         results[client] = {"canary": result}
     return results
 
@@ -53,6 +82,34 @@ def canary_scores(share: NoiseShare, key: NoiseKey, *, client_level: bool) -> Fl
     (canary,) = ClassSumKind(1, 1).compute(hostile.directions(features), labels, None)["sums"]
     if client_level:
         canary = scale_to_norm(canary, SENSITIVITY)
+    return _sum_scores(canary, share, key)
+
+
+def _validation_scores(share: NoiseShare, key: NoiseKey) -> Float64Array:
+    """Score a record on which the attacker's student is confidently wrong, as above."""
+    statistic = NoisyValidation()
+    hostile = Candidates(1.0, np.zeros((len(OCTAVES), 2)), prior=np.array([0.0, 1.0]))
+    query = Query(2, (), {"candidates": hostile.to_json()})
+    data = PrivateData((), _CANARY_LABEL, ModelSpec(), predictions=_CANARY.logits)
+    canary = statistic.encode(statistic.compute(data, query), query)
+    return _sum_scores(canary, replace(share, sensitivity=statistic.sent_sensitivity(query)), key)
+
+
+def _teacher_scores(noise_multiplier: float, key: NoiseKey) -> Float64Array:
+    """Score the same record by a teacher's probabilities, whose log odds reveal its gradient."""
+    anchor = Anchor(Outputs(np.zeros((1, 1)), np.zeros((1, 2))))
+    canary = anchor.gradient(_CANARY, _CANARY_LABEL, np.ones(1))
+
+    def log_odds(gradient: Int64Array) -> Float64Array:
+        probs = anchor.teach(gradient, total_samples=1, total_noise=noise_multiplier, index=1)
+        return np.asarray(np.log(probs[..., 0, 1] / probs[..., 0, 0]))
+
+    gradients = np.repeat([[canary], [0 * canary]], NUM_TRIALS, axis=1)
+    noisy = anchor.noise(noise_multiplier).add_to(gradients, key.stream("0", "audit"))
+    return log_odds(noisy) / log_odds(canary)
+
+
+def _sum_scores(canary: Int64Array, share: NoiseShare, key: NoiseKey) -> Float64Array:
     totals = np.repeat([[canary], [0 * canary]], NUM_TRIALS, axis=1)
     for client in range(share.num_honest):
         totals = share.add_to(totals, key.stream(str(client), "audit"))

@@ -164,7 +164,8 @@ def dry_run(scenario: Scenario) -> DryRun:
             *_describe_adversaries(scenario, [client.name for client in federation.clients]),
         ),
         students=tuple(
-            (m.key, _describe_targets(m, secagg) if has_teachers else anchored.source(stand_in)) for m in methods
+            (m.key, _describe_targets(m, secagg) if has_teachers else anchored.source(stand_in))
+            for m in methods
         ),
         warnings=(
             *federation.warnings,

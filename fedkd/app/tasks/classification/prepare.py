@@ -155,9 +155,11 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
         )
     num_classes = len(federation.class_names)
     quorum = scenario.clients.quorum or len(names)
-    _check_last_layers(
-        methods, scenario.teacher, names, student, num_classes=num_classes, quorum=quorum
-    )
+    # Teachers under DP are the student with another output layer.
+    key = "student" if scenario.plan.private_rounds else "teacher"
+    table = TeacherSpec(**scenario.student.settings) if key == "student" else scenario.teacher
+    with rescope_error_key("teacher", key):
+        _check_last_layers(methods, table, names, student, num_classes=num_classes, quorum=quorum)
     trainable = {i: t for i, t in enumerate(teachers) if isinstance(t, TrainableModel)}
     models = dict.fromkeys(trainable.values(), "teacher")
     models.setdefault(student, "student")

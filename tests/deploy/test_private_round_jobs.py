@@ -1,0 +1,105 @@
+"""Deployed clients let teachers share the budget of their statistics, and never spend more."""
+
+from __future__ import annotations
+
+import pytest
+
+from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.report.results import read_result
+from fedkd.errors import PolicyError, ReleaseError
+from fedkd.federation.privacy.accountant import compute_epsilon
+from fedkd.federation.privacy.budget import open_budget
+from fedkd.federation.privacy.budget_split import STATISTICS_SHARE
+from fedkd.federation.protocol.messages import ARRAYS, read_refusal
+from fedkd.federation.protocol.sampling import Template
+from tests.deploy.coordinator import ask
+from tests.deploy.federation import set_policy
+from tests.deploy.hospitals import deploy
+from tests.deploy.jobs import approve, details, review, run_job, submit
+from tests.errors import assert_refused
+
+POLICY = "epsilon = 20\nallow_anchored_rounds = true\n"
+JOB = ("privacy.epsilon=4", "rounds.count=2", "student.hidden_sizes=[16]")
+
+
+def spent(client):
+    return compute_epsilon(open_budget(client / "state", "").ledger.events, 1e-5)
+
+
+def ask_statistics(client, job, **fields):
+    request = {"statistic": "table_statistics", "moments": 0, "num_bins": 4}
+    request["transfer_id"] = Template.of(job.public[0].transfer).id
+    return ask(client, job.runs[0], "query.statistic", **request | fields)
+
+
+@pytest.fixture(scope="module", params=[False, pytest.param(True, marks=pytest.mark.slow)])
+def finished(request, tmp_path_factory):
+    root = deploy(tmp_path_factory.mktemp("private"), POLICY)
+    job = submit(root, *JOB, f"privacy.secure_aggregation={str(request.param).lower()}")
+    forecast = JobPlan(root / "clients/a", job).epsilon
+    return root, job, run_job(root, job), forecast
+
+
+def test_job_with_teachers_costs_what_the_client_forecast(finished):
+    root, _, run, forecast = finished
+    assert read_result(run).num_rounds == 2
+    assert spent(root / "clients/a") == pytest.approx(forecast)
+    assert forecast == pytest.approx(4, rel=1e-3)
+
+
+def test_no_further_request_gets_new_noise_or_another_charge(finished):
+    root, job, run, forecast = finished
+    client = root / "clients/a"
+    (transfer_id,) = {
+        e["set"] for e in run.records("ledger") if e["kind"].endswith("probabilities")
+    }
+
+    def request(message_type, **fields):
+        fields = {"round_number": 1, "transfer_id": transfer_id, "stop": 400} | fields
+        return ask(client, job.runs[0], message_type, **fields)
+
+    before = request("query.private_teacher")
+    assert not read_refusal(request("train.private_teacher", total_samples=1))
+    after = request("query.private_teacher")
+    if job.scenario["privacy"]["secure_aggregation"]:
+        assert_refused(after, ReleaseError, key="query")
+    else:
+        assert before[ARRAYS]["probs"].data == after[ARRAYS]["probs"].data
+        assert_refused(ask_statistics(client, job), PolicyError, code="second_split")
+        other = {"candidates": "[1, [[0, 0], [0, 0], [0, 0]], [0, 1]]", "budget_share": 0.06}
+        reply = ask_statistics(client, job, statistic="noisy_validation", **other)
+        assert_refused(reply, PolicyError, code="second_query")
+    for index in (0, 3, 4):
+        reply = request("train.private_teacher", total_samples=9, round_number=index)
+        assert_refused(reply, ReleaseError, key="round")
+    assert spent(client) == pytest.approx(forecast)
+
+
+def test_second_job_with_teachers_is_not_forecast_as_a_free_replay(finished):
+    root, _, _, forecast = finished
+    assert JobPlan(root / "clients/a", submit(root, *JOB, "name='again'")).epsilon > 1.2 * forecast
+
+
+def test_statistics_with_the_whole_budget_rule_out_teachers(tmp_path):
+    root = deploy(tmp_path, POLICY)
+    client = root / "clients/a"
+    approve(client, job := submit(root, *JOB))
+    assert_refused(ask_statistics(client, job, budget_share=2.0), PolicyError, key="budget_share")
+    assert not read_refusal(ask_statistics(client, job))
+    reply = ask(client, job.runs[0], "train.private_teacher", total_samples=9, round_number=1)
+    assert_refused(reply, PolicyError, code="second_split")
+    reply = ask_statistics(client, job, budget_share=STATISTICS_SHARE)
+    assert_refused(reply, PolicyError, code="second_split")
+
+
+def test_client_without_consent_gives_its_statistics_the_whole_budget(tmp_path):
+    root = deploy(tmp_path, POLICY)
+    client = root / "clients/b"
+    set_policy(client, "epsilon = 20\n")
+    for name, allowed in (("a", True), ("b", False)):
+        lines = review(root / "clients" / name, *JOB)
+        assert details(lines, "allow_anchored_rounds", "allowed") == {allowed}
+    approve(client, job := submit(root, *JOB))
+    reply = ask_statistics(client, job, budget_share=STATISTICS_SHARE)
+    assert_refused(reply, PolicyError, key="budget_share")
+    assert_refused(ask(client, job.runs[0], "train.private_student", round_number=1), PolicyError)

@@ -1,0 +1,179 @@
+"""Simulated runs in which teachers share the DP budget of the statistics."""
+
+from __future__ import annotations
+
+import dp_accounting
+import numpy as np
+import pytest
+
+from fedkd.app.audit.attacks.canary import audit_canaries
+from fedkd.app.experiment.redistill import redistill_run
+from fedkd.app.report.page import render_report
+from fedkd.app.report.results import read_result
+from fedkd.app.report.summary import summarize
+from fedkd.app.tasks.task_type import make_plan
+from fedkd.errors import ModelError, PolicyError
+from fedkd.federation.privacy.discrete_gaussian import NoiseShare
+from fedkd.federation.privacy.dp_teacher import UNITS
+from fedkd.federation.run_directory import RunDirectory
+from tests.classification.scenarios import hospitals, shops
+from tests.errors import raises
+from tests.patients import patients
+from tests.system.dropouts import DropoutClients
+from tests.system.small import PowerCutError, run
+
+QUICK = {
+    "student.hidden_sizes": [32],
+    "student.epochs": 10,
+    "student.batch_size": 64,
+    "run.baselines": False,
+}
+FORCED = QUICK | {
+    "privacy.epsilon": 1,
+    "privacy.statistics_only": False,
+    "rounds.count": 2,
+    "run.chunk_size": 200,
+    "method": [{"name": "knot"}, {"name": "feddf"}],
+}
+
+
+def interaction(size):
+    """Return patients whose outcome no classifier of per-column statistics gets right."""
+    rows = patients(size)
+    is_ill = (rows.age > 55) ^ ((rows.smoker == 1) & (rows.ward != "north"))
+    return rows.assign(outcome=np.where(is_ill, "ill", "well"))
+
+
+def charges(folder, client="client-0"):
+    return [e for e in folder.records("ledger") if e["client"] == client and e["event"]]
+
+
+def accuracy(folder):
+    return next(iter(read_result(folder).methods.values()))["accuracy"]
+
+
+@pytest.fixture(scope="module")
+def forced(tmp_path_factory):
+    scenario = hospitals(tmp_path_factory.mktemp("forced"), **FORCED)
+    return scenario, run(scenario)
+
+
+@pytest.fixture(scope="module")
+def chosen(tmp_path_factory):
+    """A run whose budget is large enough, and the settings that give it."""
+    changes = QUICK | {"privacy.epsilon": 8, "privacy.secure_aggregation": True}
+    changes |= {"data.transfer.max_samples": 1000, "run.chunk_size": 1000}
+    return changes, run(hospitals(tmp_path_factory.mktemp("chosen"), interaction(3000), **changes))
+
+
+@pytest.mark.parametrize(("name", "epsilon", "num_rounds"), [("forced", 1, 2), ("chosen", 8, 4)])
+def test_total_epsilon_equals_an_independent_composition(request, name, epsilon, num_rounds):
+    _, folder = request.getfixturevalue(name)
+    entries = charges(folder)
+    kinds = ["table_statistics", *["private_probabilities"] * num_rounds, "noisy_validation"]
+    assert [entry["kind"] for entry in entries] == kinds
+    assert not any(entry["event"].get("num_honest") for entry in entries[1:-1])
+    accountant = dp_accounting.pld.PLDAccountant(value_discretization_interval=1e-3)
+    for entry in entries:
+        accountant.compose(dp_accounting.GaussianDpEvent(entry["event"]["noise"]))
+    assert accountant.get_epsilon(1e-5) == pytest.approx(epsilon, rel=2e-3)
+    assert entries[-1]["epsilon_spent"] == pytest.approx(epsilon, rel=1e-3)
+    assert entries[-1]["epsilon_spent"] <= epsilon
+
+
+def test_teachers_beat_the_statistics_with_the_whole_budget(chosen, tmp_path):
+    changes, folder = chosen
+    alone = run(
+        hospitals(tmp_path, interaction(3000), **changes, **{"privacy.statistics_only": True})
+    )
+    assert accuracy(folder) > accuracy(alone) + 0.02
+    facts = [(r.has_teachers, r.statistics_share < 1) for r in map(read_result, (folder, alone))]
+    assert facts == [(True, True), (False, False)]
+    assert all(set(entry["arrays"]) <= {"masked"} for entry in folder.records("ledger"))
+
+
+@pytest.mark.parametrize("silenced", ["", "all", "teachers"])
+def test_canary_audit_over_all_rounds_refutes_epsilon_only_without_noise(
+    forced, monkeypatch, silenced
+):
+    add_to = NoiseShare.add_to
+
+    def broken(share, values, stream):
+        is_silent = silenced == "all" or (silenced == "teachers" and share.sensitivity > UNITS)
+        return values if is_silent else add_to(share, values, stream)
+
+    monkeypatch.setattr(NoiseShare, "add_to", broken)
+    (found,) = audit_canaries(forced[1].records("ledger"), seed=0).values()
+    assert (found["canary"].epsilon_lower_adjusted > 1) == bool(silenced)
+
+
+def test_interrupted_run_adds_the_charged_noise_once_and_gives_the_same_students(
+    forced, tmp_path, monkeypatch
+):
+    scenario = hospitals(tmp_path, **FORCED)
+    add_to = NoiseShare.add_to
+    draws = {}
+
+    def record(share, values, stream):
+        draws.setdefault(stream.name, []).append(share.noise_multiplier)
+        return add_to(share, values, stream)
+
+    def interrupt(direction, message, data):
+        if direction == "up" and message.metadata.message_type == "query.private_teacher":
+            raise PowerCutError
+
+    monkeypatch.setattr(NoiseShare, "add_to", record)
+    with pytest.raises(PowerCutError):
+        run(scenario, tap=interrupt)
+    folder = run(scenario)
+    charged = [entry["event"]["noise"] for entry in folder.records("ledger") if entry["event"]]
+    assert sorted(noise for noises in draws.values() for noise in noises) == sorted(charged)
+    assert len(draws) == len(charged)
+    assert read_result(folder).hashes == read_result(forced[1]).hashes
+
+
+@pytest.mark.usefixtures("blank_charts")
+def test_run_can_be_reported_and_redistilled(forced):
+    scenario, folder = forced
+    result = read_result(folder)
+    assert [record["teachers"] for record in result.rounds] == ["none", "anchored", "anchored"]
+    assert "noisy_teachers" in {event.get("code") for event in folder.records("events")}
+    assert render_report([result], summarize([result]))
+    again = read_result(RunDirectory(redistill_run([folder], scenario, ()).folder / "0"))
+    assert (again.hashes, again.statistics_share) == (result.hashes, result.statistics_share)
+
+
+@pytest.mark.slow
+def test_lelp_runs_per_person_in_a_secure_sum_that_loses_a_client(tmp_path):
+    rows = patients(750)
+    changes = QUICK | {"privacy.epsilon": 8, "privacy.secure_aggregation": True}
+    changes |= {"data.group_column": "person", "clients.count": 4, "run.max_retries": 0}
+    changes |= {"rounds.count": 2, "method": [{"name": "lelp", "splitter": "pca"}]}
+    scenario = hospitals(tmp_path, rows.assign(person=rows.index // 2), **changes)
+    folder = run(scenario, client_app=DropoutClients({(3, "train.private_teacher"): 1}))
+    assert [len(charges(folder, f"client-{index}")) for index in (0, 3)] == [4, 3]
+    assert {entry["unit"] for entry in charges(folder)} == {"person"}
+    assert accuracy(folder) > 0.8
+
+
+@pytest.mark.parametrize(
+    ("changes", "num_rounds"),
+    [
+        ({"privacy.epsilon": 8}, 4),
+        ({"privacy.epsilon": 1}, 0),
+        ({"privacy.epsilon": 1, "rounds.count": 3}, 3),
+        ({"privacy.epsilon": 8, "clients.count": 30}, 0),
+        ({"privacy.epsilon": 8, "privacy.allow_anchored_rounds": False}, 0),
+    ],
+)
+def test_check_says_whether_the_budget_covers_teachers(tmp_path, changes, num_rounds):
+    plan = make_plan(hospitals(tmp_path, **changes))
+    (notice,) = (text for _, text in plan.releases if getattr(text, "code", "") == "dp_teachers")
+    assert notice.details["num_rounds"] == num_rounds
+
+
+def test_check_refuses_teachers_that_cannot_be_had(tmp_path):
+    with raises(PolicyError, key="privacy.allow_anchored_rounds"):
+        make_plan(hospitals(tmp_path, **FORCED, **{"privacy.allow_anchored_rounds": False}))
+    with raises(ModelError, key="student.hidden_size"):
+        make_plan(shops(tmp_path, method=[{"name": "lelp"}], **{"privacy.epsilon": 8}))
