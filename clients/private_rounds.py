@@ -1,8 +1,8 @@
 """A client's state in rounds under DP, and its part in dividing the budget.
 
-See :mod:`fedkd.federation.privacy.budget_split`. The server chooses once per run whether there are
-teachers. Each release that follows from that choice has one draw of noise, so the shares that a
-run can spend sum to at most 1, in whatever order it is asked for them.
+See :mod:`fedkd.federation.privacy.budget_split`. The server chooses once per run which share the
+statistics keep. A client only serves the releases that fit into the rest, each with one draw of
+noise, so the shares that a run can spend sum to at most 1.
 """
 
 from __future__ import annotations
@@ -13,9 +13,10 @@ from typing import Self
 
 import numpy as np
 
-from fedkd._utils.files import read_json, write_json
+from fedkd._utils.files import read_json_or_none, write_json
+from fedkd.calibration.noisy_validation import NUM_PASSES
 from fedkd.errors import PolicyError, ReleaseError
-from fedkd.federation.privacy.budget_split import STATISTICS_SHARE, VALIDATION_SHARE
+from fedkd.federation.privacy.budget_split import PASS_SHARE, STATISTICS_SHARE, VALIDATION_SHARE
 from fedkd.federation.protocol.client_config import PrivateRoundsConfig
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import ROUND
@@ -27,7 +28,7 @@ from .evaluation import STUDENT_METRICS_FILE
 
 PRIVATE_ROUNDS_DIR = "private_rounds"
 LOGITS_FILE = "logits.npy"
-_CHOICE_FILE = "has_teachers.json"
+_SHARE_FILE = "statistics_share.json"
 
 
 @dataclass(frozen=True)
@@ -37,7 +38,8 @@ class PrivateRound:
     Attributes:
         client: The client.
         config: The rounds of its job.
-        index: The round, from 1. The last student is validated in round ``config.count`` + 1.
+        index: The round, from 1. The last student arrives in round ``config.count`` + 1, and
+            each pass of its validation counts as a round from there on.
     """
 
     client: Client
@@ -46,17 +48,17 @@ class PrivateRound:
 
     @classmethod
     def from_request(cls, client: Client, fields: Fields) -> Self:
-        """Return the round that a request names, and commit the run's budget to teachers.
+        """Return the round that a request names, if the statistics have left it a share.
 
         Raises:
-            PolicyError: If the client declines, or its statistics had the whole budget.
+            PolicyError: If the client declines, or its statistics have not.
             ReleaseError: If the job has no such round.
         """
         config = _accepted_rounds(client)
         index = int(fields.get(ROUND, 0))
         if not 1 <= index <= config.count + 1:
             raise ReleaseError("The job has no anchored round $value.", key="round", value=index)
-        _pin_choice(client, has_teachers=True)
+        _check_share(client, STATISTICS_SHARE if index <= config.count else 1 - VALIDATION_SHARE)
         return cls(client, config, index)
 
     @property
@@ -92,25 +94,37 @@ def load_validation_data(client: Client) -> PrivateData:
     )
 
 
+def validation_pass(client: Client, fields: Fields) -> int:
+    """Return the round in which a request validates the last student, or raise a ``FedkdError``."""
+    first = last_round(client).index
+    index = int(fields.get(ROUND, 0))
+    if not first <= index < first + NUM_PASSES:
+        raise ReleaseError("The job has no validation in round $value.", key="round", value=index)
+    return index
+
+
 def claim_share(client: Client, statistic: str, requested: float) -> float:
     """Return the share of a release's budget that a statistic gets.
 
     Raises:
         PolicyError: If the request names another share than the job and the run's choice allow.
-        ReleaseError: If it asks for the validation of a student that has not been sent.
     """
     allowed = [1.0]
     is_divided = statistic == client.policy.generator_statistic and client.teaches_privately
     if is_divided:
-        allowed.append(STATISTICS_SHARE)
+        allowed += [1 - VALIDATION_SHARE, STATISTICS_SHARE]
     elif statistic == NOISY_VALIDATION:
-        last_round(client)
-        allowed = [VALIDATION_SHARE]
+        _check_share(client, 1 - VALIDATION_SHARE)
+        allowed = [PASS_SHARE]
     if requested not in allowed:
         message = f"This client gives {statistic!r} a $key of {allowed}, not $value."
         raise PolicyError(message, key="budget_share", value=requested)
     if is_divided:
-        _pin_choice(client, has_teachers=requested < 1)
+        file = client.folder / PRIVATE_ROUNDS_DIR / _SHARE_FILE
+        if not file.is_file():
+            write_json(file, requested)
+        if read_json_or_none(file) != requested:
+            raise _second_split()
     return requested
 
 
@@ -122,10 +136,13 @@ def _accepted_rounds(client: Client) -> PrivateRoundsConfig:
     return config
 
 
-def _pin_choice(client: Client, *, has_teachers: bool) -> None:
-    file = client.folder / PRIVATE_ROUNDS_DIR / _CHOICE_FILE
-    if not file.is_file():
-        write_json(file, has_teachers)
-    if read_json(file) != has_teachers:
-        message = "This run has already divided its privacy budget in another way."
-        raise PolicyError(message, key="budget_share", code="second_split")
+def _check_share(client: Client, limit: float) -> None:
+    """Raise ``PolicyError`` unless the run's statistics were requested with at most this share."""
+    share = read_json_or_none(client.folder / PRIVATE_ROUNDS_DIR / _SHARE_FILE)
+    if share is None or share > limit:
+        raise _second_split()
+
+
+def _second_split() -> PolicyError:
+    message = "This run's statistics have not left that $key of the privacy budget."
+    return PolicyError(message, key="budget_share", code="second_split")

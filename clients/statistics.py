@@ -37,7 +37,7 @@ from .client import Client
 from .declarations import check_layout
 from .evaluation import bind_test_set, check_evaluation, load_test_data
 from .gate import get_gate
-from .private_rounds import claim_share, load_validation_data
+from .private_rounds import claim_share, load_validation_data, validation_pass
 from .public_sets import read_template
 from .secure_aggregation import SecureAggregationClient
 
@@ -54,6 +54,7 @@ class StatisticRequest:
     public_id: str
     validation: ValidationSums | None = None
     budget_share: float = 1.0
+    round: int = 0  # of a validation under DP, which has several
 
     @classmethod
     def parse(cls, client: Client, fields: Fields) -> StatisticRequest:
@@ -81,8 +82,9 @@ class StatisticRequest:
         else:
             query = Query(num_classes, client.check_public_set("transfer", public_id), parameters)
         share = claim_share(client, name, float(fields.get("budget_share", 1)))
-        # A statistic does not depend on the round, so naming another must not draw new noise.
-        return cls(client.at_round(0), statistic, query, public_id, validation, share)
+        index = validation_pass(client, fields) if name == NOISY_VALIDATION else 0
+        # No other statistic depends on the round, so naming another must not draw new noise.
+        return cls(client.at_round(0), statistic, query, public_id, validation, share, index)
 
     @property
     def header(self) -> Release:
@@ -176,7 +178,9 @@ class StatisticRequest:
         """Refuse a second query for a run's or a job's directory, before reading any data."""
         name = self.statistic.name
         key = self.statistic.replay_key(self.query)
-        file = folder / QUERIES_DIR / f"{name}.json"
+        file = (
+            folder / QUERIES_DIR / (f"{name}-{self.round}.json" if self.round else f"{name}.json")
+        )
         if not file.is_file():
             write_json(file, key)
         if read_json(file) != key:
@@ -214,7 +218,7 @@ def release_statistic(client: Client, fields: Fields) -> Release:
     subject: tuple[object, ...] = (statistic.model_dump(), statistic.replay_key(query), job)
     header = request.header
     if request.budget_share < 1:
-        subject += (request.budget_share,)
+        subject += (request.budget_share, request.round)
         cost = PrivacyCost(event=PrivacyEvent("gaussian", share.noise_multiplier).to_dict())
         header = replace(header, privacy_cost=cost)
     arrays, origin = get_gate(client).draw_once(header, subject, draw)
@@ -244,7 +248,8 @@ def contribute_statistic(
         exact = request.compute()
         return {"values": share.add_to(exact, stream) if share.noise_multiplier else exact}
 
-    subject = request.statistic.name if request.validation is None else terms.session
+    has_rounds = request.validation is not None or request.round
+    subject = terms.session if has_rounds else request.statistic.name
     purpose = (subject, client.run_name, terms.members, terms.tolerance, share)
     arrays, origin = client.release_once(repr(purpose), "noise share", draw)
     session.pin("noise", origin)  # New noise under the same masks would reveal the difference.

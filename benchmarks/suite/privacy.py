@@ -20,6 +20,7 @@ from benchmarks.suite.scores import score_fedkd
 from fedkd._utils.progress import disable_progress
 from fedkd.app.report.results import read_result
 from fedkd.app.scenario.load import parse_scenario
+from fedkd.federation.run_directory import RunDirectory
 
 RESULTS = Path(__file__).parents[1] / "results" / "dp_teachers.json"
 SKEWED_TABLES = tuple(f"{name}/skew" for name in TABLES)
@@ -33,13 +34,18 @@ def measure(case: str, epsilon: float, seed: int) -> Record:
     with TemporaryDirectory() as folder, disable_progress():
         scenario = CASES[case].scenario(seed, Path(folder), epsilon)
         default = score_fedkd(scenario)["student"]
-        has_teachers = read_result(scenario.folder(seed)).has_teachers
-        alone = default  # Without teachers, the two runs are the same.
-        if has_teachers:
+        result = read_result(RunDirectory(scenario.folder(seed)))
+        alone = default
+        if result.statistics_share < 1:
             values = scenario.model_dump(by_alias=True, exclude_unset=True, exclude_none=True)
             values["privacy"]["statistics_only"] = True
             alone = score_fedkd(parse_scenario(values))["student"]
-    return {"has_teachers": has_teachers, "default": default, "statistics": alone}
+    return {
+        "has_teachers": result.has_teachers,
+        "statistics_share": result.statistics_share,
+        "default": default,
+        "statistics": alone,
+    }
 
 
 def format_table(records: Sequence[Record]) -> str:

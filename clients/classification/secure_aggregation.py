@@ -28,13 +28,13 @@ from fedkd.federation.protocol.messages import ROUND
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.protocol.request_fields import TERM_SETTINGS, CheckedFields
 from fedkd.federation.protocol.roster import read_roster
-from fedkd.federation.releases import VALIDATION
+from fedkd.federation.releases import NOISY_VALIDATION, VALIDATION
 from fedkd.federation.releases.predictions import MaskedPredictions, PrivateProbabilities
 
 from ..anchoring import RoundState
 from ..client import Client
 from ..gate import get_gate
-from ..private_rounds import PrivateRound
+from ..private_rounds import PrivateRound, validation_pass
 from ..public_sets import PUBLIC_SETS, public_fingerprint
 from ..secure_aggregation import SecureAggregationClient
 from ..statistics import contribute_statistic
@@ -72,6 +72,8 @@ def release_masked(
     is_anchored = client.config.anchored is not None and bool(fields.get(ROUND))
     if is_anchored and subject in ("transfer", VALIDATION):
         index = RoundState.from_request(client, fields).index
+    elif subject == NOISY_VALIDATION:
+        index = validation_pass(client, fields)
     else:  # A client that has not co-distilled is still at an earlier round, and must not stand in.
         index = 0 if "statistic" in fields else client.round
     if session.terms.session != session_name(subject, public_id, index):

@@ -1,17 +1,19 @@
 """Calibrate a student under differential privacy, from a few bounded sums over private samples.
 
-Clipped gradients make a student overconfident, and let it underrate rare classes. The server first
-undoes that as far as it can without data, by matching student 0 on the queries. The clients then
-report two kinds of sums that are zero in expectation for a calibrated model: the residual of each
-class, which corrects the intercepts, and a score at three temperatures, whose root is the right
-one. No samples are held out, since noise leaves little overfitting and needs all of them.
+Noise in the statistics and clipped gradients both distort a student's confidence, and can scale the
+rate of a rare class by a factor of ten. The clients therefore report two kinds of sums that are
+zero in expectation for a calibrated model: the residual of each class, which corrects the
+intercepts, and a score at three temperatures, whose root is the right one. The server does not know
+how strongly real samples respond to a correction, so it asks a few times.
+
+No samples are held out, since noise leaves little overfitting and needs all of them.
 """
 
 from __future__ import annotations
 
 import json
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Self
 
 import numpy as np
@@ -22,13 +24,18 @@ from fedkd.calibration.intercepts import match_prior
 from fedkd.calibration.scaling import fit_to_labels
 from fedkd.errors import ArgumentError
 
+NUM_PASSES = 3
 OCTAVES = np.array([-1.0, 0.0, 1.0])  # log₂ of the candidates' scales, relative to the middle one
 OCTAVE_STD = 0.5  # Gaussian prior on the right value
+# Of a class's rate to its odds, until a pass has shown it. Confident predictions respond less.
+ELASTICITY = 0.7
+ELASTICITY_RANGE = (0.4, 1.2)
 SAMPLE_NORM = math.sqrt(3)  # A residual has a squared norm of at most 2, and the scores of 1.
 _SCORE_WEIGHT = 1 / (2 * math.sqrt(len(OCTAVES)))  # A score is between −2 and 2.
 _MIDDLE = len(OCTAVES) // 2
 _NUM_GRID_POINTS = 201
 _MAX_MAGNITUDE = 1e6
+_TINY = 1e-12
 
 
 @dataclass(frozen=True, eq=False)
@@ -38,21 +45,37 @@ class Candidates:
     Attributes:
         scale: The inverse temperature of the middle one.
         intercepts: Those of each, shape (len(OCTAVES), num_classes).
-        prior: That mean prediction, shape (num_classes,).
+        prior: The class frequencies in the statistics, shape (num_classes,).
+        previous: The log ratios of observed to expected class sizes in the previous pass, and the
+            steps taken against them, each of that shape. Only the server uses them.
     """
 
     scale: float
     intercepts: Float64Array
     prior: Float64Array
+    previous: tuple[Float64Array, Float64Array] | None = None
 
     @classmethod
-    def fit(cls, logits: FloatArray, first: FloatArray) -> Self:
-        """Center them on student 0, given both students' logits, (num_queries, num_classes)."""
-        reference = softmax(first)
-        scale = 1 / fit_to_labels(softmax(logits), reference).temperature
-        prior = reference.mean(axis=0)
-        intercepts = [match_prior(softmax(scale * 2**o * logits), prior) for o in OCTAVES]
-        return cls(scale, np.array(intercepts), prior)
+    def fit(cls, logits: FloatArray, first: FloatArray, prior: Float64Array) -> Self:
+        """Start from the calibration that needs no data: the one closest to student 0.
+
+        Args:
+            logits: The student's logits on the queries, shape (num_queries, num_classes).
+            first: Student 0's, of the same shape.
+            prior: The class frequencies, shape (num_classes,).
+        """
+        fitted = fit_to_labels(softmax(logits), softmax(first))
+        return cls._around(logits, 1 / fitted.temperature, np.array(fitted.intercepts), prior)
+
+    @classmethod
+    def _around(
+        cls, logits: FloatArray, scale: float, intercepts: Float64Array, prior: Float64Array
+    ) -> Self:
+        middle = scale * logits + intercepts
+        mean = softmax(middle).mean(axis=0)
+        factors = 2**OCTAVES
+        matched = [f * intercepts + match_prior(softmax(f * middle), mean) for f in factors]
+        return cls(scale, np.array(matched), prior / prior.sum())
 
     def to_json(self) -> str:
         """Serialize for a request."""
@@ -95,13 +118,13 @@ class Candidates:
         scores = (residuals * (probs[_MIDDLE] - self.prior)).sum(axis=2)
         return np.hstack([residuals[_MIDDLE], _SCORE_WEIGHT * scores.T])
 
-    def calibrate(
+    def update(
         self, logits: FloatArray, sums: Float64Array, *, num_samples: int, noise: float
-    ) -> Float64Array:
-        """Return the calibrated logits of the queries, shape (num_queries, num_classes).
+    ) -> Self:
+        """Return candidates around the calibration that the clients' sums point to.
 
         Args:
-            logits: The student's logits on them, of the same shape.
+            logits: The student's logits on the queries, shape (num_queries, num_classes).
             sums: The noisy sum of :meth:`terms` over all clients.
             num_samples: The declared number of samples in it.
             noise: The standard deviation of the noise in each value.
@@ -110,17 +133,32 @@ class Candidates:
         grid = np.linspace(OCTAVES[0], OCTAVES[-1], _NUM_GRID_POINTS)
         errors = np.interp(grid, OCTAVES, scores) / noise
         octave = grid @ scipy.special.softmax(-(errors**2 + (grid / OCTAVE_STD) ** 2) / 2)
-        scaled = self.scale * 2**octave * np.asarray(logits, np.float64)
+        intercepts = np.array([np.interp(octave, OCTAVES, column) for column in self.intercepts.T])
 
-        # Relative to the class sizes, the variance of the true residuals is about equal for all.
-        residuals = (residuals - residuals.mean()) / num_samples
-        variance = (noise / num_samples) ** 2
-        excess = max((residuals**2).sum() - variance * (len(residuals) - 1), 0)
-        weights = self.prior * (1 - self.prior)
-        signal = excess * weights / max(weights.sum(), 1e-12)
-        prior = self.prior + residuals * signal / (signal + variance * (1 - 1 / len(residuals)))
-        return np.asarray(scaled + match_prior(softmax(scaled), prior.clip(self.prior / 10)))
+        observed = (num_samples * self.prior).clip(1)
+        expected = observed - self._denoise(residuals, noise)
+        log_ratios = np.log(observed / expected.clip(np.minimum(observed, noise)))
+        steps = log_ratios / self._elasticities(log_ratios)
+        moved = self._around(logits, self.scale * 2**octave, intercepts + steps, self.prior)
+        return replace(moved, previous=(log_ratios, steps))
 
-    def middle(self, logits: FloatArray) -> Float64Array:
-        """Apply the calibration that needs no data to logits, shape (num_samples, num_classes)."""
+    def apply(self, logits: FloatArray) -> Float64Array:
+        """Calibrate logits of shape (num_samples, num_classes) with the middle candidate."""
         return np.asarray(self.scale * logits + self.intercepts[_MIDDLE], np.float64)
+
+    def _elasticities(self, log_ratios: Float64Array) -> Float64Array | float:
+        """Estimate them by the secant method. A small step says little, and keeps the default."""
+        if self.previous is None:
+            return ELASTICITY
+        before, steps = self.previous
+        secants = ((before - log_ratios) * steps + ELASTICITY) / (steps**2 + 1)
+        return np.asarray(secants.clip(*ELASTICITY_RANGE))
+
+    def _denoise(self, residuals: Float64Array, noise: float) -> Float64Array:
+        """Shrink residuals by empirical Bayes, so that pure noise changes almost nothing."""
+        centered = residuals - residuals.mean()  # Exact ones sum to 0.
+        variance = noise**2 * (1 - 1 / len(centered))
+        excess = max(centered @ centered - variance * len(centered), 0)
+        spreads = np.sqrt(self.prior * (1 - self.prior)) + _TINY
+        signal = excess * spreads / spreads.sum()
+        return np.asarray(centered * signal / (signal + variance + _TINY))

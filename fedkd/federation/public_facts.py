@@ -10,7 +10,12 @@ from fedkd._utils.arrays import Float32Array
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.federation.plan import Plan
-from fedkd.federation.privacy.budget_split import BudgetSplit, gradient_snr
+from fedkd.federation.privacy.budget_split import (
+    MIN_VALIDATION_SNR,
+    BudgetSplit,
+    gradient_snr,
+    validation_snr,
+)
 from fedkd.federation.privacy.config import PrivacyConfig
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.public_features import NUM_LATENT_FEATURES, frozen_features
@@ -18,6 +23,8 @@ from fedkd.federation.privacy.secure_aggregation.terms import plan_tolerance
 from fedkd.federation.protocol.sampling import Template
 from fedkd.generators import SENSITIVITY, PublicFacts
 from fedkd.models import parse_model
+
+_MIN_NOISE = 1e-9
 
 
 class Census(NamedTuple):
@@ -92,11 +99,14 @@ def choose_split(
         dim = generator_features(
             plan, public, Template.of(public).placeholders(1), cache_dir
         ).shape[1]
-    snr = (
-        gradient_snr(sizes, noise_multiplier, (dim + 1) * num_classes) if noise_multiplier else 0.0
-    )
+    noise = max(noise_multiplier, _MIN_NOISE)  # Clients report it, and may be wrong.
+    total_noise = take_census(plan.privacy, sizes, noise).noise_multiplier
     return BudgetSplit.choose(
-        plan.private_rounds.count, snr, is_required=plan.requires_teachers, declining=declining
+        plan.private_rounds.count,
+        gradient_snr(sizes, noise, (dim + 1) * num_classes),
+        is_required=plan.requires_teachers,
+        can_validate=validation_snr(sum(sizes), total_noise, num_classes) >= MIN_VALIDATION_SNR,
+        declining=declining,
     )
 
 

@@ -1,4 +1,4 @@
-"""Anchored rounds under differential privacy: a fixed number of them, and then one validation.
+"""Anchored rounds under differential privacy: a fixed number of them, and then validation.
 
 ::
 
@@ -25,7 +25,7 @@ from fedkd.aggregation.anchored import (
     bound_change,
 )
 from fedkd.aggregation.ensemble import Ensemble
-from fedkd.calibration.noisy_validation import Candidates
+from fedkd.calibration.noisy_validation import NUM_PASSES, Candidates
 from fedkd.errors import Notice
 from fedkd.methods.subclass.query import FollowUpQuery
 from fedkd.pipeline.rounds import Refit, Reply, Round, RoundsResult, RoundStudent
@@ -38,7 +38,7 @@ _TINY = 1e-300
 
 
 class NoisySums(NamedTuple):
-    """The clients' validation: the arguments of :meth:`Candidates.calibrate`."""
+    """The clients' validation: the arguments of :meth:`Candidates.update`."""
 
     sums: Float64Array
     num_samples: int
@@ -51,8 +51,10 @@ class PrivateCollector(Protocol):
     def teach_from(self, index: int, student: RoundStudent, rows: range) -> Iterable[Reply]:
         """Have the clients train the teachers of a round from a student, and predict queries."""
 
-    def validate_last(self, student: RoundStudent, candidates: Candidates) -> NoisySums | None:
-        """Return the sums for the last student, or None if too few clients reply."""
+    def validate_last(
+        self, student: RoundStudent, candidates: Candidates, step: int
+    ) -> NoisySums | None:
+        """Return the sums of one pass, counted from 0, or None if too few clients reply."""
 
     def store_follow_ups(self, student: RoundStudent, queries: Sequence[FollowUpQuery]) -> None:
         """Answer requests for embeddings or pseudo-subclasses from the last student.
@@ -66,10 +68,10 @@ class PrivateCollector(Protocol):
 
 @dataclass(frozen=True)
 class PrivateRounds:
-    """The rounds of a run whose budget covers teachers.
+    """The rounds of a run whose budget covers more than the statistics.
 
     Attributes:
-        count: The number of rounds.
+        count: The number of rounds, or 0 if the clients only validate student 0.
         sizes: The declared size of each client.
         collector: The connection to them.
         bounded: Whether each client's influence on the targets is limited.
@@ -98,7 +100,9 @@ class PrivateRounds:
             targets = view.with_soft_labels(softmax(logits).astype(np.float32))
             student = refit(index, targets, np.array(rows), student)
             history.append(Round(student, None, "anchored"))
-        soft_labels = softmax(self._calibrated(student, first)).astype(np.float32)
+        assert view.class_prior is not None, "the statistics have class sizes"
+        candidates = Candidates.fit(student.logits, first.logits, view.class_prior)
+        soft_labels = softmax(self._calibrated(student, candidates)).astype(np.float32)
         return RoundsResult(tuple(history), len(history) - 1, soft_labels)
 
     def _total_change(self, anchor: Float64Array, replies: Iterable[Reply]) -> Float64Array | None:
@@ -113,11 +117,12 @@ class PrivateRounds:
             total = change if total is None else total + change
         return total
 
-    def _calibrated(self, student: RoundStudent, first: RoundStudent) -> Float64Array:
-        candidates = Candidates.fit(student.logits, first.logits)
-        total = self.collector.validate_last(student, candidates)
-        if total is None:
-            return candidates.middle(student.logits)
-        return candidates.calibrate(
-            student.logits, total.sums, num_samples=total.num_samples, noise=total.noise
-        )
+    def _calibrated(self, student: RoundStudent, candidates: Candidates) -> Float64Array:
+        for step in range(NUM_PASSES):
+            total = self.collector.validate_last(student, candidates, step)
+            if total is None:
+                break
+            candidates = candidates.update(
+                student.logits, total.sums, num_samples=total.num_samples, noise=total.noise
+            )
+        return candidates.apply(student.logits)

@@ -10,7 +10,7 @@ import numpy as np
 from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
 from fedkd.calibration.noisy_validation import Candidates
 from fedkd.data.types import to_inputs
-from fedkd.federation.privacy.budget_split import VALIDATION_SHARE, BudgetSplit
+from fedkd.federation.privacy.budget_split import PASS_SHARE, BudgetSplit
 from fedkd.federation.privacy.secure_aggregation.fixed_point import fixed_point_scale
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.protocol.fields import Scalar
@@ -28,7 +28,7 @@ from fedkd.pipeline.private_rounds import NoisySums, PrivateRounds
 from fedkd.pipeline.rounds import Reply, Roster, RoundStudent
 
 from ..protocol import accept_metrics, collect_chunks
-from ..requests import Request
+from ..requests import Request, require_quorum
 from ..secure_aggregation import SecureAggregationServer
 from ..statistics import collect, planned_noise
 from ..store import PublicSet
@@ -66,7 +66,7 @@ def divide_budget(context: RunContext, sizes: Mapping[str, int]) -> BudgetSplit:
     )
     for notice in split.warnings():
         folder.warn(notice)
-    if split.num_rounds:
+    if split.validates:
         write_json(folder.root / ROUNDS_DIR / _SIZES_FILE, dict(sizes))
     split.write(folder.budget_split)
     return split
@@ -75,13 +75,13 @@ def divide_budget(context: RunContext, sizes: Mapping[str, int]) -> BudgetSplit:
 def private_rounds(context: RunContext, settings: ProtocolSettings) -> PrivateRounds | None:
     """Return the rounds that the run's budget was divided for, unless it is being redistilled."""
     folder = context.folder
-    count = BudgetSplit.read(folder.budget_split).num_rounds
+    split = BudgetSplit.read(folder.budget_split)
     config = context.plan.private_rounds
-    if config is None or not count or folder.origin.is_file():
+    if config is None or not split.validates or folder.origin.is_file():
         return None
     sizes = read_json(folder.root / ROUNDS_DIR / _SIZES_FILE)
     collector = PrivateRoundsCollector(context, settings, Roster(sizes))
-    return PrivateRounds(count, sizes, collector, bounded=bool(config.bounded))
+    return PrivateRounds(split.num_rounds, sizes, collector, bounded=bool(config.bounded))
 
 
 @dataclass(frozen=True)
@@ -97,21 +97,30 @@ class PrivateRoundsCollector(RoundsCollector):
     """
 
     _student: RoundStudent
+    _has_sent_generator = False
+    _validators: list[str] | None = None
 
     def teach_from(self, index: int, student: RoundStudent, rows: range) -> Iterator[Reply]:
         """Have the clients train the teachers of a round from a student, and predict queries."""
         self._student = student
         return self.teach(index, self.roster.sizes, rows)
 
-    def validate_last(self, student: RoundStudent, candidates: Candidates) -> NoisySums | None:
-        """Return the sums for the last student, or None if too few clients reply."""
+    def validate_last(
+        self, student: RoundStudent, candidates: Candidates, step: int
+    ) -> NoisySums | None:
+        """Return the sums of one pass, counted from 0, or None if too few clients reply."""
         rounds = self.context.plan.private_rounds
         assert rounds is not None
-        folder = self.context.folder.at_round(rounds.count + 1)
+        first = self.context.folder.at_round(rounds.count + 1)
+        folder = self.context.folder.at_round(rounds.count + 1 + step)
         if not folder.validation.is_file():
             arrays = {}
+            if self._validators is None:
+                self._validators = []
+                with self._requesting(first, "validation", rounds.count):
+                    self._validators = self._send(student)
             with self._requesting(folder, "validation", rounds.count):
-                total = self._sum_validation(student, candidates)
+                total = self._sum_validation(self._validators, candidates)
                 arrays = {name: np.array(value) for name, value in total._asdict().items()}
             write_arrays(folder.validation, arrays)
         stored = read_arrays(folder.validation)
@@ -149,7 +158,8 @@ class PrivateRoundsCollector(RoundsCollector):
     def _send(self, student: RoundStudent) -> list[str]:
         """Send a student, with the generator of the queries if it is the first."""
         dispatcher = self.context.dispatcher
-        generator = self.settings.generator if dispatcher.folder.round == 1 else {}
+        generator = {} if self._has_sent_generator else self.settings.generator
+        self._has_sent_generator = True
         clients = list(self.roster.sizes)
         return send_student(dispatcher, student.folder, clients, generator, "train.private_student")
 
@@ -182,14 +192,14 @@ class PrivateRoundsCollector(RoundsCollector):
         store_aggregate(store, (total / (unit * len(survivors))).astype(np.float32))
         return survivors
 
-    def _sum_validation(self, student: RoundStudent, candidates: Candidates) -> NoisySums:
-        sizes = {name: self.roster.sizes[name] for name in self._send(student)}
+    def _sum_validation(self, clients: Sequence[str], candidates: Candidates) -> NoisySums:
+        require_quorum("validation", len(clients), 1)
+        sizes = {name: self.roster.sizes[name] for name in clients}
         context = optional_statistic_context(self.context)
-        context.dispatcher.folder = context.folder  # A statistic belongs to no round.
         statistic = NoisyValidation()
         query = Query(len(self.settings.class_names), (), {"candidates": candidates.to_json()})
         total = collect(
-            context, statistic, query, sizes, secure=self._is_secure, budget_share=VALIDATION_SHARE
+            context, statistic, query, sizes, secure=self._is_secure, budget_share=PASS_SHARE
         )
         num_samples = sum(sizes[name] for name in total.clients)
         return NoisySums(

@@ -9,7 +9,7 @@ from fedkd.app.report.results import read_result
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
-from fedkd.federation.privacy.budget_split import STATISTICS_SHARE
+from fedkd.federation.privacy.budget_split import PASS_SHARE, STATISTICS_SHARE
 from fedkd.federation.protocol.messages import ARRAYS, read_refusal
 from fedkd.federation.protocol.sampling import Template
 from tests.deploy.coordinator import ask
@@ -66,9 +66,13 @@ def test_no_further_request_gets_new_noise_or_another_charge(finished):
     else:
         assert before[ARRAYS]["probs"].data == after[ARRAYS]["probs"].data
         assert_refused(ask_statistics(client, job), PolicyError, code="second_split")
-        other = {"candidates": "[1, [[0, 0], [0, 0], [0, 0]], [0, 1]]", "budget_share": 0.06}
-        reply = ask_statistics(client, job, statistic="noisy_validation", **other)
+        other = {"candidates": "[1, [[0, 0], [0, 0], [0, 0]], [0, 1]]", "budget_share": PASS_SHARE}
+        other["statistic"] = "noisy_validation"
+        reply = ask_statistics(client, job, round_number=5, **other)
         assert_refused(reply, PolicyError, code="second_query")
+        assert_refused(
+            ask_statistics(client, job, round_number=6, **other), ReleaseError, key="round"
+        )
     for index in (0, 3, 4):
         reply = request("train.private_teacher", total_samples=9, round_number=index)
         assert_refused(reply, ReleaseError, key="round")

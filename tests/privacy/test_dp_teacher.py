@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 from scipy.special import softmax
 
-from fedkd.calibration.noisy_validation import SAMPLE_NORM, Candidates
+from fedkd.calibration.noisy_validation import NUM_PASSES, SAMPLE_NORM, Candidates
 from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import Texts
 from fedkd.errors import ArgumentError, PolicyError
@@ -103,7 +103,7 @@ def test_teacher_returns_to_the_student_as_the_noise_grows():
         probs = anchor.teach(noisy, total_samples=200, total_noise=noise, index=1)
         return np.abs(probs - softmax(outputs.logits / 2, axis=1)).mean()
 
-    assert departure(1e4) < departure(1e2) / 10 < departure(1) / 10
+    assert departure(1e5) < departure(1e4) / 5 < departure(1e3) / 25
 
 
 @settings(max_examples=100, deadline=None, database=None)
@@ -134,15 +134,18 @@ def test_candidates_that_could_break_the_bound_are_refused(text):
         Candidates.from_json(text, 2)
 
 
-@pytest.mark.parametrize("first_scale", [0.6, 1.0, 1.5])
-def test_validation_restores_the_confidence_and_the_rate_of_a_rare_class(first_scale):
+@pytest.mark.parametrize(("scale", "shift"), [(0.6, 0), (1, -2), (1.5, 2)])
+def test_validation_restores_the_confidence_and_the_rate_of_a_rare_class(scale, shift):
     rng = np.random.default_rng(0)
     truth = 2 * rng.normal(size=(8000, 3)) + [0, 0, -4]
     labels = (truth + rng.gumbel(size=truth.shape)).argmax(axis=1)
     student = 2.5 * truth + [0, 0, -2]
-    candidates = Candidates.fit(student, first_scale * truth)
-    sums = rng.normal(candidates.terms(student, labels).sum(axis=0), 7)
-    probs = softmax(candidates.calibrate(student, sums, num_samples=8000, noise=7), axis=1)
+    first = scale * truth + [0, 0, shift]
+    candidates = Candidates.fit(student, first, np.bincount(labels))
+    for _ in range(NUM_PASSES):
+        sums = rng.normal(candidates.terms(student, labels).sum(axis=0), 7)
+        candidates = candidates.update(student, sums, num_samples=8000, noise=7)
+    probs = softmax(candidates.apply(student), axis=1)
     assert probs[:, 2].sum() / (labels == 2).sum() == pytest.approx(1, abs=0.1)
     assert probs.max(axis=1).mean() == pytest.approx(
         (probs.argmax(axis=1) == labels).mean(), abs=0.03

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import dp_accounting
 import numpy as np
 import pytest
 
+import fedkd
 from fedkd.app.audit.attacks.canary import audit_canaries
 from fedkd.app.experiment.redistill import redistill_run
 from fedkd.app.report.page import render_report
@@ -16,7 +19,8 @@ from fedkd.errors import ModelError, PolicyError
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.dp_teacher import UNITS
 from fedkd.federation.run_directory import RunDirectory
-from tests.classification.scenarios import hospitals, shops
+from tests.classification.scenarios import build, hospitals, shops
+from tests.deploy.reviews import write_csv
 from tests.errors import raises
 from tests.patients import patients
 from tests.system.dropouts import DropoutClients
@@ -70,9 +74,10 @@ def chosen(tmp_path_factory):
 def test_total_epsilon_equals_an_independent_composition(request, name, epsilon, num_rounds):
     _, folder = request.getfixturevalue(name)
     entries = charges(folder)
-    kinds = ["table_statistics", *["private_probabilities"] * num_rounds, "noisy_validation"]
+    kinds = ["table_statistics", *["private_probabilities"] * num_rounds]
+    kinds += ["noisy_validation"] * 3
     assert [entry["kind"] for entry in entries] == kinds
-    assert not any(entry["event"].get("num_honest") for entry in entries[1:-1])
+    assert not any(entry["event"].get("num_honest") for entry in entries[1:-3])
     accountant = dp_accounting.pld.PLDAccountant(value_discretization_interval=1e-3)
     for entry in entries:
         accountant.compose(dp_accounting.GaussianDpEvent(entry["event"]["noise"]))
@@ -144,6 +149,31 @@ def test_run_can_be_reported_and_redistilled(forced):
 
 
 @pytest.mark.slow
+def test_validation_alone_restores_the_rate_of_a_rare_class_of_texts(tmp_path):
+    rng = np.random.default_rng(0)
+    is_rare = rng.random(9000) < 0.03
+    words = np.array([f"w{index:03}x" for index in range(300)])
+    usual = 1 / np.arange(1, 301)
+    weights = np.stack([usual, usual * np.exp(rng.normal(size=300))])
+    weights /= weights.sum(axis=1, keepdims=True)
+    texts = [" ".join(rng.choice(words, 12, p=weights[int(rare)])) for rare in is_rare]
+    labels = np.where(is_rare, "rare", "usual")
+    write_csv(tmp_path / "texts.csv", list(zip(texts, labels, strict=True)))
+    changes = {"data.source": str(tmp_path / "texts.csv"), "run.baselines": False}
+    changes |= {"privacy.epsilon": 8, "privacy.secure_aggregation": True}
+    with patch("fedkd.federation.privacy.budget_split.MIN_GRADIENT_SNR", np.inf):
+        folder = run(build(tmp_path, **changes, **{"data.transfer.max_samples": 1000}))
+    assert [entry["kind"] for entry in charges(folder)] == [
+        "hashed_words",
+        *["noisy_validation"] * 3,
+    ]
+    assert charges(folder)[-1]["epsilon_spent"] == pytest.approx(8, rel=1e-3)
+    assert not read_result(folder).has_teachers
+    probs = fedkd.load_student(folder.root / "student").predict_proba(texts)
+    assert probs[:, 0].sum() / is_rare.sum() == pytest.approx(1, abs=0.2)
+
+
+@pytest.mark.slow
 def test_lelp_runs_per_person_in_a_secure_sum_that_loses_a_client(tmp_path):
     rows = patients(750)
     changes = QUICK | {"privacy.epsilon": 8, "privacy.secure_aggregation": True}
@@ -151,7 +181,7 @@ def test_lelp_runs_per_person_in_a_secure_sum_that_loses_a_client(tmp_path):
     changes |= {"rounds.count": 2, "method": [{"name": "lelp", "splitter": "pca"}]}
     scenario = hospitals(tmp_path, rows.assign(person=rows.index // 2), **changes)
     folder = run(scenario, client_app=DropoutClients({(3, "train.private_teacher"): 1}))
-    assert [len(charges(folder, f"client-{index}")) for index in (0, 3)] == [4, 3]
+    assert [len(charges(folder, f"client-{index}")) for index in (0, 3)] == [6, 5]
     assert {entry["unit"] for entry in charges(folder)} == {"person"}
     assert accuracy(folder) > 0.8
 

@@ -70,7 +70,9 @@ def redistill_run(
     }
     if isinstance(scenario, Scenario):
         clients = scenario.clients.model_copy(update={"evaluate_student": False})
-        changes |= {"clients": clients, "baseline": (), "rounds": RoundsConfig(protocol="one-shot")}
+        changes |= {"clients": clients, "baseline": ()}
+        if scenario.plan.private_rounds is None:  # Those are skipped in any case.
+            changes["rounds"] = RoundsConfig(protocol="one-shot")
     task = get_task(scenario)
     scenario = scenario.model_copy(update=changes)
     task.check(scenario, deployed=original.run.backend == "remote")

@@ -50,7 +50,7 @@ class SeedResult:
         calibration: The temperature of each student, and the sources of it and of the class prior.
         has_teachers: False if students learned from a classifier fitted to the clients' statistics.
         statistics_share: Under DP, the fraction of the budget that a generator's statistics kept.
-            It is below 1 if teachers were trained as well.
+            The rest went to validation and, if ``has_teachers``, to teachers.
         positive: Index of the students' positive class, if there are two classes.
     """
 

@@ -15,14 +15,17 @@ from pathlib import Path
 from typing import Self
 
 from fedkd._utils.files import read_json_or_none, write_json
+from fedkd.calibration.noisy_validation import NUM_PASSES, SAMPLE_NORM
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice, PolicyError
 
 DEFAULT_NUM_PRIVATE_ROUNDS = 4
-STATISTICS_SHARE = 0.4
-VALIDATION_SHARE = 0.06
+STATISTICS_SHARE = 0.4  # if there are teachers
+VALIDATION_SHARE = 0.09
+PASS_SHARE = VALIDATION_SHARE / NUM_PASSES
 TEACHERS_SHARE = 1 - STATISTICS_SHARE - VALIDATION_SHARE
 MIN_GRADIENT_SNR = 20.0  # The noise in the mean gradient is then 5% of the clipping norm.
+MIN_VALIDATION_SNR = 30.0  # That in the class frequencies is then about 0.03.
 
 
 def share_noise(noise_multiplier: float, share: float) -> float:
@@ -52,23 +55,47 @@ def gradient_snr(sizes: Sequence[int], noise_multiplier: float, num_weights: int
     return sum(sizes) / (noise_multiplier * math.sqrt(len(sizes) * num_weights))
 
 
+def validation_snr(num_samples: int, total_noise: float, num_classes: int) -> float:
+    """Return the inverse norm of the noise in the class frequencies that one validation gives.
+
+    Args:
+        num_samples: The declared size of all clients together.
+        total_noise: The noise multiplier in their sum of a statistic with the whole budget.
+        num_classes: Number of classes.
+
+    Example:
+        >>> round(validation_snr(1000, 1.0, num_classes=4))
+        50
+    """
+    stddev = SAMPLE_NORM * share_noise(total_noise, PASS_SHARE)
+    return num_samples / (stddev * math.sqrt(num_classes))
+
+
 @dataclass(frozen=True)
 class BudgetSplit:
     """How a run spends the budget of its generator's statistics.
 
     Attributes:
-        num_rounds: The number of rounds with teachers, or 0 if the statistics get all of it.
+        num_rounds: The number of rounds with teachers, or 0.
         reason: Why, as a clause. It is empty if the plan rules out teachers in any case.
         snr: The :func:`gradient_snr` that the choice was based on, if any.
+        validates: Whether the clients calibrate the student. They do if there are teachers.
     """
 
     num_rounds: int = 0
     reason: str = ""
     snr: float | None = None
+    validates: bool = False
 
     @classmethod
     def choose(
-        cls, num_rounds: int, snr: float, *, is_required: bool, declining: Collection[str] = ()
+        cls,
+        num_rounds: int,
+        snr: float,
+        *,
+        is_required: bool,
+        can_validate: bool = False,
+        declining: Collection[str] = (),
     ) -> Self:
         """Train teachers if the scenario requires them, or if their gradients stand out from noise.
 
@@ -76,6 +103,7 @@ class BudgetSplit:
             num_rounds: The number of rounds that teachers would get.
             snr: The result of :func:`gradient_snr`.
             is_required: Whether the scenario asks for teachers.
+            can_validate: Whether validation would stand out from noise, even without teachers.
             declining: The clients that do not accept such rounds.
 
         Raises:
@@ -97,14 +125,16 @@ class BudgetSplit:
             return cls(0, f"they need `allow_anchored_rounds = true` on {names}", snr)
         ratio = f"their gradients' signal-to-noise ratio is {snr:.1f}"
         if is_required:
-            return cls(num_rounds, f"the scenario asks for them; {ratio}", snr)
+            return cls(num_rounds, f"the scenario asks for them; {ratio}", snr, validates=True)
         if snr >= MIN_GRADIENT_SNR:
-            return cls(num_rounds, f"{ratio}, and {MIN_GRADIENT_SNR:g} is enough", snr)
+            return cls(
+                num_rounds, f"{ratio}, and {MIN_GRADIENT_SNR:g} is enough", snr, validates=True
+            )
         reason = (
             f"the budget is too small: {ratio}, and they need {MIN_GRADIENT_SNR:g}. "
             "`privacy.statistics_only = false` trains them anyway"
         )
-        return cls(0, reason, snr)
+        return cls(0, reason, snr, validates=can_validate)
 
     @classmethod
     def read(cls, file: Path) -> Self:
@@ -118,7 +148,9 @@ class BudgetSplit:
     @property
     def statistics_share(self) -> float:
         """The fraction of the budget, in terms of 1/σ², that the statistics get."""
-        return STATISTICS_SHARE if self.num_rounds else 1.0
+        if self.num_rounds:
+            return STATISTICS_SHARE
+        return 1 - VALIDATION_SHARE if self.validates else 1.0
 
     def describe(self) -> Notice:
         """Say what was chosen and why."""
@@ -128,6 +160,8 @@ class BudgetSplit:
                 f"teachers get {TEACHERS_SHARE:.0%} of the budget in {self.num_rounds} rounds, the "
                 f"statistics {STATISTICS_SHARE:.0%} and validation {VALIDATION_SHARE:.0%}"
             )
+        elif self.validates:
+            choice = f"teachers are not trained, and validation gets {VALIDATION_SHARE:.0%}"
         text = f"{choice}, because {self.reason}"
         return Notice(text, code="dp_teachers", num_rounds=self.num_rounds, snr=self.snr)
 

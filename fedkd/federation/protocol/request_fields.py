@@ -49,7 +49,7 @@ REQUEST_FIELDS: Mapping[str, RequestField] = {
     "generator": RequestField(str, "pinned", "one per run; it cannot choose its own draws"),
     # Statistics. Their parameters are pinned too; see `Statistic.parameter_names`.
     "statistic": RequestField(str, "selector", "a statistic in the client's policy for the job"),
-    "budget_share": RequestField(float, "pinned", "one of two splits per run, at the same cost"),
+    "budget_share": RequestField(float, "pinned", "one split per run; all cost the same"),
     # Co-distillation.
     "first": RequestField(int, "derived", "the first sample of the previous round"),
     "last": RequestField(int, "derived", "the end of that round's samples"),

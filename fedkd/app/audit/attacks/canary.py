@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -52,23 +52,40 @@ def audit_canaries(
             releases[entry["client"]].append((entry["kind"], share))
             guarantees[entry["client"]] = entry["unit"], entry["delta"]
     settings = {(*guarantees[client], tuple(own)): client for client, own in releases.items()}
+    scores = {
+        (client, delta): _combined_scores(own, seed, client_level=unit == "client")
+        for (unit, delta, own), client in settings.items()
+    }
+    count = num_seeds * sum(map(len, scores.values()))
     results = {}
-    count = num_seeds * len(settings)
-    for (unit, delta, own), client in settings.items():
-        total = np.zeros((2, NUM_TRIALS))
-        precisions = np.array([share.noise_multiplier**-2 for _, share in own])
-        for index, (kind, share) in enumerate(own):
-            key = NoiseKey(seed, f"canary {index}")
-            if kind == PrivateProbabilities.kind:
-                scores = _teacher_scores(share.noise_multiplier, key)
-            elif kind == NOISY_VALIDATION:
-                scores = _validation_scores(share, key)
-            else:
-                scores = canary_scores(share, key, client_level=unit == "client")
-            total += precisions[index] / precisions.sum() * scores
-        result = evaluate_attack(*total.round(2), delta=delta, seed=seed, num_attacks=count)
-        results[client] = {"canary": result}
+    for (client, delta), attacks in scores.items():
+        found = (evaluate_attack(*s, delta=delta, seed=seed, num_attacks=count) for s in attacks)
+        results[client] = {"canary": max(found, key=lambda result: result.epsilon_lower_adjusted)}
     return results
+
+
+def _combined_scores(
+    releases: Sequence[tuple[str, NoiseShare]], seed: int, *, client_level: bool
+) -> list[Float64Array]:
+    """Return the scores from all releases, and from each kind alone, each (2, NUM_TRIALS).
+
+    The first are optimal if the ledger is right. The others expose a kind that lacks its noise.
+    """
+    parts = []
+    for index, (kind, share) in enumerate(releases):
+        key = NoiseKey(seed, f"canary {index}")
+        if kind == PrivateProbabilities.kind:
+            parts.append(_teacher_scores(share.noise_multiplier, key))
+        elif kind == NOISY_VALIDATION:
+            parts.append(_validation_scores(share, key))
+        else:
+            parts.append(canary_scores(share, key, client_level=client_level))
+    kinds = np.array([kind for kind, _ in releases])
+    precisions = np.array([share.noise_multiplier**-2 for _, share in releases])
+    weights = [precisions]
+    if len(set(kinds)) > 1:
+        weights += [precisions * (kinds == kind) for kind in np.unique(kinds)]
+    return [np.average(parts, axis=0, weights=row).round(2) for row in weights]
 
 
 def canary_scores(share: NoiseShare, key: NoiseKey, *, client_level: bool) -> Float64Array:

@@ -257,17 +257,17 @@ def describe_sampling(
     if sampling.statistic:
         kind, _ = forecast_generator(scenario, data)
         split = forecast_split(scenario, data)
-        if scenario.plan.has_teachers or split.num_rounds:
+        if scenario.plan.has_teachers or split.validates:
             blank = kind.build({name: np.zeros(s) for name, s in kind.parameter_shapes.items()})
             size = sum(len(str(field)) for field in encode_generator(blank.to_bytes()).values())
             samples = f"a pool of {len(data.pool):,} public texts" if data.pool else "no samples"
             text = f"a generator of {format_bytes(size)} per client, and {samples}"
-        if split.num_rounds:
+        if split.validates:
             text += "; the student's weights in each round"
         if split.reason:
             yield "teachers", split.describe()
         if get_mechanism(scenario.plan.privacy).unit:
-            scope = "Within the statistics' share: " if split.num_rounds else ""
+            scope = "Within the statistics' share: " if split.validates else ""
             yield "budget", Notice(scope + kind.explain_budget(), code="budget_split")
         declining = [name for name, policy in policies.items() if not policy.generator_statistic]
         if declining:
