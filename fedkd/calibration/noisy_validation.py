@@ -28,8 +28,9 @@ NUM_PASSES = 3
 OCTAVES = np.array([-1.0, 0.0, 1.0])  # log₂ of the candidates' scales, relative to the middle one
 OCTAVE_STD = 0.5  # Gaussian prior on the right value
 # Of a class's rate to its odds, until a pass has shown it. Confident predictions respond less.
-ELASTICITY = 0.7
+ELASTICITY = 0.6
 ELASTICITY_RANGE = (0.4, 1.2)
+MAX_SECANT_OCTAVES = 0.4  # A larger change of temperature hides the effect of the intercepts.
 SAMPLE_NORM = math.sqrt(3)  # A residual has a squared norm of at most 2, and the scores of 1.
 _SCORE_WEIGHT = 1 / (2 * math.sqrt(len(OCTAVES)))  # A score is between −2 and 2.
 _MIDDLE = len(OCTAVES) // 2
@@ -119,7 +120,13 @@ class Candidates:
         return np.hstack([residuals[_MIDDLE], _SCORE_WEIGHT * scores.T])
 
     def update(
-        self, logits: FloatArray, sums: Float64Array, *, num_samples: int, noise: float
+        self,
+        logits: FloatArray,
+        sums: Float64Array,
+        *,
+        num_samples: int,
+        noise: float,
+        is_last: bool,
     ) -> Self:
         """Return candidates around the calibration that the clients' sums point to.
 
@@ -128,11 +135,15 @@ class Candidates:
             sums: The noisy sum of :meth:`terms` over all clients.
             num_samples: The declared number of samples in it.
             noise: The standard deviation of the noise in each value.
+            is_last: Whether no pass follows. The temperature then stays, since changing it would
+                move the rates again.
         """
         residuals, scores = np.split(sums, [len(self.prior)])
         grid = np.linspace(OCTAVES[0], OCTAVES[-1], _NUM_GRID_POINTS)
         errors = np.interp(grid, OCTAVES, scores) / noise
         octave = grid @ scipy.special.softmax(-(errors**2 + (grid / OCTAVE_STD) ** 2) / 2)
+        if is_last:
+            octave = 0.0
         intercepts = np.array([np.interp(octave, OCTAVES, column) for column in self.intercepts.T])
 
         observed = (num_samples * self.prior).clip(1)
@@ -140,6 +151,8 @@ class Candidates:
         log_ratios = np.log(observed / expected.clip(np.minimum(observed, noise)))
         steps = log_ratios / self._elasticities(log_ratios)
         moved = self._around(logits, self.scale * 2**octave, intercepts + steps, self.prior)
+        if abs(octave) > MAX_SECANT_OCTAVES:
+            return moved
         return replace(moved, previous=(log_ratios, steps))
 
     def apply(self, logits: FloatArray) -> Float64Array:

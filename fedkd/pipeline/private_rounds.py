@@ -123,6 +123,10 @@ class PrivateRounds:
             if total is None:
                 break
             candidates = candidates.update(
-                student.logits, total.sums, num_samples=total.num_samples, noise=total.noise
+                student.logits,
+                total.sums,
+                num_samples=total.num_samples,
+                noise=total.noise,
+                is_last=step == NUM_PASSES - 1,
             )
         return candidates.apply(student.logits)

@@ -142,9 +142,11 @@ def test_validation_restores_the_confidence_and_the_rate_of_a_rare_class(scale, 
     student = 2.5 * truth + [0, 0, -2]
     first = scale * truth + [0, 0, shift]
     candidates = Candidates.fit(student, first, np.bincount(labels))
-    for _ in range(NUM_PASSES):
+    for step in range(1, NUM_PASSES + 1):
         sums = rng.normal(candidates.terms(student, labels).sum(axis=0), 7)
-        candidates = candidates.update(student, sums, num_samples=8000, noise=7)
+        candidates = candidates.update(
+            student, sums, num_samples=8000, noise=7, is_last=step == NUM_PASSES
+        )
     probs = softmax(candidates.apply(student), axis=1)
     assert probs[:, 2].sum() / (labels == 2).sum() == pytest.approx(1, abs=0.1)
     assert probs.max(axis=1).mean() == pytest.approx(
