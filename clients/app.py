@@ -95,7 +95,7 @@ def gated(handler: Handler) -> Callable[[Message, Context], Message]:
             check_refusals(client)
             content = _reply(handler, client, message)
         except Exception as error:  # Flower would send the raw exception text to the server.
-            failure = refusal_message(client, error)
+            failure = refusal_message(client, error, has_data_dir="data-dir" in context.node_config)
             if not isinstance(error, LedgerError):  # Leave a damaged ledger as it was found.
                 _record_refusal(context, message, failure)
             content = refusal_content(failure)
@@ -174,7 +174,11 @@ def learn_from_consensus(client: Client, fields: Fields) -> RecordDict:
         teacher = _topic_client(client) if "beta" in fields else ClassifierClient(client)
         return metrics_content(teacher.learn_from_consensus(fields))
     except (PolicyError, ReleaseError) as error:
-        refusal = {REFUSED: str(error), REFUSED_KEY: error.key, REFUSED_CODE: error.code}
+        refusal = {
+            REFUSED: str(error.without_paths()),
+            REFUSED_KEY: error.key,
+            REFUSED_CODE: error.code,
+        }
         return description_content(
             {name: " ".join(text.split()) for name, text in refusal.items() if text}
         )

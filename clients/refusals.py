@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import traceback
+from dataclasses import replace
 
 from fedkd._utils.files import append_jsonl, read_jsonl
 from fedkd.errors import FedkdError, PolicyError
@@ -40,12 +41,20 @@ def check_refusals(client: Client) -> None:
             )
 
 
-def refusal_message(client: Client | None, error: Exception) -> Failure:
-    """Return the part of an error that is safe to send to the server, and log the rest locally."""
-    deployed = client is not None and client.config.deployed
-    if isinstance(error, FedkdError) and (not deployed or isinstance(error, DISCLOSED_ERRORS)):
-        return Failure.from_error(error)
+def refusal_message(client: Client | None, error: Exception, *, has_data_dir: bool) -> Failure:
+    """Return the part of an error that is safe to send to the server, and log the rest locally.
+
+    Args:
+        client: The client, or None if loading it failed.
+        error: Why the request failed.
+        has_data_dir: Whether the node has its own data, and so is deployed in any case.
+    """
+    deployed = has_data_dir or (client is not None and client.config.deployed)
     name = type(error).__name__
+    if isinstance(error, FedkdError) and not deployed:
+        return replace(Failure.from_error(error), detail=f"{name}: {error}")
+    if isinstance(error, DISCLOSED_ERRORS):
+        return Failure.from_error(error)
     if client is None:
         logger.error("Could not load the client for a request.", exc_info=error)
         return Failure(f"{name}: See the output of the client's node.", name, code="withheld")

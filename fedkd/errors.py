@@ -11,9 +11,12 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from copy import copy
 from difflib import get_close_matches
+from pathlib import PurePath
 from typing import Any, Self
 
+SEE_CHECK = "`fedkd check` prints the details."
 _MAX_VALUE_LENGTH = 600
 
 
@@ -74,6 +77,15 @@ class StructuredError(Exception):
     def add_hint(self, sentence: str) -> None:
         """Append a sentence to the error's hint on how to fix the problem."""
         self.hint = f"{self.hint} {sentence}" if self.hint else sentence
+
+    def without_paths(self) -> Self:
+        """Return a copy without the ``file``, and without a ``value`` that is an absolute path."""
+        error = copy(self)
+        error.file = None
+        error.errors = tuple(leaf.without_paths() for leaf in self.errors)
+        if isinstance(self.value, str | PurePath) and PurePath(self.value).is_absolute():
+            error.value = "<local path>"
+        return error
 
     def __str__(self) -> str:
         message = self.message
@@ -166,19 +178,59 @@ class AuditError(FedkdError):
 class Notice(str):
     """The text of a warning, with a stable ``code`` and JSON-serializable ``details``.
 
-    >>> Notice("Dropped 3 duplicate samples.", code="duplicate_samples", count=3).details
-    {'count': 3}
+    A warning about input files may quote cells and paths, so only the terminal prints it. Reports
+    and results get its ``shareable`` text, which by default names only the code.
+
+    >>> notice = Notice("notes.csv has 'Mrs Q' as an age.", code="bad_age", count=1)
+    >>> notice.details
+    {'count': 1}
+    >>> notice.shareable
+    'A check of the inputs reported `bad_age`. `fedkd check` prints the details.'
     """
 
     code: str
     details: dict[str, Any]
+    shareable: str
 
-    def __new__(cls, text: str, code: str = "", **details: Any) -> Self:
-        """Create a warning string that also carries a machine-readable code and details."""
+    def __new__(
+        cls, text: str, code: str = "", *, shareable: bool | str = False, **details: Any
+    ) -> Self:
+        """Create a warning string that also carries a machine-readable code and details.
+
+        Args:
+            text: The warning.
+            code: A stable identifier.
+            shareable: True if ``text`` has only counts, settings other than paths, and the names
+                of classes, columns and clients. Or another such text to share instead.
+            **details: Values for programs to read.
+        """
         notice = super().__new__(cls, text)
         notice.code = code
         notice.details = details
+        if isinstance(shareable, str):
+            notice.shareable = shareable
+        elif shareable:
+            notice.shareable = text
+        else:
+            subject = f"`{code}`" if code else "a problem"
+            notice.shareable = f"A check of the inputs reported {subject}. {SEE_CHECK}"
         return notice
+
+
+def shareable_text(warning: str) -> str:
+    """Return what a report may say about a warning on the inputs. A plain string is private."""
+    return (warning if isinstance(warning, Notice) else Notice(warning)).shareable
+
+
+def shareable_error(error: BaseException) -> str:
+    """Name an error's type, key and code, since its message may quote cells and paths.
+
+    >>> shareable_error(DataError("notes.csv has 'Mrs Q' as an age.", key="data.schema"))
+    'DataError (data.schema)'
+    """
+    first = error.flatten()[0] if isinstance(error, StructuredError) else StructuredError()
+    fields = ", ".join(filter(None, (first.key, first.code)))
+    return f"{type(error).__name__} ({fields})" if fields else type(error).__name__
 
 
 @contextmanager

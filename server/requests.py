@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from itertools import islice
+from operator import itemgetter
 
 from flwr.app import Message, RecordDict
 from flwr.serverapp import Grid
@@ -54,7 +55,7 @@ from fedkd.federation.protocol.receipts import (
 )
 from fedkd.federation.protocol.release import RowRange, malformed
 from fedkd.federation.requests import REQUESTS, request_kind
-from fedkd.federation.run_directory import RunDirectory, run_name
+from fedkd.federation.run_directory import PRIVATE_LOG, RunDirectory, run_name
 
 from .store import ReleaseStore
 
@@ -316,9 +317,12 @@ class RequestDispatcher:
         )
 
     def _log_failure(self, event: str, request: Request, failure: Failure, **details: int) -> None:
-        logger.debug("Request %s failed: %s", request.request_id, failure.reason)
+        logger.debug("Request %s failed: %s", request.request_id, failure.detail or failure.reason)
         record = {"event": event, "client": request.client, "request": request.request_id}
-        self.folder.log("events", {**record, **details, **asdict(failure)})
+        fields = asdict(failure)
+        if detail := fields.pop("detail"):
+            self.folder.log(PRIVATE_LOG, {**record, "reason": failure.reason, "detail": detail})
+        self.folder.log("events", {**record, **details, **fields})
 
 
 def parse_round_index(request_id: str) -> int:
@@ -392,15 +396,18 @@ def require_quorum(stage: str, present: int, quorum: int) -> None:
 def failure_reasons(folder: RunDirectory, since: int = 0) -> list[str]:
     """Summarize the clients' failures for the most recent kind of request that failed.
 
+    This is for the terminal, since a simulated client's message may quote its data.
     The first ``since`` events are skipped, because they predate resuming the run.
     """
     events = islice(folder.records("events"), since, None)
     failures = [event for event in events if event["event"] == "unusable reply"]
     kinds = [str(event["request"]).partition("/")[0] for event in failures]
+    identify = itemgetter("client", "request", "reason")
+    details = {identify(r): r["detail"] for r in folder.records(PRIVATE_LOG) if "detail" in r}
     clients: dict[str, list[str]] = {}
     for event, kind in zip(failures, kinds, strict=True):
         if kind == kinds[-1]:
-            reason = " ".join(str(event["reason"]).split())
+            reason = " ".join(str(details.get(identify(event), event["reason"])).split())
             clients.setdefault(reason[:_MAX_REASON_LENGTH], []).append(event["client"])
     return [
         f"{join_words(dict.fromkeys(names))}: {reason}"

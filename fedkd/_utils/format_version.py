@@ -38,9 +38,10 @@ def check_version(version: object, source: Path | str, error: type[FedkdError], 
     """
     if version != FORMAT_VERSION:
         raise error(
-            f"{source} was written by an incompatible version of fedkd: its $key is $value, "
+            "This was written by an incompatible version of fedkd: its $key is $value, "
             f"but {FORMAT_VERSION} is required.",
             key=VERSION_KEY,
             value=version,
             hint=hint,
+            file=str(source),
         )

@@ -279,7 +279,9 @@ def _find_unassigned(
 def _find_test_overlap(private: Samples, test: Samples) -> list[str]:
     count = int(test.overlaps(private).sum())
     message = f"{count} test samples also occur in the clients' training data."
-    return [Notice(message, code="train_test_overlap", count=count)] if count else []
+    return (
+        [Notice(message, code="train_test_overlap", shareable=True, count=count)] if count else []
+    )
 
 
 def _find_shared_groups(clients: tuple[ClientDataset, ...], column: str | None) -> list[str]:
@@ -291,7 +293,11 @@ def _find_shared_groups(clients: tuple[ClientDataset, ...], column: str | None) 
         "split, but a person at several sites is trained on, and spends privacy budget, at each. "
         "If the sites number their people independently, prefix the IDs with the site."
     )
-    return [Notice(message, code="groups_at_several_clients", count=count)] if count else []
+    return (
+        [Notice(message, code="groups_at_several_clients", shareable=True, count=count)]
+        if count
+        else []
+    )
 
 
 def _find_degenerate_clients(clients: tuple[ClientDataset, ...], num_classes: int) -> list[str]:
@@ -311,6 +317,7 @@ def _find_degenerate_clients(clients: tuple[ClientDataset, ...], num_classes: in
         Notice(
             f"{len(names)} of {len(clients)} clients have {text}: {format_truncated(names)}.",
             code,
+            shareable=True,
             clients=names,
         )
         for code, text, names in problems

@@ -75,14 +75,19 @@ def find_rare_labels(sources: Sequence[Source], names: Sequence[str]) -> list[st
     absent = [name for name in names if not counts[name]]
     hint = "Use `labels.keep` to exclude classes."
     warnings: list[str] = [
-        Notice(f"The class {name!r} has no training samples. {hint}", code="empty_class", name=name)
+        Notice(
+            f"The class {name!r} has no training samples. {hint}",
+            code="empty_class",
+            shareable=True,
+            name=name,
+        )
         for name in absent[:_MAX_WARNINGS]
     ]
     rare = [name for name in names if 1 <= counts[name] <= _RARE_CLASS_SIZE]
     if rare and sum(count > _RARE_CLASS_SIZE for count in counts.values()) >= 2:
         listed = format_truncated([f"{name!r} ({counts[name]})" for name in rare])
         message = f"Classes with very few training samples lower macro-F1: {listed}. {hint}"
-        warnings.append(Notice(message, code="rare_classes", classes=rare))
+        warnings.append(Notice(message, code="rare_classes", shareable=True, classes=rare))
     return warnings
 
 
@@ -145,7 +150,7 @@ def find_duplicates(train: Samples) -> list[str]:
                 f"{count} of {len(train)} training rows equal another row. With so few possible "
                 "rows, they count as different people. If they are not, set `data.group_column`."
             )
-            warnings.append(Notice(message, code="equal_rows", count=count))
+            warnings.append(Notice(message, code="equal_rows", shareable=True, count=count))
     labels: dict[str, int] = {}
     conflicting = {
         text
@@ -158,11 +163,11 @@ def find_duplicates(train: Samples) -> list[str]:
             f"{count} of {len(train)} training samples are duplicates. Clients may have samples in "
             "common, and a record-level privacy guarantee does not cover a sample's copies."
         )
-        warnings.append(Notice(message, code="duplicate_samples", count=count))
+        warnings.append(Notice(message, code="duplicate_samples", shareable=True, count=count))
     count = len(conflicting)
     if count > _MAX_CONFLICT_RATE * len(labels):
         message = f"Conflicting labels on {count} of {len(labels)} training samples limit accuracy."
-        warnings.append(Notice(message, code="conflicting_labels", count=count))
+        warnings.append(Notice(message, code="conflicting_labels", shareable=True, count=count))
     return warnings
 
 
@@ -177,7 +182,7 @@ def find_test_imbalance(train: Samples, test: Samples, names: Sequence[str]) -> 
     if untested:
         labels = format_truncated([repr(name) for name in untested])
         message = f"Classes without test samples cannot be evaluated: {labels}."
-        warnings.append(Notice(message, code="untested_classes", classes=untested))
+        warnings.append(Notice(message, code="untested_classes", shareable=True, classes=untested))
     fraction = tested.max() / len(test)
     if _IMBALANCE_THRESHOLD <= fraction < 1:
         message = (
@@ -185,5 +190,5 @@ def find_test_imbalance(train: Samples, test: Samples, names: Sequence[str]) -> 
             f"{fraction:.0%} accuracy. Compare AUROC and Brier score, or macro-F1 under the "
             "balanced decision rule."
         )
-        warnings.append(Notice(message, code="imbalanced_test_set"))
+        warnings.append(Notice(message, code="imbalanced_test_set", shareable=True))
     return warnings

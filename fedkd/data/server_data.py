@@ -78,7 +78,7 @@ def split_server_data(
         candidates, load_warnings = load_labeled(
             server.source, data, labels_config, corpus.class_names, spec, domains=by_domain
         )
-        origin = repr(server.source)
+        origin = "`server.source`"
         warnings = list(load_warnings)
     elif server.from_ == "test" or server.from_ not in corpus.splits:
         splits = [split for split in corpus.splits if split != "test"]
@@ -94,7 +94,9 @@ def split_server_data(
     for other, overlap in overlaps.items():
         if not (candidates is train and other == "the transfer set"):
             message = f"{overlap} samples of {origin} are in {other}, so the server skips them."
-            warnings.append(Notice(message, code="server_data_overlap", count=overlap))
+            warnings.append(
+                Notice(message, code="server_data_overlap", shareable=True, count=overlap)
+            )
     samples = candidates.select(pool[: whole_groups(candidates, pool, server.max_samples)])
     if len(samples) < len(corpus.class_names):
         message = f"The server has only $value samples for {len(corpus.class_names)} classes."
@@ -105,11 +107,15 @@ def split_server_data(
         overlap = len(transfer_split.private) - len(private)
         if overlap:
             message = f"Dropped {overlap} private samples that also occur in the server's data."
-            warnings.append(Notice(message, code="private_server_overlap", count=overlap))
+            warnings.append(
+                Notice(message, code="private_server_overlap", shareable=True, count=overlap)
+            )
     missing = [name for label, name in enumerate(corpus.class_names) if label not in samples.label]
     if missing:
         message = f"The server has no samples of these classes: {format_truncated(missing)}."
-        warnings.append(Notice(message, code="server_missing_classes", classes=missing))
+        warnings.append(
+            Notice(message, code="server_missing_classes", shareable=True, classes=missing)
+        )
     fraction = server.validation_fraction if server.model_path is None else 1
     num_val = max(1, round(fraction * len(samples)))
     while 0 < num_val < len(samples.group) and samples.group[num_val - 1] == samples.group[num_val]:
@@ -133,7 +139,11 @@ def find_server_only_classes(
     exclusive = sorted(labels.difference(*(client.label.tolist() for client in private)))
     classes = [names[i] for i in exclusive]
     message = f"Only the server has these classes: {format_truncated(classes)}."
-    return [Notice(message, code="server_only_classes", classes=classes)] if exclusive else []
+    return (
+        [Notice(message, code="server_only_classes", shareable=True, classes=classes)]
+        if exclusive
+        else []
+    )
 
 
 def _select_domain(dataset: Samples, domain: str) -> Samples:

@@ -57,7 +57,7 @@ def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferS
         return TransferSplit(train.select([]), train, notes, texts)
     if config.source is not None:
         candidates, load_warnings = load_unlabeled(config.source, data, InputSpec.of(train.inputs))
-        origin = repr(config.source)
+        origin = "`data.transfer.source`"
         warnings = list(load_warnings)
     elif config.from_ == "test":
         message = "$key cannot be 'test', because the student would be trained on the test set."
@@ -72,7 +72,7 @@ def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferS
     pool, overlaps = unique_indices(candidates, seed, excluded)
     for other, count in overlaps.items():
         message = f"The transfer set omits the samples of {origin} that are in {other} ({count})."
-        warnings.append(Notice(message, code="transfer_overlap", count=count))
+        warnings.append(Notice(message, code="transfer_overlap", shareable=True, count=count))
     if not pool:
         key, value = ("from", config.from_) if config.source is None else ("source", config.source)
         message = f"The transfer set is empty: all of $value is in {' or '.join(overlaps)}."
@@ -80,17 +80,21 @@ def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferS
         raise DataError(message, key=f"data.transfer.{key}", value=value, hint=hint)
     if config.max_samples is not None and config.max_samples > len(pool):
         message = f"Only {len(pool)} of the {config.max_samples} requested transfer samples exist."
-        warnings.append(Notice(message, code="small_transfer_set", count=len(pool)))
+        warnings.append(Notice(message, code="small_transfer_set", shareable=True, count=len(pool)))
     transfer = candidates.select(pool[: whole_groups(candidates, pool, config.max_samples)])
     private = train.without(transfer)
     count = len(train) - len(private)
     if transfer.group and candidates is train and count > len(transfer):
         extra = count - len(transfer)
         message = f"Dropped {extra} private samples whose person or input is in the transfer set."
-        warnings.append(Notice(message, code="private_transfer_overlap", count=extra))
+        warnings.append(
+            Notice(message, code="private_transfer_overlap", shareable=True, count=extra)
+        )
     if count and candidates is not train:
         message = f"Dropped {count} private samples that also occur in the transfer set."
-        warnings.append(Notice(message, code="private_transfer_overlap", count=count))
+        warnings.append(
+            Notice(message, code="private_transfer_overlap", shareable=True, count=count)
+        )
     # Without a limit, at most copies of test samples would stay private.
     if not len(private) or (candidates is train and config.max_samples is None):
         message = f"The transfer set takes all {len(train)} training samples. Limit it with $key."
@@ -130,14 +134,14 @@ def load_pool(
     warnings = list(load_warnings)
     for other, count in overlaps.items():
         message = f"The pool omits its texts that are in {other} ({count})."
-        warnings.append(Notice(message, code="transfer_overlap", count=count))
+        warnings.append(Notice(message, code="transfer_overlap", shareable=True, count=count))
     size = data.transfer.num_sampled
     if len(rows) < size:
         message = (
             f"The pool has only {len(rows)} texts, so pseudo-texts fill up the {size} transfer "
             "samples. Add texts, or lower `data.transfer.max_samples`."
         )
-        warnings.append(Notice(message, code="small_pool", count=len(rows)))
+        warnings.append(Notice(message, code="small_pool", shareable=True, count=len(rows)))
     return candidates.select(rows).inputs, tuple(warnings)
 
 

@@ -7,7 +7,7 @@ import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +30,7 @@ from fedkd.errors import DataError, EngineError, Notice
 logger = logging.getLogger(__name__)
 
 _DONE = "DONE"
+PRIVATE_LOG = "private_details"  # messages that may quote cells and paths, for the terminal
 ROUNDS_DIR = "rounds"
 TEMPLATE_FILE = "template.jsonl"  # no samples, but the input type and schema of a sampled set
 POOL_FILE = "pool.jsonl"  # any public texts from which a generator selects the transfer set
@@ -81,9 +82,10 @@ class Manifest:
         coordinates: Coordinates of each class, if the dataset declares them.
         clients: Teacher type and, in a simulation, dataset statistics of each client.
         num_transfer: Size of the transfer set.
-        warnings: Data quality warnings.
+        warnings: Data quality warnings, in their shareable form.
         inputs: Hash of each input file. None in a deployment.
         num_augmented: Number of augmented samples at the end of the transfer set.
+        common_values: The categories and words that a report may name, by table column.
     """
 
     class_names: Sequence[str]
@@ -94,6 +96,7 @@ class Manifest:
     warnings: Sequence[str]
     inputs: Mapping[str, str] | None
     num_augmented: int = 0
+    common_values: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -296,7 +299,10 @@ class RunDirectory:
         log_stage(title or name, seconds)
 
     def warn(self, text: str) -> None:
-        """Write a warning to the event log, to be shown with the results."""
+        """Write a warning to the event log, to be shown with the results.
+
+        The log is shareable, so ``text`` must follow from the clients' releases and the plan.
+        """
         fields = {"code": text.code, **text.details} if isinstance(text, Notice) else {}
         self.log("events", {**fields, "event": "warning", "warning": text})
 
@@ -304,6 +310,10 @@ class RunDirectory:
         """Return the logged warnings in order, without duplicates."""
         events = (record for record in self.records("events") if record["event"] == "warning")
         return list(dict.fromkeys(Notice(e["warning"], e.get("code", "")) for e in events))
+
+    def input_warnings(self) -> list[str]:
+        """Return the full text of the manifest's warnings, which only the terminal may show."""
+        return [record["warning"] for record in self.records(PRIVATE_LOG) if "warning" in record]
 
     def records(self, name: str) -> Iterator[dict[str, Any]]:
         """Yield the records of ``<name>.jsonl``, or nothing if the file does not exist."""

@@ -36,6 +36,7 @@ RequestFields = Mapping[str, Any]  # numbers and strings
 
 SENSITIVITY = FIXED_POINT_NORM  # of every kind's statistics, in L2 norm
 MAX_CLASSES = 10_000
+WARNING_KEY = "DO_NOT_PUBLISH"  # in the header of a saved generator
 MAX_VALUES = 2**23  # in the statistics of one client, or the parameters of a generator
 MAX_SAMPLED_VALUES = 2**27
 MAX_MAGNITUDE = 1e12  # of a parameter, so that no product overflows
@@ -265,6 +266,11 @@ class GeneratorKind(ABC):
     def build(self, parameters: Totals) -> Generator:
         """Return the generator with parameters of the declared :attr:`parameter_shapes`."""
 
+    @property
+    def file_warning(self) -> str:
+        """A sentence on the private values that a saved generator lists, or "" if it has none."""
+        return "This file lists words from private texts." if self.needs_vocabulary else ""
+
     def to_dict(self) -> dict[str, Any]:
         """Return the fields as JSON values."""
         values = {field.name: getattr(self, field.name) for field in fields(self)}
@@ -410,8 +416,12 @@ class Generator(ABC):
         return [Notice(text, code="absent_classes", classes=absent)]
 
     def to_bytes(self) -> bytes:
-        """Serialize as a line of JSON with the kind, followed by the parameters in float32."""
-        header = json.dumps([self.kind.name, self.kind.to_dict()], separators=(",", ":"))
+        """Serialize as a line of JSON with the kind, followed by the parameters in float32.
+
+        The line starts with a warning if it lists private values.
+        """
+        warning = {WARNING_KEY: self.kind.file_warning} if self.kind.file_warning else {}
+        header = json.dumps([self.kind.name, warning | self.kind.to_dict()], separators=(",", ":"))
         arrays = (self.parameters[name].astype("<f4") for name in self.kind.parameter_shapes)
         return b"".join([header.encode(), b"\n", *(array.tobytes() for array in arrays)])
 

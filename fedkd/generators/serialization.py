@@ -8,7 +8,7 @@ import math
 import numpy as np
 
 from fedkd.errors import DataError, ReleaseError
-from fedkd.generators.base import MAX_VALUES, Generator
+from fedkd.generators.base import MAX_VALUES, WARNING_KEY, Generator
 from fedkd.generators.registry import GENERATORS
 
 MAX_HEADER_BYTES = 2**21
@@ -38,7 +38,11 @@ def _parse(data: bytes) -> Generator:
     kind_type = GENERATORS.find(str(name))
     if kind_type is None or not kind_type.has_sampler:
         raise ValueError("its kind is unknown.")
+    fields = {**fields}
+    warning = fields.pop(WARNING_KEY, "")
     kind = kind_type.from_dict(fields)
+    if warning not in ("", kind.file_warning):
+        raise ValueError("its header has an unknown warning.")
     shapes = kind.parameter_shapes
     stops = np.cumsum([math.prod(shape) for shape in shapes.values()])
     values = np.frombuffer(data, "<f4", offset=end + 1)

@@ -186,7 +186,7 @@ class KNOT(Method, TunableMixin):
             f"{self.key}: the `{self.objective}` objective helps by outvoting a biased teacher, "
             f"which takes at least {MIN_TEACHERS_FOR_MAJORITY} teachers. Use the default objective."
         )
-        return (Notice(text, code="no_majority", method=self.key),)
+        return (Notice(text, code="no_majority", shareable=True, method=self.key),)
 
     def build_targets(self, predictions: Ensemble, space: LabelSpace) -> Targets:
         """Build optimal transport targets: the teachers' predictions or their barycenters."""

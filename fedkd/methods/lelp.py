@@ -177,13 +177,13 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
                 f"{self.key}: the student has no hidden layer for the subclasses to shape, so "
                 "expect little gain over `kd`. Set `student.hidden_size`, or use `kd`."
             )
-            notes.append(Notice(text, code="no_hidden_layer", method=self.key))
+            notes.append(Notice(text, code="no_hidden_layer", shareable=True, method=self.key))
         if num_classes > MAX_FEW_CLASSES:
             text = (
                 f"{self.key}: with {num_classes} classes, soft labels already carry most of what "
                 "subclasses would add. `kd` should do as well, and clients would release less."
             )
-            notes.append(Notice(text, code="too_many_classes", method=self.key))
+            notes.append(Notice(text, code="too_many_classes", shareable=True, method=self.key))
         return tuple(notes)
 
     def follow_up_queries(

@@ -12,7 +12,9 @@ from fedkd.models.base import Classifier, ClassifierWrapper, EstimatorModel, Tra
 from fedkd.models.determinism import fork_rng
 from fedkd.models.personalization.classifier import KIND, PersonalizedClassifier
 from fedkd.models.serialization import METADATA_FILE, corrupt_model_error, read_metadata
-from fedkd.models.subclass_head import MarginalizedClassifier, read_layout
+from fedkd.models.subclass_head import LAYOUT_FILE, MarginalizedClassifier, read_layout
+
+_DAMAGE_ERRORS = (LookupError, TypeError, ValueError, RuntimeError, ArithmeticError, AttributeError)
 
 
 def load_classifier(folder: Path, cache_dir: Path | None = None) -> Classifier:
@@ -34,11 +36,14 @@ def load_classifier(folder: Path, cache_dir: Path | None = None) -> Classifier:
             classifier = kind.load(folder, cache_dir)
     except FedkdError:
         raise
-    except (KeyError, TypeError, ValueError, RuntimeError) as error:
+    except _DAMAGE_ERRORS as error:
         raise corrupt_model_error("weights", folder, repr(error)) from error
     if subclasses is None:
         return classifier
     names, layout = subclasses
+    is_positive = min(layout.num_heads, layout.num_subclasses) > 0
+    if not is_positive or layout.num_outputs(len(names)) != classifier.num_classes:
+        raise corrupt_model_error(LAYOUT_FILE, folder, "it does not match the model's outputs")
     return MarginalizedClassifier(len(names), classifier, layout)
 
 

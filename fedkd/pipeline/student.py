@@ -211,7 +211,7 @@ def check_student_loss(method: Method, model: TrainableModel) -> list[Notice]:
         f"A scikit-learn student fits the soft labels of {method.key!r}, but cannot use its loss. "
         "Use the 'cross-entropy' method alone, or an 'mlp' student."
     )
-    return [Notice(text, code="loss_not_used", method=method.key)]
+    return [Notice(text, code="loss_not_used", shareable=True, method=method.key)]
 
 
 def default_positive(predictions: Ensemble, samples: StudentSamples) -> int:

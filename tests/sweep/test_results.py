@@ -66,7 +66,7 @@ def test_trial_without_a_score_for_every_seed_is_excluded_from_ranking(tmp_path:
 def test_sweep_report_shows_summary_charts_and_best_trial_command(tmp_path: Path) -> None:
     scores, costs = [[0.5, 0.6], [0.7, 0.8]], [100, 200]
     page = write_fake_page(tmp_path, scores, costs).read_text("utf-8")
-    assert "fedkd run small.toml --set student.hidden_size=2" in page
+    assert "fedkd run SCENARIO --set student.hidden_size=2" in page
     assert page.count('<table class="strips"') == page.count("<svg") == 1
     summary = describe_sweep(fake_results(tmp_path, scores, costs))
     assert "selected_on_test_set" not in codes(summary)

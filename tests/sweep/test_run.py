@@ -139,4 +139,6 @@ def test_failed_trial_is_reported_and_other_trials_are_ranked(
     assert fine == ""
     assert faulty.startswith("ValueError: disk full, test_run.py:")
     assert results.ranking == [0]
-    assert "disk full" in (results.folder / "report.html").read_text(encoding="utf-8")
+    for name in ("report.html", "sweep.json"):  # A message may quote private data.
+        text = (results.folder / name).read_text(encoding="utf-8")
+        assert "ValueError" in text and "disk full" not in text

@@ -31,7 +31,7 @@ def compare(
 
 def _compare(run_folders: list[Path], output: Path | None) -> None:
     from fedkd._utils.files import write_text
-    from fedkd.app.experiment.comparison import compare_settings, load_runs
+    from fedkd.app.experiment.comparison import compare_settings, load_runs, shareable_settings
     from fedkd.app.report.comparison import compare_runs
     from fedkd.app.report.comparison_page import comparison_page, print_comparison
     from fedkd.app.report.formatting import join_words, shorten
@@ -50,7 +50,7 @@ def _compare(run_folders: list[Path], output: Path | None) -> None:
     print_comparison(runs, students)
     common_parent = os.path.commonpath([folder.resolve().parent for folder in folders.values()])
     file = output or Path(os.path.relpath(common_parent)) / "comparison.html"
-    names = {name: str(folder) for name, folder in folders.items()}
-    rows = [(key, *row) for key, row in settings.items()]
+    names = {run.name: f"{run.metrics.scenario}/{folders[run.name].name}" for run in runs}
+    rows = [(key, *row) for key, row in shareable_settings(runs).items()]
     write_text(file, comparison_page(runs, students, rows, names))
     typer.echo(f"report   {file}")

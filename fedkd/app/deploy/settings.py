@@ -122,7 +122,9 @@ def _read(file: Path, kind: type[SettingsT]) -> SettingsT:
         values = tomllib.loads(text)
     except FileNotFoundError as error:
         hint = "Pass a directory created by `fedkd deploy init` (server) or `join` (client)."
-        raise DeployError(f"Cannot find {file}.", code="missing_settings", hint=hint) from error
+        message = "Cannot find $value."
+        raise DeployError(message, value=str(file), code="missing_settings", hint=hint) from error
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise DeployError(f"{file} is not valid TOML: {error}.", code="invalid_toml") from error
+        message = f"This is not valid TOML: {error}."
+        raise DeployError(message, code="invalid_toml", file=str(file)) from error
     return validate_file(kind, values, str(file), text, error_type=DeployError)

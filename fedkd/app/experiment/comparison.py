@@ -10,6 +10,7 @@ from fedkd.app.experiment.results import open_results
 from fedkd.app.experiment.settings import diff_settings, flatten_settings, read_scenario_values
 from fedkd.app.report.comparison import ComparedRun
 from fedkd.app.report.results import SeedResult, load_results
+from fedkd.app.scenario.sharing import PathMask
 from fedkd.data.types.storage import read_keys
 from fedkd.errors import DataError
 
@@ -38,6 +39,13 @@ def load_runs(folders: Sequence[Path]) -> tuple[ComparedRun, ...]:
 def compare_settings(runs: Sequence[ComparedRun]) -> dict[str, tuple[str, ...]]:
     """Return the settings that differ between the runs and can affect their results."""
     return diff_settings([_settings(run.results[0]) for run in runs])
+
+
+def shareable_settings(runs: Sequence[ComparedRun]) -> dict[str, tuple[str, ...]]:
+    """Return :func:`compare_settings` with placeholders for local paths."""
+    mask = PathMask()
+    scenarios = (mask.read(run.results[0].folder.scenario) for run in runs)
+    return diff_settings([flatten_settings(scenario) for scenario in scenarios])
 
 
 def _settings(result: SeedResult) -> dict[str, str]:

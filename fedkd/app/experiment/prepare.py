@@ -25,15 +25,18 @@ from fedkd.data.config import LabelsConfig
 from fedkd.data.federation import Federation, PublicSets
 from fedkd.data.records import encode_groups
 from fedkd.data.samples import Samples
+from fedkd.data.schema.common_values import find_common_values
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.storage import write_dataset
+from fedkd.data.types.table import TableRows, to_data_schema
+from fedkd.errors import shareable_text
 from fedkd.federation.adversaries import attacks_by_client
 from fedkd.federation.misbehavior import Misbehavior
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.protocol.client_config import AnchoredRounds, ClientConfig
 from fedkd.federation.protocol.config import ReleaseConfig
 from fedkd.federation.protocol.sampling import Template
-from fedkd.federation.run_directory import Manifest, RunDirectory
+from fedkd.federation.run_directory import PRIVATE_LOG, Manifest, RunDirectory
 from fedkd.models import is_pretrained
 from fedkd.models.runtime import describe_device, num_threads
 from fedkd.models.spec import ModelSpec, TeacherSpec
@@ -155,11 +158,34 @@ def write_server_files(
     if targets := [split.target for split in tests if split.target is not None]:
         arrays["target"] = np.concatenate(targets)
     write_arrays(folder.test_labels, arrays)
-    size = len(data.transfer)
+    for warning in data.warnings:
+        folder.log(PRIVATE_LOG, {"warning": warning})
     manifest = Manifest(
-        data.class_names, data.values, data.coordinates, clients, size, data.warnings, inputs
+        class_names=data.class_names,
+        values=data.values,
+        coordinates=data.coordinates,
+        clients=clients,
+        num_transfer=len(data.transfer),
+        warnings=list(dict.fromkeys(map(shareable_text, data.warnings))),
+        inputs=inputs,
+        num_augmented=data.num_augmented,
+        common_values=_common_values(data, tests),
     )
-    write_json(folder.manifest, asdict(replace(manifest, num_augmented=data.num_augmented)))
+    write_json(folder.manifest, asdict(manifest))
+
+
+def _common_values(data: Federation | PublicSets, tests: Sequence[Samples]) -> dict[str, list[str]]:
+    """Find the values of a table that a report may name, from the real rows on this machine."""
+    if not isinstance(data.transfer.inputs, TableRows):
+        return {}
+    parts = [client.train for client in data.clients] if isinstance(data, Federation) else []
+    if not any(map(len, parts)):
+        parts = [*tests] if data.is_sampled else [data.transfer]
+    rows = concat_inputs([part.inputs for part in parts if len(part)] or [data.transfer.inputs[:0]])
+    assert isinstance(rows, TableRows)
+    groups = [group for part in parts for group in part.group]
+    groups = groups if len(groups) == len(rows) else []
+    return find_common_values(to_data_schema(rows.schema), rows.arrays(), groups)
 
 
 def build_client_config(

@@ -115,12 +115,17 @@ def open_results(run: Path) -> Iterator[tuple[TaskType[Any], Path]]:
 
 
 def run_warnings(seeds: Sequence[RunDirectory]) -> tuple[str, ...]:
-    """Return the seeds' distinct data, runtime and result warnings, up to ``MAX_WARNINGS``."""
-    manifests = [read_json_or_none(seed.manifest) or {} for seed in seeds]
-    inputs = [text for manifest in manifests for text in manifest.get("warnings", ())]
+    """Return the seeds' distinct data, runtime and result warnings, up to ``MAX_WARNINGS``.
+
+    They are for the terminal: unlike a report, they may quote cells and paths.
+    """
+    inputs = [text for seed in seeds for text in seed.input_warnings()]
     inputs += [text for seed in seeds for text in seed.warnings()]
     results = [read_json_or_none(seed.result) or {} for seed in seeds]
-    inputs += [text for result in results for text in result.get("warnings", ())]
+    for seed, result in zip(seeds, results, strict=True):
+        shortened = (read_json_or_none(seed.manifest) or {}).get("warnings", ())
+        repeated = shortened if seed.input_warnings() else ()
+        inputs += [text for text in result.get("warnings", ()) if text not in repeated]
     inputs += check_positive_class(result["positive"] for result in results if "positive" in result)
     if any(stamp["code"] != code_hash() for s in seeds for stamp in read_stamps(s.root, ".")):
         text = "Another version of fedkd computed these results. Update them with --fresh."

@@ -14,10 +14,14 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from fedkd._utils.files import read_json_or_none, read_text_or_none, write_text
+import tomli_w
+
+from fedkd._utils.files import read_json_or_none, write_text
 from fedkd.app.report.formatting import join_words
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import SeedResult, check_positive_class
+from fedkd.app.report.sections.leakage import describe_scope
+from fedkd.app.scenario.sharing import PathMask
 
 _MAX_LISTED_SEEDS = 6
 _SEPARATOR = "<!-- content -->"
@@ -66,7 +70,7 @@ def render_page(
         values: Variables for the content template.
     """
     folders = [result.folder for result in results]
-    texts = (read_text_or_none(folder.scenario) for folder in folders)
+    texts = (tomli_w.dumps(PathMask().read(folder.scenario)) for folder in folders)
     environments = (read_json_or_none(folder.root / "environment.json") for folder in folders)
     devices = {(f"device of {key}", name) for r in results for key, name in r.devices.items()}
     script = render_template("report.js")
@@ -80,6 +84,7 @@ def render_page(
         sections=sections,
         title=title or "fedkd run",
         lead=lead,
+        scope=describe_scope(results),
         leak=leakage,
         facts=facts,
         kind=kind,

@@ -7,7 +7,8 @@ directory, and the ``/./`` marks the machine-specific part, which is neither has
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, Literal
 
@@ -62,7 +63,7 @@ def resolve_paths(
         root = cwd if is_override(location) else base
         if path.startswith(f"{base}/./"):  # resolved before
             values["run"] = run | {"input_dir": str(base)}
-        if not path.strip() or path.startswith(("/", "~")) or _is_dataset_name(kind, path):
+        if not path.strip() or path.startswith(("/", "~")) or is_dataset_name(kind, path):
             continue
         if not os.path.lexists(root / path):
             if strict and os.path.lexists(path):
@@ -96,10 +97,20 @@ def relative_path(path: str | Path, folder: Path) -> str:
     folder = folder.resolve()
     if not file.is_absolute() and folder != Path.cwd():
         file = Path(os.path.relpath(file.parent.resolve() / file.name, folder))
-    return f"./{file}" if _is_dataset_name("dataset", str(file)) else str(file)
+    return f"./{file}" if is_dataset_name("dataset", str(file)) else str(file)
 
 
-def _is_dataset_name(kind: PathKind, name: str) -> bool:
+def path_kind(location: Sequence[str]) -> PathKind | None:
+    """Return what kind of path a key can hold, given its parts, or None if it never holds one."""
+    for kind, patterns in _PATH_KEYS.items():
+        for parts in (pattern.split(".") for pattern in patterns):
+            if len(parts) == len(location) and all(map(fnmatchcase, location, parts)):
+                return kind
+    return None
+
+
+def is_dataset_name(kind: PathKind, name: str) -> bool:
+    """Return whether a dataset or schema is given by a public name instead of a path."""
     if kind not in ("dataset", "schema"):
         return False
     from fedkd.data.catalog import recipes  # noqa: PLC0415 (slows down --help)

@@ -18,7 +18,7 @@ from fedkd.app.report.results import mean_bytes_sent, read_result, seed_guarante
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.sweep.points import Trial
 from fedkd.app.tasks.task_type import check_resumable, get_task
-from fedkd.errors import FedkdError
+from fedkd.errors import FedkdError, shareable_error
 from fedkd.federation.run_directory import RunDirectory
 
 COST_METRICS = {
@@ -32,10 +32,14 @@ StudentMetrics = Mapping[str, Mapping[str, float]]  # Keyed by student, in metho
 
 @dataclass(frozen=True)
 class TrialResult:
-    """The student metrics of a trial by seed, or an ``error`` message if the trial failed."""
+    """The student metrics of a trial by seed, or an ``error`` message if the trial failed.
+
+    The message is for the terminal. Files get ``error_kind``, which quotes no cells or paths.
+    """
 
     seeds: Mapping[int, StudentMetrics]
     error: str = ""
+    error_kind: str = ""
 
     def score(self, seed: int, method: int, name: str) -> float | None:
         """Return a metric of the method at index ``method``, or None if it is missing."""
@@ -54,11 +58,11 @@ def run_trial(trial: Trial, metric_names: Collection[str]) -> TrialResult:
             seeds = trial.scenario.seeds
             return TrialResult({s: _evaluate_seed(trial.scenario, s, metric_names) for s in seeds})
     except FedkdError as error:
-        return TrialResult({}, str(error))
+        return TrialResult({}, str(error), shareable_error(error))
     except Exception as error:
         if isinstance(error, OSError) and error.errno == errno.ENOSPC:
             raise
-        return TrialResult({}, describe_crash(error))
+        return TrialResult({}, describe_crash(error), shareable_error(error))
 
 
 def _run_if_incomplete(trial: Trial) -> None:

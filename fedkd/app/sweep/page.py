@@ -17,7 +17,7 @@ from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.app.sweep.points import SweepFile, short_keys, to_toml
 from fedkd.app.sweep.privacy import privacy_section
 from fedkd.app.sweep.results import SweepResults
-from fedkd.app.sweep.summary import best_trial_command, describe_sweep
+from fedkd.app.sweep.summary import describe_sweep, shareable_command
 
 MAX_VALUES = 12  # Numeric parameters with more distinct values get a scatter plot.
 _MAX_VALUE_LENGTH = 70
@@ -40,7 +40,7 @@ def write_sweep_page(results: SweepResults, source: SweepFile) -> Path:
         lead=describe_sweep(results),
         leakage=describe_leakage(best),
         facts=_facts(results),
-        command=best_trial_command(results, source),
+        command=shareable_command(results, source),
         strips=[(titles[key], _compare_values(results, key)) for key in strips],
         scatter=_draw_parameters(results, scatter_keys) if scatter_keys else None,
         pareto_front=_draw_pareto_front(results),

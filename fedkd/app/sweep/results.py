@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -11,6 +11,7 @@ from typing import Any
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY
 from fedkd.app.report.formatting import format_interval
 from fedkd.app.report.metrics import Metric, MetricStats, aggregate_seeds, compare_to_baseline
+from fedkd.app.scenario.sharing import PathMask
 from fedkd.app.sweep.evaluation import TrialResult
 from fedkd.app.sweep.points import Trial, to_toml
 from fedkd.metrics.intervals import holm_correction
@@ -150,6 +151,18 @@ class SweepResults:
         names = {students[self.method] for students in keys if self.method < len(students)}
         method = self.trials[0].trial.scenario.method[self.method]
         return names.pop() if len(names) == 1 else method.name
+
+    def shareable(self) -> SweepResults:
+        """Return a copy for files, without local paths in parameters and without error messages."""
+        mask = PathMask(self.trials[0].trial.scenario.run.input_dir)
+        trials = tuple(
+            EvaluatedTrial(
+                replace(entry.trial, params=mask.apply(entry.trial.params)),
+                replace(entry.result, error=entry.result.error_kind),
+            )
+            for entry in self.trials
+        )
+        return replace(self, trials=trials)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the JSON-serializable contents of ``sweep.json``."""

@@ -64,6 +64,7 @@ def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> Sweep
                 value=results.objective,
                 hint="Choose another objective.",
             )
-        write_json(plan.folder / "sweep.json", results.to_dict())
-        write_sweep_page(results, plan.source)
+        shared = results.shareable()
+        write_json(plan.folder / "sweep.json", shared.to_dict())
+        write_sweep_page(shared, plan.source)
     return results

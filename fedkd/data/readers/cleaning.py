@@ -169,7 +169,7 @@ def _match_labels(
     try:
         match_class_names(labels, declared)
     except DataError as error:
-        return names, [Notice(str(error), code="one_based_labels")]
+        return names, [Notice(str(error), code="one_based_labels", shareable=True)]
     return names, []
 
 

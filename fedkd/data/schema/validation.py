@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 import numpy as np
@@ -45,6 +45,11 @@ _VIOLATIONS = {
     "unknown_category": ("They count as missing.", "add them to the column's `enum`"),
     "required": ("They count as missing.", "remove the column's `required` constraint"),
 }
+_UNQUOTED = {
+    "other_category": "frequent categories",
+    "invalid": "the column's type",
+    "difference_out_of_range": "its reference is outside the range",
+}
 _CATEGORY_LIMIT = (
     f"A draft lists at most {MAX_CATEGORIES:,} categories, each in at least {MIN_COUNT} rows. If "
     "the others matter, merge them into broader ones."
@@ -78,6 +83,10 @@ class Finding:
     def is_violation(self) -> bool:
         """Whether the schema forbids these cells."""
         return self.kind in _VIOLATIONS
+
+    def without_values(self) -> Finding:
+        """Return a copy that quotes neither cells nor a schema, which may be drafted from them."""
+        return replace(self, examples=(), expected=_UNQUOTED.get(self.kind, "of the schema"))
 
     def describe(self, origin: str) -> str:
         """Return a sentence about this finding in the file or argument called ``origin``."""
@@ -180,7 +189,9 @@ def report_findings(findings: Iterable[Finding], origin: str, *, repaired: bool)
             error = DataError(text, key="data.schema", value=finding.column, code=code, hint=hint)
             errors.append(error)
         details = {"column": finding.column, "count": finding.count, "file": origin}
-        notices.append(Notice(f"{text} {outcome}".strip(), code=code, **details))
+        shareable = f"{finding.without_values().describe('a file')} {outcome}".strip()
+        shareable = shareable[0].upper() + shareable[1:]
+        notices.append(Notice(f"{text} {outcome}".strip(), code, shareable=shareable, **details))
     if errors:
         raise DataError.from_errors(errors)
     return notices

@@ -118,7 +118,7 @@ def describe_group_privacy(max_records: int) -> Notice:
         f"Epsilon holds for one record and does not cover a person, who has up to {max_records} "
         "here. Their epsilon can be that many times larger, with a much larger delta."
     )
-    return Notice(text, code="person_not_covered", max_records=max_records)
+    return Notice(text, code="person_not_covered", shareable=True, max_records=max_records)
 
 
 def describe_disclosure(count: int) -> Notice:

@@ -67,7 +67,9 @@ def describe_signal(
     text += " or a larger epsilon."
     if not shared:
         text += " Class prototypes with `privacy.secure_aggregation` need less noise."
-    return Notice(text, code="low_signal", snr=ratio, num_clients=clients, num_samples=samples)
+    return Notice(
+        text, code="low_signal", shareable=True, snr=ratio, num_clients=clients, num_samples=samples
+    )
 
 
 def expected_vote_accuracy(

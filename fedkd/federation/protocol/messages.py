@@ -15,7 +15,14 @@ import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from pydantic import TypeAdapter
 
-from fedkd.errors import DeployError, FedkdError, LedgerError, PolicyError, ReleaseError
+from fedkd.errors import (
+    DeployError,
+    FedkdError,
+    LedgerError,
+    PolicyError,
+    ReleaseError,
+    shareable_error,
+)
 from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.protocol.release import (
     PrivacyCost,
@@ -72,19 +79,24 @@ class Failure:
         error: The name of the exception class, such as ``"BudgetError"``.
         key: The error's key. Its ``value`` field is never sent.
         code: The error's code.
+        detail: A simulated client's full message, which is kept out of ``events.jsonl``.
     """
 
     reason: str
     error: str | None = None
     key: str | None = None
     code: str | None = None
+    detail: str | None = None
 
     @classmethod
     def from_error(cls, error: FedkdError) -> Failure:
-        """Describe an error whose message is safe to disclose."""
+        """Describe an error without any path, and with its message only if that is disclosed."""
         name = type(error).__name__
         first = error.flatten()[0]
-        return cls(f"{name}: {error}", name, first.key, first.code)
+        reason = shareable_error(error)
+        if isinstance(error, DISCLOSED_ERRORS):
+            reason = f"{name}: {error.without_paths()}"
+        return cls(reason, name, first.key, first.code)
 
 
 def refusal_content(failure: Failure) -> RecordDict:
@@ -99,7 +111,7 @@ def read_refusal(content: RecordDict) -> Failure | None:
         return None
     fields = {name: str(value) for name, value in content.config_records[REFUSAL].items()}
     reason = fields.get("reason", "no reason given")
-    return Failure(reason, fields.get("error"), fields.get("key"), fields.get("code"))
+    return Failure(reason, *map(fields.get, ("error", "key", "code", "detail")))
 
 
 def check_reply(content: RecordDict) -> None:

@@ -61,3 +61,9 @@ class TableLayout(GeneratorKind):
         """The column names and which are categorical, as in ``TableRows.schema``."""
         categorical = [column.name for column in self.schema.fields if not column.is_numeric]
         return {"columns": list(self.schema.names), "categorical": categorical}
+
+    @property
+    def file_warning(self) -> str:
+        """A sentence on the private values in a drafted schema, or "" for a declared one."""
+        text = "This file lists ranges, categories and words from private tables."
+        return text if self.schema.is_drafted else ""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal
 
@@ -19,6 +20,7 @@ from fedkd._utils.seeds import derive_seed
 from fedkd._utils.text import IGNORED, TOKEN
 from fedkd.config import PositiveInt
 from fedkd.data.types.text import TextPairs
+from fedkd.models.allocation import restore_module
 from fedkd.models.base import (
     LOWERCASE_KEY,
     Epochs,
@@ -30,7 +32,7 @@ from fedkd.models.base import (
 )
 from fedkd.models.bow.ngrams import FEATURES_VERSION, compare_pair, ngram_graph, share_ngrams
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
-from fedkd.models.bow.tfidf import SparseInputs, TfIdf
+from fedkd.models.bow.tfidf import MAX_FEATURES, SparseInputs, TfIdf
 from fedkd.models.determinism import fork_rng
 from fedkd.models.inputs import ModelInputs
 from fedkd.models.serialization import (
@@ -79,7 +81,9 @@ class BagOfWords(ShallowModel):
     patience: Patience = 3
     validation_fraction: ValidationFraction = 0.05
     l2_strength: L2Strength = 1.0
-    num_features: PositiveInt = Field(2**18, description="Number of hash buckets for word n-grams.")
+    num_features: PositiveInt = Field(
+        2**18, le=MAX_FEATURES, description="Number of hash buckets for word n-grams."
+    )
     hidden_size: Annotated[int, Field(ge=0)] = Field(
         0, description="Size of the hidden layer, or 0 for a linear model."
     )
@@ -129,8 +133,8 @@ class BagOfWords(ShallowModel):
             raise corrupt_model_error("version", folder, "it was trained on different features")
         buckets, idf = (tensors.pop(f"features.{name}").numpy() for name in ("buckets", "idf"))
         features = TfIdf.from_saved(folder, metadata.get_int("num_features"), buckets, idf)
-        module = BowNetwork(len(buckets), metadata.get_int("hidden_size"), num_classes).eval()
-        module.load_state_dict(tensors)
+        build = partial(BowNetwork, len(buckets), metadata.get_int("hidden_size"), num_classes)
+        module = restore_module(build, tensors)
         return BowClassifier(num_classes, features, module, bool(metadata.values.get("pairs")))
 
 

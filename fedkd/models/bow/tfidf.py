@@ -15,6 +15,7 @@ from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array, Int32Array
 from fedkd.models.bow.ngrams import as_documents, count_ngrams, word_buckets
 from fedkd.models.serialization import corrupt_model_error
 
+MAX_FEATURES = 2**26  # Selecting columns allocates four bytes per bucket, used or not.
 IDF_POWER = 1.5
 BIGRAM_WEIGHT = 0.5
 
@@ -69,6 +70,8 @@ class TfIdf:
         Raises:
             ModelError: If the shapes differ, or the buckets are empty, unsorted or out of range.
         """
+        if num_features > MAX_FEATURES:
+            raise corrupt_model_error("num_features", folder, f"it exceeds {MAX_FEATURES:,}")
         if buckets.ndim != 1 or idf.shape != buckets.shape:
             raise corrupt_model_error("weights", folder, "each bucket needs one IDF weight")
         is_sorted = (buckets[1:] > buckets[:-1]).all()  # np.diff could overflow

@@ -63,12 +63,13 @@ def measure_text_loss(
         hint = f" Only {limit} text tokens fit. Raise any `max_length`, or use another model."
     if unknown > (MAX_BOW_LOSS if is_bow else MAX_LOSS):
         hint += f" Try an encoder that knows this language, such as {MULTILINGUAL!r}."
-    text = (
-        f"{role} ({getattr(model, 'name', None) or kind}): {truncated:.0%} of texts "
-        f"truncated, {dropped:.0%} of tokens dropped, {unknown:.0%} unknown.{hint}"
+    loss = (
+        f"{truncated:.0%} of texts truncated, {dropped:.0%} of tokens dropped, "
+        f"{unknown:.0%} unknown.{hint}"
     )
+    text = f"{role} ({getattr(model, 'name', None) or kind}): {loss}"
     details = {"role": role, "truncated": truncated, "dropped": dropped, "unknown": unknown}
-    yield Notice(text, "text_loss" if hint else "", **details)
+    yield Notice(text, "text_loss" if hint else "", shareable=f"{role}: {loss}", **details)
 
 
 def _find_unknown_tokens(model: Any, texts: list[str]) -> tuple[list[list[bool]], int] | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -18,6 +19,7 @@ from fedkd._utils.seeds import derive_seed
 from fedkd.config import PositiveInt
 from fedkd.data.types.text import TextPairs
 from fedkd.errors import ModelError
+from fedkd.models.allocation import restore_module
 from fedkd.models.base import (
     Epochs,
     ExportSpec,
@@ -165,9 +167,9 @@ class EncoderModel(ShallowModel):
         num_classes = len(metadata.class_names)
         pairs = bool(metadata.values.get("pairs"))
         dim = encoder.embedding_dim * (4 if pairs else 1)
-        module = Head(dim, [metadata.get_int("hidden_size")], num_classes)
-        module.load_state_dict(read_weights(folder))
-        return EncoderClassifier(module.eval(), encoder, cache_dir, pairs)
+        build = partial(Head, dim, [metadata.get_int("hidden_size")], num_classes)
+        module = restore_module(build, read_weights(folder))
+        return EncoderClassifier(module, encoder, cache_dir, pairs)
 
 
 @dataclass(frozen=True)

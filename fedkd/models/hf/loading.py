@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Container, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Literal
@@ -15,10 +15,12 @@ import torch
 from pydantic import Field
 from safetensors import safe_open
 
+from fedkd._utils.files import read_json_or_none
 from fedkd._utils.imports import import_optional
 from fedkd._utils.runtime import default_device
 from fedkd.config import BaseConfig, PositiveInt
 from fedkd.errors import ModelError
+from fedkd.models.allocation import AllocationLimit
 from fedkd.models.base import Precision
 from fedkd.models.hf.hub import (
     CONFIG_FILES,
@@ -33,6 +35,8 @@ from fedkd.models.runtime import explain_out_of_memory
 
 NO_TOKEN_LIMIT = 2**30
 GGUF_SUFFIX = ".gguf"
+MAX_COUNTS = {"layers?": 10**4, "labels|classes": 10**6}  # by the end of a key in config.json
+MAX_VALUES_PER_WEIGHT = 16  # in a network, per saved one. Weights can be tied or packed.
 _UNWRAP = "Remove wrappers (Opacus, torch.compile, DDP) before `save_pretrained`."
 # An adapter does not save its model's configuration, so these sizes are read from its weights.
 _ADAPTER_SIZES = {
@@ -48,6 +52,7 @@ def import_transformers() -> Any:
 
 def load_tokenizer(folder: Path, name: str) -> Any:
     """Load a tokenizer. If it has no padding token, use its EOS or unknown token instead."""
+    check_config(folder, name)  # which names the tokenizer's class
     path = _path_kwargs(folder, TOKENIZER_FILES)
     with quiet_transformers(), wrap_load_errors(name, TOKENIZER_FILES[0]):
         tokenizer = import_transformers().AutoTokenizer.from_pretrained(**path)
@@ -58,6 +63,7 @@ def load_tokenizer(folder: Path, name: str) -> Any:
 
 def load_config(folder: Path, name: str, **values: Any) -> Any:
     """Load the configuration of a model or PEFT adapter, with ``values`` as overrides."""
+    check_config(folder, name)
     sizes: dict[str, Any] = {}
     for key, weight in _adapter_weights(folder, name).items():
         sizes |= {size: len(weight) for size, p in _ADAPTER_SIZES.items() if re.fullmatch(p, key)}
@@ -92,11 +98,12 @@ def load_model(
     Raises:
         ModelError: If a file is unreadable, or the weights do not match the configuration.
     """
+    limit: AbstractContextManager[object] = nullcontext()
     if not options.get("device_map"):
-        check_memory(folder, name, dtype)
+        limit = limit_memory(folder, name, dtype)
     # The library would only log missing weights, so all mismatches are taken from its report.
     options |= {"output_loading_info": True, "ignore_mismatched_sizes": True}
-    with quiet_transformers(), wrap_load_errors(name, SAFETENSORS_FILES[0]):
+    with quiet_transformers(), wrap_load_errors(name, SAFETENSORS_FILES[0]), limit:
         model, report = getattr(import_transformers(), auto_class).from_pretrained(
             **_path_kwargs(folder, WEIGHTS), config=config, dtype=dtype, **options
         )
@@ -188,12 +195,17 @@ class InferenceConfig(BaseConfig):
         return load_model(auto_class, folder, name, config, dtype, **options)
 
 
-def check_memory(folder: Path, name: str, dtype: torch.dtype = torch.float32) -> None:
-    """Raise :class:`ModelError` if the model's weights exceed the machine's total RAM."""
+def limit_memory(folder: Path, name: str, dtype: torch.dtype = torch.float32) -> AllocationLimit:
+    """Return a context that refuses to build a network much larger than the saved weights.
+
+    Raises:
+        ModelError: If the weights exceed the machine's total RAM.
+    """
     folder = find_dir_with(folder, WEIGHTS) or folder
     files = [folder] if folder.suffix == GGUF_SUFFIX else list(folder.glob("*.safetensors"))
     with wrap_load_errors(name, SAFETENSORS_FILES[0]):
-        needed = dtype.itemsize * sum(map(_count_weights, files))
+        num_weights = sum(map(_count_weights, files))
+    needed = dtype.itemsize * num_weights
     memory = psutil.virtual_memory().total
     if needed > memory:
         raise ModelError(
@@ -203,6 +215,21 @@ def check_memory(folder: Path, name: str, dtype: torch.dtype = torch.float32) ->
             value=name,
             code="insufficient_memory",
         )
+    return AllocationLimit(MAX_VALUES_PER_WEIGHT * num_weights)
+
+
+def check_config(folder: Path, name: str) -> None:
+    """Raise :class:`ModelError` for absurd counts, since Transformers builds a list of each."""
+    file = (find_dir_with(folder, CONFIG_FILES[:1]) or folder) / CONFIG_FILES[0]
+    tables = [read_json_or_none(file) if file.is_file() else None]
+    while tables:
+        table = tables.pop()
+        for key, value in table.items() if isinstance(table, dict) else ():
+            tables.append(value)
+            for ending, limit in MAX_COUNTS.items():
+                if isinstance(value, int) and value > limit and re.search(f"_({ending})$", key):
+                    reason = f"its {CONFIG_FILES[0]} sets {key[:50]} to more than {limit:,}"
+                    raise model_load_error(name, reason, code="unreadable_file")
 
 
 def _count_weights(file: Path) -> int:

@@ -272,7 +272,8 @@ def _load_network(folder: Path, name: str) -> Any:
     # Imported here because it takes seconds, and validating a scenario imports this module.
     build = import_module("sentence_transformers").SentenceTransformer
     stock = import_module("sentence_transformers.sentence_transformer.modules")
-    loading.check_memory(folder, name)
+    limit = loading.limit_memory(folder, name)
+    loading.check_config(folder, name)
     if (read_json_or_none(folder / "config.json") or {}).get("model_type") == MODEL2VEC:
         table = stock.StaticEmbedding.load(str(folder)).float()
         unknown = static_tokenizer(table.tokenizer.to_str()).unk_token_id
@@ -283,7 +284,8 @@ def _load_network(folder: Path, name: str) -> Any:
         loading.load_config(folder, name)
         loading.load_tokenizer(folder, name)
     options = {"dtype": torch.float32, "ignore_mismatched_sizes": True}
-    network = build(str(folder), device="cpu", local_files_only=True, model_kwargs=options)
+    with limit:
+        network = build(str(folder), device="cpu", local_files_only=True, model_kwargs=options)
     while isinstance(network[-1], stock.Normalize):  # callers apply their own normalization
         del network[-1]
     if kept := network.truncate_dim:  # as a layer, so that exported models include it

@@ -24,6 +24,7 @@ from fedkd._utils.seeds import derive_seed
 from fedkd.config import PositiveFloat, PositiveInt
 from fedkd.data.types.text import TextPairs
 from fedkd.errors import ModelError, ScenarioError
+from fedkd.models.allocation import AllocationLimit
 from fedkd.models.base import (
     BatchSize,
     Epochs,
@@ -420,7 +421,10 @@ class PooledNetwork(nn.Module):
         stock = import_module(_STOCK)
         paths = [str(folder / path) for path in HEAD_DIRS]
         self.backbone = load_model("AutoModel", folder, name, config, dtype, new_head=new)
-        with wrap_load_errors(name, "pooling or head"):
+        with (
+            wrap_load_errors(name, "pooling or head"),
+            AllocationLimit(self.backbone.num_parameters()),
+        ):
             pooling = stock.Pooling.load(paths[0])
             dim = pooling.get_embedding_dimension()
             layers = stock.LayerNorm(dim), stock.Dense(dim, config.num_labels, True, None)

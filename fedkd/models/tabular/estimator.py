@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import re
 import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -21,10 +20,12 @@ from sklearn.utils.validation import has_fit_parameter
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd.errors import ArgumentError, ModelError, closest
+from fedkd.models.allocation import limit_to
 from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
 from fedkd.models.determinism import single_thread
 from fedkd.models.inputs import VectorInputs
 from fedkd.models.serialization import read_metadata, read_weights, save_classifier
+from fedkd.models.tabular.estimator_file import read_estimator
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.models.tabular.regressors import REGRESSORS, fitted_values, make_regressor
 from fedkd.models.tabular.soft_labels import WeightedRows, fit_weighted_rows
@@ -50,7 +51,6 @@ MIN_SOFT_LABEL = 1e-4
 MAX_CLASSES_PER_SAMPLE = 16  # bounds the memory of the repeated rows
 STUDENT_MAX_ITER = 1000  # of logistic regression, whose default of 100 often does not converge
 _ARRAY_TYPES = (tuple, np.generic, np.ndarray)
-_TRUSTED_TYPES = re.compile(r"sklearn\.[\w.]+(Tree|TreePredictor|Distance64)")
 
 
 @cache  # once, instead of for every client and baseline
@@ -189,18 +189,18 @@ class SklearnModel(EstimatorModel):
     def load(
         cls, folder: Path, cache_dir: Path | None = None
     ) -> EstimatorClassifier | EstimatorStudent:
-        """Load a saved estimator, refusing any type that the supported ones do not contain."""
+        """Load a saved estimator, or raise :class:`ModelError` if predicting could crash."""
         metadata = read_metadata(folder)
-        skops = import_module("skops.io")  # slow import
-        trusted = filter(_TRUSTED_TYPES.fullmatch, skops.get_untrusted_types(file=folder / _FILE))
-        estimator = skops.load(folder / _FILE, trusted=list(trusted))
         encoder = TableEncoder.load(metadata.values)
         num_classes = len(metadata.class_names)
+        estimator = read_estimator(folder / _FILE, encoder.dim, num_classes)
         if "student" not in metadata.values:
             return EstimatorClassifier(num_classes, encoder, estimator)
-        student = EstimatorStudent(num_classes, encoder, cls(**metadata.values["student"]))
+        weights = read_weights(folder)
+        with limit_to(weights):
+            student = EstimatorStudent(num_classes, encoder, cls(**metadata.values["student"]))
         student.estimator = estimator
-        student.module.load_state_dict(read_weights(folder))
+        student.module.load_state_dict(weights)
         return student
 
 

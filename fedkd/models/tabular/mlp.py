@@ -6,6 +6,7 @@ import json
 import math
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal, Self
 
@@ -15,6 +16,7 @@ from pydantic import Field
 from fedkd._utils.arrays import Float32Array
 from fedkd._utils.seeds import derive_seed
 from fedkd.config import PositiveInt
+from fedkd.models.allocation import restore_module
 from fedkd.models.base import (
     SPEC_KEY,
     BatchSize,
@@ -98,9 +100,8 @@ class MLP(TrainableModel):
         metadata = read_metadata(folder)
         encoder = TableEncoder.load(metadata.values)
         sizes = metadata.values["hidden_sizes"]
-        head = Head(encoder.dim, sizes, len(metadata.class_names), layer_norm=False)
-        head.load_state_dict(read_weights(folder))
-        return MLPClassifier(head.eval(), encoder)
+        build = partial(Head, encoder.dim, sizes, len(metadata.class_names), layer_norm=False)
+        return MLPClassifier(restore_module(build, read_weights(folder)), encoder)
 
 
 @dataclass(frozen=True)

@@ -108,7 +108,7 @@ class PromptedTeacher(VerbalizedTeacher):
         if total < LOW_LABEL_MASS:
             text = f"The language model puts only {total:.1g} of its probability on the labels. "
             text += "Change `instruction`, `verbalizer`, `choices` or `chat`."
-            warnings.append(Notice(text, code="low_label_mass", mass=total))
+            warnings.append(Notice(text, code="low_label_mass", shareable=True, mass=total))
         return warnings
 
     def answers(self, class_names: Sequence[str]) -> list[str]:

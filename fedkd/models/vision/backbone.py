@@ -40,7 +40,7 @@ from fedkd.models.hf import hub, loading
 from fedkd.models.inputs import eval_batches
 from fedkd.models.pipeline import collect_rows, to_device
 from fedkd.models.runtime import use_hardware
-from fedkd.models.vision.classifier import ImageClassifier, load_pixels
+from fedkd.models.vision.classifier import MAX_IMAGE_SIZE, ImageClassifier, load_pixels
 
 EVAL_BATCH_SIZE = 16
 FROZEN_CUDA_BATCH_SIZE = 64
@@ -64,7 +64,9 @@ class BackboneModel(TrainableModel):
     model: Literal["backbone"] = "backbone"
     name: str = Field(description="Hub ID or directory of a Transformers or timm vision model.")
     fine_tune: bool = Field(False, description="Train all weights, starting from a linear probe.")
-    image_size: PositiveInt | None = Field(None, description="Input size, if not the model's own.")
+    image_size: PositiveInt | None = Field(
+        None, le=MAX_IMAGE_SIZE, description="Input size, if not the model's own."
+    )
     hidden_size: int = Field(0, ge=0, description="Hidden size of the head, or 0 if it is linear.")
     epochs: Epochs = Field(20, description="Maximum training epochs (default 4 if fine-tuning).")
     learning_rate: LearningRate = Field(0.003, description="Initial rate (1e-5 if fine-tuning).")
@@ -137,9 +139,13 @@ class BackboneModel(TrainableModel):
         config = cls(**{"name": str(folder.resolve() / "backbone")} | saved.values["settings"])
         if not config.fine_tune and _fingerprint(config.name) != saved.values["fingerprint"]:
             raise files.corrupt_model_error("backbone", folder, f"{config.name} has changed")
+        weights = files.read_weights(folder)
+        widths = (config.hidden_size, len(saved.class_names))
+        if not {len(weight) for weight in weights.values()} >= set(filter(None, widths)):
+            raise files.corrupt_model_error("weights", folder, "they do not match its settings")
         model = config.build(len(saved.class_names), seed=0, cache_dir=cache_dir)
         head = model.module if isinstance(model, FrozenClassifier) else model.module[1]
-        head.load_state_dict(files.read_weights(folder))
+        head.load_state_dict(weights)
         vars(head.out)["needs_probe"] = False
         return model
 

@@ -18,6 +18,7 @@ from fedkd.models.inputs import eval_batches
 from fedkd.models.pipeline import load_batches, to_device
 from fedkd.models.serialization import CARD
 
+MAX_IMAGE_SIZE = 4096  # pixels per side, so that a saved model cannot demand any amount of memory
 MAX_DECODED_BYTES = 2**29
 DECODING_BATCH_SIZE = 32
 

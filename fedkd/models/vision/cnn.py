@@ -16,10 +16,11 @@ from fedkd._utils.runtime import default_device
 from fedkd._utils.seeds import derive_seed
 from fedkd.config import PositiveInt
 from fedkd.models import serialization as files
+from fedkd.models.allocation import limit_to
 from fedkd.models.base import Epochs, LearningRate, StepConfig, TrainableModel
 from fedkd.models.determinism import fork_rng
 from fedkd.models.shallow import DenseNetwork
-from fedkd.models.vision.classifier import ImageClassifier
+from fedkd.models.vision.classifier import MAX_IMAGE_SIZE, ImageClassifier
 
 MIN_FIXED_STEPS = 300
 
@@ -38,7 +39,9 @@ class CNN(TrainableModel):
         (16, 32), description="Output channels of each convolution, or [] for an MLP on pixels."
     )
     hidden_size: PositiveInt = Field(64, description="Size of the fully connected layer.")
-    image_size: PositiveInt = Field(64, description="Maximum input height and width in pixels.")
+    image_size: PositiveInt = Field(
+        64, le=MAX_IMAGE_SIZE, description="Maximum input height and width in pixels."
+    )
 
     @property
     def feature_dim(self) -> int:
@@ -83,8 +86,13 @@ class CNN(TrainableModel):
         """Load a saved CNN."""
         saved = files.read_metadata(folder)
         config = cls(channels=saved.values["channels"], hidden_size=saved.get_int("hidden_size"))
-        model = config._build(len(saved.class_names), saved.values["shape"], Normalize(0, 1))
-        model.module.load_state_dict(files.read_weights(folder))
+        shape = saved.values["shape"]
+        if len(shape) != 3 or not all(0 < side <= MAX_IMAGE_SIZE for side in shape):
+            raise files.corrupt_model_error("shape", folder, "its image size is out of range")
+        weights = files.read_weights(folder)
+        with limit_to(weights):
+            model = config._build(len(saved.class_names), shape, Normalize(0, 1))
+        model.module.load_state_dict(weights)
         return model
 
 

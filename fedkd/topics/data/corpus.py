@@ -203,7 +203,7 @@ def build_corpus(
     warnings = [*documents.warnings, *_drop_warnings(documents, indices, min_words)]
     if unused := len(words.difference(*(tokens[index] for index in indices))):
         message = f"{unused} vocabulary words never occur."
-        warnings.append(Notice(message, code="unused_words", count=unused))
+        warnings.append(Notice(message, code="unused_words", shareable=True, count=unused))
     return TopicCorpus(
         texts=tuple(" ".join(tokens[index]) for index in indices),
         labels=None if documents.labels is None else documents.labels[indices],

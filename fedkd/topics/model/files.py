@@ -13,6 +13,7 @@ import torch
 from fedkd._utils.files import read_json, write_text
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY
 from fedkd.errors import ModelError
+from fedkd.models.allocation import restore_module
 from fedkd.models.serialization import (
     METADATA_FILE,
     ONNX_USAGE,
@@ -65,8 +66,9 @@ def save_topic_model(
         metadata |= {"encoder": name, "architecture": asdict(model.config)}
         weights = model.state_dict()
         num_topics = model.config.num_topics
-        public_name = Path(name).name if Path(name).is_absolute() else name  # Never publish paths.
-        about = f"Texts are embedded with the encoder `{public_name}`."
+        about = f"Texts are embedded with the encoder `{name}`."
+        if Path(name).exists():  # Never publish paths.
+            about = "Texts are embedded with a local encoder."
         if model.config.inputs == "bow":
             about = "ProdLDA on word counts."
         if isinstance(encoder, TextEncoder):
@@ -92,8 +94,9 @@ def load_topic_model(folder: Path) -> tuple[TopicModel, tuple[str, ...]]:
         words = tuple((folder / VOCABULARY_FILE).read_text(encoding="utf-8").splitlines())
         if metadata["kind"] != KIND:
             raise ValueError(f"unexpected model type {metadata['kind']!r}")
-        model = _read_lda(folder) if metadata.get("model") == "lda" else _build_network(metadata)
-    except (OSError, ValueError, KeyError, TypeError) as error:
+        is_lda = metadata.get("model") == "lda"
+        model = _read_lda(folder) if is_lda else _read_network(folder, metadata)
+    except (OSError, ValueError, LookupError, TypeError, RuntimeError, ArithmeticError) as error:
         raise ModelError(
             f"Cannot load a topic model from $value ({error}).", key="folder", value=str(folder)
         ) from error
@@ -104,11 +107,7 @@ def load_topic_model(folder: Path) -> tuple[TopicModel, tuple[str, ...]]:
             code="vocabulary_mismatch",
             hint="Save the model again.",
         )
-    if isinstance(model, LDA):
-        return model, words
-    model.load_state_dict(read_weights(folder))
-    model.restrict_vocabulary(model.support.clone())
-    return model.eval(), words
+    return model, words
 
 
 def load_topic_network(folder: Path) -> tuple[TopicNetwork, tuple[str, ...]]:
@@ -118,10 +117,13 @@ def load_topic_network(folder: Path) -> tuple[TopicNetwork, tuple[str, ...]]:
     return model, words
 
 
-def _build_network(metadata: dict[str, Any]) -> TopicNetwork:
+def _read_network(folder: Path, metadata: dict[str, Any]) -> TopicNetwork:
     config = metadata["architecture"]
     config["hidden_sizes"] = tuple(config["hidden_sizes"])
-    return build_network(TopicArchitecture(**config), 0)
+    architecture = TopicArchitecture(**config)
+    network = restore_module(lambda: build_network(architecture, 0), read_weights(folder))
+    network.restrict_vocabulary(network.support.clone())
+    return network
 
 
 def _read_lda(folder: Path) -> LDA:

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-import tomllib
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import tomli_w
 
+from fedkd.app.report.export.private_values import find_private_values
 from fedkd.app.report.metrics import MetricStats
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import SeedResult
 from fedkd.app.report.sections.client_evaluation import federated_headline
 from fedkd.app.report.summary import AGREEMENT_CAVEAT, Summary
+from fedkd.app.scenario.sharing import PathMask
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import LedgerError
 from fedkd.federation.privacy.description import (
@@ -33,7 +33,9 @@ HUB_PREFIX = "hub:"
 HUB_METRIC_TYPES = {"Accuracy": "accuracy", "Macro-F1": "f1"}  # Hugging Face Hub metric IDs.
 PRIVACY_KEY = "differential_privacy"  # In the card's front matter.
 DISCLOSED_KEY = "disclosed_samples"  # Likewise: the number of training samples treated as public.
+PRIVATE_VALUES_KEY = "private_values"  # Likewise: the kinds of them in the student's other files.
 _MAX_NAMED_CLIENTS = 30
+_SIMULATION_CAVEAT = "ε does not cover a simulation's test metrics and sample counts on this card."
 
 
 def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
@@ -43,9 +45,8 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
         for row in summary.methods
     }
     for index, result in enumerate(results):
-        if not result.folder.scenario.is_file():
-            continue
-        scenario = tomllib.loads(result.folder.scenario.read_text(encoding="utf-8"))
+        mask = PathMask()
+        scenario = mask.read(result.folder.scenario)
         students = dict(_students(result, scenario))
         if not students:
             continue
@@ -58,7 +59,8 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
             released = {}
             totals = None
             worst_epsilon = None
-        sources = source_names(scenario)
+        local = mask.placeholders.values()
+        sources = [name for name in source_names(scenario) if name not in local]
         render = partial(render_template, "model_card.md.jinja", result=result, index=index)
         for key, tables in students.items():
             metrics = by_method.get(key, {})
@@ -71,9 +73,12 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
                 caveats.append(describe_collusion(worst_epsilon))
             if result.num_disclosed:
                 caveats.append(describe_disclosure(result.num_disclosed))
+            if is_private and not result.folder.deployment.is_file():
+                caveats.append(_SIMULATION_CAVEAT)
+            private_values = find_private_values(result, result.folder.student(key))
             values: dict[str, dict[str, Any]] = {
                 "Data": {"sources": sources, "server": scenario.get("server")},
-                "Training": {"method": key, "settings": tomli_w.dumps(_strip_directories(tables))},
+                "Training": {"method": key, "settings": tomli_w.dumps(tables)},
                 "Evaluation": {"lead": lead, "metrics": metrics, "caveat": AGREEMENT_CAVEAT},
                 "Privacy": {
                     "totals": totals,
@@ -81,12 +86,14 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
                     "unprotected": UNPROTECTED,
                     "caveats": caveats,
                 },
+                "Private values": {"found": private_values.values()},
             }
             sections = {name: render(section=name, **values[name]).strip() for name in values}
             metadata = card_metadata(result, sources, metrics, index)
             # None removes a guarantee that the ledger no longer supports.
             metadata[PRIVACY_KEY] = privacy_metadata(totals) if totals else None
             metadata[DISCLOSED_KEY] = result.num_disclosed or None
+            metadata[PRIVATE_VALUES_KEY] = list(private_values) or None
             update_readme(result.folder.student(key), sections, metadata)
 
 
@@ -123,14 +130,14 @@ def privacy_metadata(totals: Sequence[ClientTotals]) -> dict[str, Any]:
 
 
 def source_names(scenario: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return the names of a scenario's data sources, with local directories removed."""
+    """Return the names of a scenario's data sources."""
     data = scenario["data"]
     transfer = data.get("transfer") or {}
     server = scenario.get("server") or {}
     listed: list[str | None] = []
     for source in (data.get("source"), transfer.get("source"), server.get("source")):
         listed += source if isinstance(source, list) else [source]
-    return tuple(dict.fromkeys(_strip_directories(str(source)) for source in listed if source))
+    return tuple(dict.fromkeys(str(source) for source in listed if source))
 
 
 def card_metadata(
@@ -171,15 +178,3 @@ def _students(result: SeedResult, scenario: dict[str, Any]) -> Iterator[tuple[st
     for key, method in zip(keys, scenario.get("method", ()), strict=False):
         if (result.folder.student(key) / README_FILE).is_file():
             yield key, {"method": [method], **model}
-
-
-def _strip_directories(value: Any) -> Any:
-    """Recursively reduce local paths to file names, since model cards may be published."""
-    if isinstance(value, Mapping):
-        return {key: _strip_directories(item) for key, item in value.items()}
-    if isinstance(value, list):
-        return [_strip_directories(item) for item in value]
-    is_path = isinstance(value, str) and (
-        value.startswith(("/", "./", "../", "~")) or "\\" in value
-    )
-    return Path(value).name if is_path else value

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 
 import numpy as np
 
@@ -14,8 +14,10 @@ from fedkd.app.report.charts.html import BarChart, LegendEntry, Segment
 from fedkd.app.report.formatting import shorten
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import SeedResult
+from fedkd.data.schema.common_values import hide_rare_values
 from fedkd.errors import ReleaseError
 from fedkd.generators import ColumnSummary, Generator, TableGenerator, load_generator
+from fedkd.generators.columns import OTHER
 from fedkd.transport.ground_cost import LabelSpace
 
 MAX_CLASSES = 30  # in the chart of the class balance
@@ -48,6 +50,8 @@ def data_summary_section(result: SeedResult, labels: LabelSpace | None) -> str:
     if not (totals and generator.has_classifier):
         return ""
     columns = generator.summarize() if isinstance(generator, TableGenerator) else []
+    common = folder.read_manifest().common_values
+    columns = [_hide_rare_categories(column, common) for column in columns]
     prior = generator.class_counts / generator.class_counts.sum()
     colors = zip(class_colors(labels), labels.names, strict=True)
     legend = [LegendEntry(*pair) for pair in colors] if len(prior) <= MAX_COLORS else []
@@ -63,6 +67,15 @@ def data_summary_section(result: SeedResult, labels: LabelSpace | None) -> str:
         histograms=[draw_histogram(column, prior, legend) for column in columns[:MAX_HISTOGRAMS]],
         columns=[_describe_column(column, prior) for column in columns],
     )
+
+
+def _hide_rare_categories(
+    column: ColumnSummary, common: Mapping[str, Sequence[str]]
+) -> ColumnSummary:
+    if column.is_ordered:
+        return column
+    shown = [OTHER, *common.get(column.name, ())]
+    return replace(column, cells=hide_rare_values(column.cells, shown))
 
 
 def draw_class_balance(generator: Generator, labels: LabelSpace) -> BarChart:

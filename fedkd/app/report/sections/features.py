@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -11,10 +12,13 @@ from fedkd.app.report.charts.html import BarChart, Segment
 from fedkd.app.report.formatting import MINUS
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import SeedResult
+from fedkd.data.schema.common_values import hide_rare_values
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.errors import FedkdError
+from fedkd.models.base import ClassifierWrapper
+from fedkd.models.tabular.estimator import EstimatorStudent
 from fedkd.models.tabular.inspection import column_importance
 
 MAX_COLUMNS = 200  # Wider tables are usually pixels or embeddings, and would take too long.
@@ -39,7 +43,8 @@ def features_section(result: SeedResult, method: str) -> str:
         return ""
     transfer = result.folder.public_inputs("transfer")
     assert isinstance(transfer, TableRows)
-    num_original = len(transfer) - result.folder.read_manifest().num_augmented
+    manifest = result.folder.read_manifest()
+    num_original = len(transfer) - manifest.num_augmented
     rows = transfer.select(np.random.default_rng(0).permutation(num_original)[:MAX_ROWS])
     importance = column_importance(student.output_probabilities, rows)
     caption = (
@@ -51,11 +56,21 @@ def features_section(result: SeedResult, method: str) -> str:
     if len(importance) > MAX_BARS:
         caption += f" Showing {MAX_BARS} of {len(importance)} columns."
     bars = [(name, (Segment(value),), f"{100 * value:.1f}") for name, value in importance.items()]
+    _rename_rare_features(student, manifest.common_values)
     return render_template(
         "sections/features.html",
         importance=BarChart(tuple(bars[:MAX_BARS]), caption),
         **_describe_estimator(student),
     )
+
+
+def _rename_rare_features(student: TrainedClassifier, common: Mapping[str, Sequence[str]]) -> None:
+    """Hide rare categories and words in an estimator's encoder. It then cannot read rows."""
+    model = student.model.inner if isinstance(student.model, ClassifierWrapper) else student.model
+    if isinstance(model, EstimatorStudent):
+        for by_column in (model.encoder.categories, model.encoder.words):
+            for name, values in by_column.items():
+                by_column[name] = hide_rare_values(values, common.get(name, ()))
 
 
 def _describe_estimator(student: TrainedClassifier) -> dict[str, Any]:

@@ -8,6 +8,7 @@ from statistics import fmean
 from fedkd._utils.files import read_jsonl
 from fedkd.app.report.formatting import format_bytes
 from fedkd.app.report.results import SeedResult, mean_bytes_sent, seed_guarantee
+from fedkd.errors import Notice
 from fedkd.federation.privacy.description import describe_collusion, describe_disclosure
 from fedkd.federation.privacy.guarantee import max_unmasked_epsilon, weakest_guarantee
 from fedkd.federation.privacy.ledger import LEDGER_FILE
@@ -40,6 +41,22 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
         *(f"Chosen: {text}." for text in results[0].choices if text.startswith("privacy.")),
         *describe_audit(results),
     )
+
+
+def describe_scope(results: Sequence[SeedResult]) -> Notice | None:
+    """Say that a simulation's report is computed from the raw data. None for a deployment."""
+    if not results or results[0].folder.deployment.is_file():
+        return None
+    sources = "Its scores, baselines, counts and warnings come from the raw data, without noise."
+    if not any(seed_guarantee(result.folder).unit for result in results):
+        text = f"This simulation has no privacy guarantee. {sources}"
+        return Notice(text, code="simulation_without_dp")
+    text = (
+        f"ε does not cover this report of a simulation. {sources} ε covers only what the clients "
+        "sent, and not the names of classes, columns and clients, a drafted schema, or choices "
+        "made by comparing runs."
+    )
+    return Notice(text, code="report_outside_epsilon")
 
 
 def describe_disclosed(results: Sequence[SeedResult]) -> tuple[str, ...]:

@@ -46,14 +46,16 @@ def drop_unknown_classes(federation: Federation, label_sets: Mapping[str, LabelS
             count = len(client.train) - len(known)
             if count:
                 text = f"Dropped {count} samples of {client.name} that are outside its label set."
-                notes.append(Notice(text, code="outside_label_set", count=count))
+                notes.append(Notice(text, code="outside_label_set", shareable=True, count=count))
     if label_sets and federation.clients[0].train:
         text = "Centralized and weight-averaging baselines use the original, fine-grained labels."
-        notes.append(Notice(text, code="baselines_use_fine_labels"))
+        notes.append(Notice(text, code="baselines_use_fine_labels", shareable=True))
     if len(label_sets) == len(clients):
         codes = list(zip(*(label_set.groups for label_set in label_sets.values()), strict=True))
         lost = [names[i] for i, c in enumerate(codes) if codes.count(c) > 1 or max(c) < 0]
         if lost:
             text = f"No client's label set distinguishes the classes {', '.join(lost)}."
-            notes.append(Notice(text, code="indistinguishable_classes", classes=lost))
+            notes.append(
+                Notice(text, code="indistinguishable_classes", shareable=True, classes=lost)
+            )
     return replace(federation, clients=tuple(clients), warnings=(*federation.warnings, *notes))

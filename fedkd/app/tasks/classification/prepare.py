@@ -220,7 +220,8 @@ def _load_federation(scenario: Scenario, seed: int) -> Federation:
 def _name_client(name: str, note: str) -> Notice:
     """Prefix a warning with a client's name, keeping any code and details."""
     if isinstance(note, Notice):
-        return Notice(f"{name}: {note}", code=note.code, **note.details)
+        shareable = f"{name}: {note.shareable}"
+        return Notice(f"{name}: {note}", code=note.code, shareable=shareable, **note.details)
     return Notice(f"{name}: {note}")
 
 

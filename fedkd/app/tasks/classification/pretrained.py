@@ -66,7 +66,7 @@ def _check_reported_sizes(
                 f"{name} has {size:,} samples, but its statistics are planned and clipped for "
                 f"{assumed:,}. Set `teacher.num_train_samples = {size}` for this client."
             )
-            yield Notice(text, code="wrong_reported_size", client=name)
+            yield Notice(text, code="wrong_reported_size", shareable=True, client=name)
 
 
 def _check_test_leakage(
@@ -84,4 +84,4 @@ def _check_test_leakage(
             f"{format_truncated(names)} were trained on that data, their scores are too high, "
             "and comparisons with them are wrong. In that case, provide a separate test split."
         )
-        yield Notice(text, code="teacher_may_know_test_set", clients=names)
+        yield Notice(text, code="teacher_may_know_test_set", shareable=True, clients=names)

@@ -30,14 +30,14 @@ def schema_warnings(scenario: Scenario) -> list[Notice]:
     file = scenario.data.schema_
     if file and scenario.plan.privacy.uses_dp and DataSchema.read(file).is_drafted:
         remedy = "Take its values from public knowledge, then delete its `origin` property."
-        notes = [Notice(f"{DRAFTED_SCHEMA} {remedy}", code="drafted_schema")]
+        notes = [Notice(f"{DRAFTED_SCHEMA} {remedy}", code="drafted_schema", shareable=True)]
         if scenario.labels.bins:
             text = (
                 "`fedkd init` also derives `labels.bins` and `labels.values` from private files, "
                 "and ε does not cover them. Choose the edges from public knowledge, and delete "
                 "`labels.values` to use the bins' midpoints."
             )
-            notes.append(Notice(text, code="drafted_bins"))
+            notes.append(Notice(text, code="drafted_bins", shareable=True))
         return notes
     return []
 
@@ -59,7 +59,7 @@ def draft_missing_domains(federation: Federation, scenario: Scenario) -> Federat
         f"The ranges and categories of {format_truncated(undeclared)} were drafted from the "
         "private data. A deployment or DP needs them in `data.schema`."
     )
-    notices = [Notice(text, code="drafted_ranges", columns=undeclared)]
+    notices = [Notice(text, code="drafted_ranges", shareable=True, columns=undeclared)]
     notices += _describe_decisions(given, schema)
     findings = rows.apply(schema.select(undeclared))[1]
     left_out = [finding for finding in findings if finding.kind == "other_category"]
@@ -78,7 +78,7 @@ def _describe_decisions(given: DataSchema, drafted: DataSchema) -> Iterator[Noti
         else:
             continue
         text = f"The column {column.name!r} is read as {reading}. To change that, declare it in a "
-        yield Notice(f"{text}schema.", code="inferred_type", column=column.name)
+        yield Notice(f"{text}schema.", code="inferred_type", shareable=True, column=column.name)
 
 
 def check_columns(federation: Federation, scenario: Scenario) -> Iterator[Notice]:
@@ -94,7 +94,7 @@ def check_columns(federation: Federation, scenario: Scenario) -> Iterator[Notice
                 f"only the first {MAX_CATEGORIES:,}. List the most frequent ones first, or merge "
                 "them into broader ones."
             )
-            yield Notice(text, code="too_many_categories", column=column.name)
+            yield Notice(text, code="too_many_categories", shareable=True, column=column.name)
     rows = _training_rows(federation)
     if rows is None:
         return
@@ -107,7 +107,9 @@ def check_columns(federation: Federation, scenario: Scenario) -> Iterator[Notice
             f"their difference. If it matters, declare {name!r} with `relativeTo` in "
             "`data.schema`, as `fedkd init` does."
         )
-        yield Notice(text, code="nearly_equal_columns", column=name, reference=reference)
+        yield Notice(
+            text, code="nearly_equal_columns", shareable=True, column=name, reference=reference
+        )
     # With public rows nothing is drafted, and models only get indicators of a few integers.
     for name in rows.numeric if schema.origin == "inferred" else ():
         if are_codes(name, arrays[name]) and not integer_codes(arrays[name]):
@@ -115,7 +117,7 @@ def check_columns(federation: Federation, scenario: Scenario) -> Iterator[Notice
                 f"The column {name!r} is read as a quantity. If its numbers are codes, list them "
                 "as its `enum` in `data.schema`, as `fedkd init` does."
             )
-            yield Notice(text, code="codes_as_numbers", column=name)
+            yield Notice(text, code="codes_as_numbers", shareable=True, column=name)
 
 
 def _check_identifiers(schema: DataSchema, arrays: Mapping[str, AnyArray]) -> Iterator[Notice]:
@@ -132,7 +134,7 @@ def _check_identifiers(schema: DataSchema, arrays: Mapping[str, AnyArray]) -> It
             f"These inputs look like IDs, from which a model learns nothing general: "
             f"{format_truncated(names)}. List the other columns in `data.input_columns`."
         )
-        yield Notice(text, code="identifier_columns", columns=names)
+        yield Notice(text, code="identifier_columns", shareable=True, columns=names)
 
 
 def _training_rows(federation: Federation) -> TableRows | None:

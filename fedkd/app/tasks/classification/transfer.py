@@ -92,7 +92,12 @@ def _omit_test_inputs(data: _Data, test: Inputs) -> _Data:
     if not kept:
         hint = "None would remain. Set `data.test_size = 0`, or turn off secure aggregation."
         raise ScenarioError(message, key="privacy.secure_aggregation", value=True, hint=hint)
-    notice = Notice(message.replace("$key", "secure aggregation"), "transfer_overlap", count=count)
+    notice = Notice(
+        message.replace("$key", "secure aggregation"),
+        "transfer_overlap",
+        shareable=True,
+        count=count,
+    )
     return replace(data, transfer=data.transfer.select(kept), warnings=(*data.warnings, notice))
 
 
@@ -112,4 +117,4 @@ def _check_domain(scenario: Scenario, transfer: Inputs, test: Inputs) -> Iterato
             f"The transfer set is off-domain: a classifier tells it from the test texts with AUC "
             f"{auc:.2f}. This matters if the student trails the teacher ensemble. {advice}."
         )
-        yield Notice(text, code="off_domain_transfer_set", auc=auc)
+        yield Notice(text, code="off_domain_transfer_set", shareable=True, auc=auc)

@@ -25,11 +25,12 @@ def advise(topics: TopicsConfig, documents: Mapping[str, Sequence[str]]) -> Iter
                 "With document queries, the student learns mostly from the public documents and "
                 "little from private ones. Set `topics.queries = 'words'` to learn from those.",
                 code="document_queries",
+                shareable=True,
             )
         return
     if len(documents) == 1:
         text = "With one client, the student only imitates its teacher, and is no more accurate."
-        yield Notice(text, code="single_teacher")
+        yield Notice(text, code="single_teacher", shareable=True)
     # A document with a single distinct word says nothing about which words go together.
     small = [
         client
@@ -39,7 +40,7 @@ def advise(topics: TopicsConfig, documents: Mapping[str, Sequence[str]]) -> Iter
     reason = f"fewer than {MIN_DOCUMENTS} documents with two distinct words, too few for topics"
     if small and len(small) == len(documents):
         text = f"Every client has {reason}. The student cannot beat the word-count control."
-        yield Notice(text, code="no_topic_teachers")
+        yield Notice(text, code="no_topic_teachers", shareable=True)
     elif small:
         text = f"These clients have {reason}, and only add word counts: {format_truncated(small)}."
-        yield Notice(text, code="small_topic_clients", clients=small)
+        yield Notice(text, code="small_topic_clients", shareable=True, clients=small)

@@ -200,7 +200,7 @@ class TopicClientSetup(ClientSetup[TopicScenario]):
         self.config.write(folder)
         if self.config.queries_words and len(private) < MIN_DOCUMENTS:
             text = f"With fewer than {MIN_DOCUMENTS} documents, this client only adds word counts."
-            return (Notice(text, code="small_topic_clients"),)
+            return (Notice(text, code="small_topic_clients", shareable=True),)
         return ()
 
 

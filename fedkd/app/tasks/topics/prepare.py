@@ -138,6 +138,7 @@ def split_corpus(scenario: TopicScenario, corpus: TopicCorpus, seed: int) -> Cor
     warning = Notice(
         f"Dropped {duplicates} duplicate(s) of test documents.",
         code="test_duplicates",
+        shareable=True,
         count=duplicates,
     )
     return CorpusSplit(public, test, np.setdiff1d(train, public), (warning,) if duplicates else ())
@@ -210,7 +211,9 @@ def build_topic_federation(scenario: TopicScenario, corpus: TopicCorpus, seed: i
         clients = clients.model_copy(update={"names": names})
         if count := len(split.public):
             message = f"{count} documents from the clients' files are treated as public."
-            warnings.append(Notice(message, code="public_from_client_files", count=count))
+            warnings.append(
+                Notice(message, code="public_from_client_files", shareable=True, count=count)
+            )
     private = dataset.select(split.private)
     test = dataset.select(split.test)
     shards = partition(private, test, clients, seed)
@@ -343,7 +346,7 @@ def check_encoders(topics: TopicsConfig, federation: Federation) -> Federation:
     notices = [notice for name in names for notice in check_encoder(name, texts)]
     if not names and topics.encoder != TopicsConfig().encoder:
         text = "No model uses `topics.encoder`. Set `inputs` to 'combined' or 'zero-shot' for that."
-        notices.append(Notice(text, code="unused_encoder"))
+        notices.append(Notice(text, code="unused_encoder", shareable=True))
     return federation.with_coverage(notices)
 
 
@@ -370,7 +373,7 @@ def baseline_warnings(topics: TopicsConfig) -> tuple[str, ...]:
         return ()
     names = ", ".join(topics.baselines)
     message = f"Baselines ({names}) need pooled private data and are skipped in a deployment."
-    return (Notice(message, code="baselines_skipped"),)
+    return (Notice(message, code="baselines_skipped", shareable=True),)
 
 
 def resolve_teachers(topics: TopicsConfig, federation: Federation) -> list[TopicModelSettings]:
