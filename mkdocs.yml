@@ -57,6 +57,7 @@ nav:
       - Calibration and decision rules: calibration.md
       - Inspecting a student: inspection.md
       - Using students without fedkd: serving.md
+      - Sharing results: sharing.md
   - Protecting privacy:
       - Differential privacy: privacy.md
       - Class prototypes: prototypes.md

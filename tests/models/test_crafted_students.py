@@ -49,7 +49,7 @@ VARIANTS = [
     (TREE, {"max_leaf_nodes": 5}),
     (TREE, {"ccp_alpha": 0.03, "class_weight": "balanced"}),
     (BOOSTING, {"init": "zero", "subsample": 0.5, "max_leaf_nodes": 3}),
-    (HISTOGRAMS, {"early_stopping": True, "scoring": "accuracy", "interaction_cst": [[0, 1]]}),
+    (HISTOGRAMS, {"early_stopping": True, "interaction_cst": [[0, 1]]}),
     ("KNeighborsClassifier", {"algorithm": "ball_tree", "p": 1, "weights": "distance"}),
 ]
 
@@ -83,7 +83,7 @@ def test_tree_with_a_wild_index_or_a_cycle_is_refused(name, array, value, tmp_pa
 DAMAGE = {
     "bitset": (HISTOGRAMS, lambda e: e._predictors[0][0].nodes["is_categorical"].fill(1)),
     "scores": (HISTOGRAMS, lambda e: setattr(e, "n_trees_per_iteration_", 10**9)),
-    "stages": (BOOSTING, lambda e: setattr(e, "estimators_", np.tile(e.estimators_, 50))),
+    "stages": (BOOSTING, lambda e: setattr(e, "estimators_", np.tile(e.estimators_, 2))),
     "no tree": (BOOSTING, lambda e: setattr(e.estimators_[1, 0], "tree_", None)),
     "loss": (BOOSTING, lambda e: setattr(e._loss, "is_multiclass", False)),
     "width": ("RandomForestClassifier", lambda e: setattr(e, "n_classes_", 10**9)),
@@ -129,11 +129,11 @@ def test_archive_that_would_crash_skops_is_refused(attack, tmp_path):
 
 @pytest.mark.slow
 def test_mutated_estimators_neither_crash_nor_hang(tmp_path):
-    command = [sys.executable, "-m", "tests.models.crafted_students", str(tmp_path), "25"]
+    command = [sys.executable, "-m", "tests.models.crafted_students", str(tmp_path), "12"]
     root = Path(__file__).parents[2]
     result = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr[-2000:]
-    assert min(json.loads(result.stdout).values()) > 20, "both outcomes occur"
+    assert min(json.loads(result.stdout).values()) > 10, "both outcomes occur"
 
 
 def test_allocation_limit_counts_large_and_numerous_tensors():

@@ -28,7 +28,21 @@ from tests.report.html_page import Page
 
 CANARY = "quill"
 # As listed in docs/sharing.md.
-SHAREABLE = ["report.html", "comparison.html", "summary.json", "result.json", "sweep.json", "audit.json", "metrics.*", "README.md", "plan.json", "environment.json", "events.jsonl", "wire.jsonl", "ledger.jsonl"]
+SHAREABLE = [
+    "report.html",
+    "comparison.html",
+    "summary.json",
+    "result.json",
+    "sweep.json",
+    "audit.json",
+    "metrics.*",
+    "README.md",
+    "plan.json",
+    "environment.json",
+    "events.jsonl",
+    "wire.jsonl",
+    "ledger.jsonl",
+]
 BRIEF = {
     "data.transfer.max_samples": 300,
     "run.baselines": False,

@@ -7,7 +7,8 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from fedkd._utils.arrays import AnyArray
-from fedkd.data.schema.model import WORD_PATTERN, DataSchema
+from fedkd.data.schema.cells import WORD_PATTERN
+from fedkd.data.schema.model import DataSchema
 
 MIN_PEOPLE_TO_NAME = 20
 

@@ -42,8 +42,8 @@ _ALLOWED_TYPES = {
     "ObjectNode": r"sklearn\.(_loss\.(loss|link)\.\w+|[\w.]+\.(\w+Classifier|DecisionTreeRegressor"
     r"|LogisticRegression|GaussianNB|LabelEncoder|_BinMapper|TreePredictor))",
 }
-# Random generators and scorers only matter for training, and search trees can be rebuilt.
-_UNUSED_TYPES = re.compile(r"numpy\.random\..+|sklearn\.[\w.]+\.(KDTree|BallTree|_\w*Scorer)")
+# Random generators only matter for training, and search trees can be rebuilt.
+_UNUSED_TYPES = re.compile(r"numpy\.random\..+|sklearn\.[\w.]+\.(KDTree|BallTree)")
 _NONE = {"__loader__": "JsonNode", "__module__": "builtins", "__class__": "str", "content": "null"}
 
 
