@@ -136,6 +136,7 @@ CASES = {
     },
     "banking77/minilm": Case("Texts", MINILM, partial(_benchmark_dataset, "banking77")),
     "clinc150/minilm": Case("Texts", MINILM, partial(_benchmark_dataset, "clinc150")),
+    "banking77/bow": Case("Texts", BOW, partial(_benchmark_dataset, "banking77")),
     "ag_news/bow": Case("Texts", BOW, partial(_benchmark_dataset, "ag_news")),
     "amazon/bow": Case("Texts", BOW, partial(_benchmark_dataset, "amazon_domains")),
 }

@@ -33,6 +33,7 @@ from fedkd.generators.base import (
     check_integer,
     signal_fraction,
 )
+from fedkd.generators.denoising import denoise_exponential
 from fedkd.generators.perturbation import Perturbation, SampleWeights
 from fedkd.generators.texts import draw_texts, naive_bayes_logits
 from fedkd.models.bow.ngrams import PREFIX_LENGTH, list_ngrams, prefix
@@ -187,7 +188,8 @@ class HashedTextKind(GeneratorKind):
         colliding = np.bincount(buckets, pooled)[buckets] - pooled
         observed = total["counts"][:, 1 + buckets] / _unit(SKETCH_SHARE)
         noise = stddev / _unit(SKETCH_SHARE)
-        weights = _denoise(observed - np.outer(shares, colliding), noise, PRIOR_SCALE * even)
+        own = observed - np.outer(shares, colliding)
+        weights = denoise_exponential(own, noise, PRIOR_SCALE * even)
         parameters["signal"] = np.array(signal_fraction(observed, sizes, noise))
         parameters["hashes"][: len(hashes)] = hashes
         parameters["weights"][:, : len(hashes)] = weights + SMOOTHING * even
@@ -298,15 +300,3 @@ def _unit_rows(rows: scipy.sparse.csr_array, num_buckets: int) -> scipy.sparse.c
     norms = np.sqrt(folded.power(2).sum(axis=1))  # Words that collide have been summed.
     folded.data /= np.repeat(norms, np.diff(folded.indptr))
     return folded
-
-
-def _denoise(observed: Float64Array, stddev: float, prior_means: Float64Array) -> Float64Array:
-    """Return the posterior means of values with an exponential prior and Gaussian noise.
-
-    The posterior is a normal distribution that is truncated at zero. All arrays have one shape.
-    """
-    if stddev < 1e-9:
-        return observed.clip(0)
-    centers = (observed / stddev - stddev / prior_means).clip(-1e4)
-    mills_ratios = math.sqrt(2 / math.pi) / scipy.special.erfcx(-centers / math.sqrt(2))
-    return np.asarray(stddev * (centers + mills_ratios).clip(0))

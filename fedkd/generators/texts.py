@@ -31,7 +31,7 @@ from fedkd.generators.base import (
     log_prior,
     signal_fraction,
 )
-from fedkd.generators.histograms import project_counts
+from fedkd.generators.denoising import denoise_word_counts
 from fedkd.generators.perturbation import Perturbation, SampleWeights
 from fedkd.generators.selection import rank_texts
 
@@ -222,7 +222,7 @@ class TextKind(GeneratorKind):
         counts = total["counts"] / self.unit
         sizes = counts[:, 0].clip(0)
         words = counts[:, 1:]
-        frequencies = project_counts(words.T, words.sum(axis=0).clip(0)).T
+        frequencies = denoise_word_counts(words, sizes, stddev / self.unit)
         # A rare word has the noise of only the few clients that released it.
         is_common = words.sum(axis=0) >= np.median(words.sum(axis=0))
         return {

@@ -200,6 +200,14 @@ class Method(BaseConfig):
         """
         return cross_entropy(logits, take_rows(targets.probs, indices))
 
+    @property
+    def smooth_part(self) -> Method | None:
+        """If :meth:`loss` has kinks, a method whose smooth loss has about the same minimum.
+
+        L-BFGS crawls along kinks, so on a fixed schedule it first minimizes that loss.
+        """
+        return None
+
     def limitations(
         self, *, num_classes: int, num_teachers: int, has_hidden_layer: bool
     ) -> tuple[Notice, ...]:

@@ -158,6 +158,13 @@ class KNOT(Method, TunableMixin):
         return KD(temperature=candidate.temperature, weights=self.weights, display_name=self.key)
 
     @property
+    def smooth_part(self) -> Method | None:
+        """Standard distillation, which has the same minimum as the `mixture` objective."""
+        if self.objective != "mixture":
+            return None
+        return KD(temperature=self.temperature or 1.0, weights=self.weights, display_name=self.key)
+
+    @property
     def _default_key(self) -> str:
         """Default result name: ``knot/<objective>/<weights>`` and any transport options."""
         extras = (

@@ -36,6 +36,7 @@ from fedkd.models.determinism import fork_rng, single_thread
 from fedkd.models.head import output_layer
 from fedkd.models.inputs import ModelInputs, Subset
 from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
+from fedkd.models.shallow import ShallowModel
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training.calibration import (
     apply_calibration,
@@ -509,14 +510,8 @@ def fit_student(
     train, val = setup.samples.split(predictions) if subset is None else (subset, subset[:0])
     data = setup.transfer_inputs(student, train)
     labeled_loss = setup.labeled_loss(result)
-
-    def loss(logits: Tensor, indices: Tensor) -> Tensor:
-        value = method.loss(logits, targets, indices)
-        if not isinstance(value, Tensor) or value.numel() != 1:
-            message = "`loss` of $key $value must return a scalar tensor."
-            hint = "Average over the batch with `.mean()`."
-            raise ScenarioError(message, key="method", value=method.key, hint=hint)
-        return value
+    loss = _checked_loss(method, targets)
+    settings = setup.settings
 
     def fit_stage(
         trained: Classifier,
@@ -536,13 +531,18 @@ def fit_student(
             trained,
             data,
             train_loss,
-            setup.settings,
+            settings,
             seed=setup.seed,
             progress=title,
             retry=setup.init_from is None,
             val_loss_fn=val_loss_fn,
         )
 
+    smooth = method.smooth_part
+    if smooth and isinstance(settings, ShallowModel) and settings.uses_lbfgs and settings.max_steps:
+        settings = settings.model_copy(update={"max_steps": math.ceil(settings.max_steps / 2)})
+        smooth_targets = checked_targets(smooth, predictions, space).to(device)
+        fit_stage(student, _checked_loss(smooth, smooth_targets), title)
     if not isinstance(method, FeatureMethod):
         return result, fit_stage(student, loss, title)
     with fork_rng(derive_seed(setup.seed, "", 0, "beside")):
@@ -552,3 +552,17 @@ def fit_student(
         return result, fit_stage(wrapper, wrapper.with_auxiliary(loss), title)
     fit_stage(wrapper, wrapper.auxiliary_loss, f"{title}, hints", None)
     return result, fit_stage(student, loss, title)
+
+
+def _checked_loss(method: Method, targets: Targets) -> LossFunction:
+    """Return a method's loss on its targets, which raises ``ScenarioError`` unless it is scalar."""
+
+    def loss(logits: Tensor, indices: Tensor) -> Tensor:
+        value = method.loss(logits, targets, indices)
+        if not isinstance(value, Tensor) or value.numel() != 1:
+            message = "`loss` of $key $value must return a scalar tensor."
+            hint = "Average over the batch with `.mean()`."
+            raise ScenarioError(message, key="method", value=method.key, hint=hint)
+        return value
+
+    return loss

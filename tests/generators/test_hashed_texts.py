@@ -13,7 +13,8 @@ from fedkd.app.audit.attacks.statistics import statistic_scores
 from fedkd.errors import ArgumentError, ReleaseError
 from fedkd.generators import SENSITIVITY, HashedTextKind, load_generator
 from fedkd.generators.clipping import clipping_weights
-from fedkd.generators.hashed_texts import NUM_HASHES, _denoise, hash_ngrams, pseudo_words
+from fedkd.generators.denoising import denoise_exponential
+from fedkd.generators.hashed_texts import NUM_HASHES, hash_ngrams, pseudo_words
 from fedkd.models.bow.ngrams import count_ngrams
 from tests.errors import codes, raises
 from tests.generators.assertions import assert_sensitivity, assert_valid
@@ -63,7 +64,7 @@ def test_denoising_is_the_posterior_mean():
     grid = np.linspace(0, 60, 600_001)
     for observed, prior_mean in [(-3.0, 1.0), (2.0, 0.1), (20.0, 5.0)]:
         posterior = scipy.stats.norm.pdf(observed, grid, 2) * np.exp(-grid / prior_mean)
-        denoised = _denoise(np.array(observed), 2.0, np.array(prior_mean))
+        denoised = denoise_exponential(np.array(observed), 2.0, np.array(prior_mean))
         assert denoised == pytest.approx(np.average(grid, weights=posterior), rel=1e-3)
 
 

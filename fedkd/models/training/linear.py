@@ -31,11 +31,13 @@ from fedkd.models.training.checkpoints import copy_weights
 HISTORY_SIZE = 5
 ITERATIONS_PER_EPOCH = 4  # between checks for convergence and early stopping
 TOLERANCE = 0.001  # converged if an epoch adds less than this fraction to the total decrease
+TOLERANCE_CHANGE = 1e-15  # PyTorch also compares it with the squared norm of the first gradient
 PATIENCE = 2  # epochs
 SCALING = 1.1
 MAX_SCALINGS = 7  # at most doubles the logits, since a validation set can be tiny
 SINGLE_CLASS_ODDS = 1000
 MAX_LINE_SEARCH_EVALUATIONS = 10
+FIRST_LOGIT_CHANGE = 1.0  # the largest one, at the first trial of the first line search
 MAX_PARAMETERS = 2**24  # L-BFGS keeps about 20 copies of the weights
 MAX_CHUNK_LOGITS = 2**18  # the logits of a chunk, and the loss's temporaries, stay in the CPU cache
 
@@ -197,28 +199,50 @@ class _Solver:
         # The change of the weights on standardized features. The last row is that of the bias.
         self._update = torch.zeros(len(self._mean) + 1, layer.out_features)
         self._optimizer = _LBFGS(
-            [self._update], history_size=HISTORY_SIZE, line_search_fn="strong_wolfe"
+            [self._update],
+            history_size=HISTORY_SIZE,
+            line_search_fn="strong_wolfe",
+            tolerance_grad=0,  # Absolute tolerances do not suit a million sparse features.
+            tolerance_change=TOLERANCE_CHANGE,
         )
         self._last = self._update.clone(), *self._evaluate()
         self.objective = self._last[1]
 
     def run(self, num_iterations: int) -> None:
         """Continue for ``num_iterations``, or until the line search makes no progress."""
-        limits = {
-            "max_iter": num_iterations,
-            "max_eval": num_iterations + MAX_LINE_SEARCH_EVALUATIONS,
-        }
-        self._optimizer.param_groups[0].update(limits)
-        self._optimizer.step(self._closure)  # type: ignore[no-untyped-call]
+        if not self._optimizer.state:
+            self._iterate(1, self._first_learning_rate())
+            num_iterations -= 1
+        if num_iterations:
+            self._iterate(num_iterations, 1.0)
         self.objective = self._closure()
         change = self._update[:-1]
         if self._basis is not None:
             change = _multiply(self._basis, change)
         self._weight.copy_(torch.add(self._initial_weight, change, alpha=1 / self._scale))
-        self._bias.copy_(self._initial_bias + self._bias_change())
+        self._bias.copy_(self._initial_bias + self._bias_change(self._update))
 
-    def _bias_change(self) -> Tensor:
-        return BIAS_FEATURE * self._update[-1] - self._mean @ self._update[:-1] / self._scale
+    def _iterate(self, num_iterations: int, learning_rate: float) -> None:
+        max_eval = num_iterations + MAX_LINE_SEARCH_EVALUATIONS
+        group = self._optimizer.param_groups[0]
+        group.update(max_iter=num_iterations, max_eval=max_eval, lr=learning_rate)
+        self._optimizer.step(self._closure)  # type: ignore[no-untyped-call]
+
+    def _first_learning_rate(self) -> float:
+        """Return the learning rate at which the first step changes the logits noticeably.
+
+        PyTorch's first step has an L1 norm of at most 1. With many features and a good warm start,
+        that changes the objective by less than its rounding error, and the line search gives up.
+        """
+        gradient = self._last[2]
+        shift = self._bias_change(gradient)
+        changes = (_multiply(matrix, gradient[:-1]) for matrix, _ in self._matrices)
+        largest = max(float((change / self._scale + shift).abs().max()) for change in changes)
+        norm = float(gradient.abs().sum())
+        return FIRST_LOGIT_CHANGE * max(1.0, norm) / largest if largest else 1.0
+
+    def _bias_change(self, update: Tensor) -> Tensor:
+        return BIAS_FEATURE * update[-1] - self._mean @ update[:-1] / self._scale
 
     def _closure(self) -> float:
         # Each `step` starts with the point at which the previous one has ended.
@@ -230,7 +254,7 @@ class _Solver:
     def _evaluate(self) -> tuple[float, Tensor]:
         """Return the objective at the current update, and its gradient."""
         update = self._update
-        shift = self._bias_change()
+        shift = self._bias_change(update)
         gradient = self._penalty * update
         objective = float(gradient.flatten() @ update.flatten()) / 2
         weight_gradient = gradient[:-1]
