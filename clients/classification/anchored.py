@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass, replace
+from pathlib import Path
 
 import numpy as np
 
@@ -23,7 +24,7 @@ from fedkd.models import Classifier, TrainableModel, parse_model, parse_teacher
 from fedkd.models.base import EstimatorModel
 from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import single_thread
-from fedkd.pipeline.local_data import finite_logits
+from fedkd.pipeline.local_data import LocalData, finite_logits
 from fedkd.pipeline.settings import query_range
 
 from ..anchoring import VALIDATION_FILE, RoundState
@@ -47,7 +48,11 @@ class AnchoredClient:
     def receive_student(self, fields: Fields) -> Metrics:
         """Store a chunk of the round's student, and validate the student after the last one."""
         state = self.state
-        return receive_student(state.client, fields, state.folder, self._model, self._validate)
+        first = replace(state, index=1).folder / STUDENT_DIR
+        template = first if state.index > 1 and first.is_dir() else None
+        return receive_student(
+            state.client, fields, state.folder, self._model, self._validate, template=template
+        )
 
     def train(self, fields: Fields) -> Metrics:
         """Train the round's teacher and keep its predictions.
@@ -142,13 +147,29 @@ class AnchoredClient:
     def _validate(self) -> dict[str, object]:
         """Save the sums now, so that a request for them runs no model."""
         state = self.state
-        client = state.client
-        if state.index > 1:
-            _ = replace(state, index=1).student_hash  # Blends need student 0.
-        current, first = map(self._load_student, (state.index, 1))
-        sums = client.anchored_data().validate(current, first, self._model)
-        write_arrays(state.folder / VALIDATION_FILE, asdict(sums))
+        data = state.client.anchored_data()
+        current = data.predict(self._load_student(state.index), self._model)
+        if state.index == 1:
+            write_array(self._first_logits_file, current)
+        first = current if state.index == 1 else self._first_logits(data)
+        write_arrays(state.folder / VALIDATION_FILE, asdict(data.validate_logits(current, first)))
         return {}
+
+    @property
+    def _first_logits_file(self) -> Path:
+        """The file of student 0's logits, named after the data and the policy that they need."""
+        client = self.state.client
+        name = f"logits-{client.data_hash[:16]}-{client.min_document_frequency}.npy"
+        return replace(self.state, index=1).folder / name
+
+    def _first_logits(self, data: LocalData) -> Float64Array:
+        """Return student 0's logits for the private samples, shape (num_samples, num_classes)."""
+        _ = replace(self.state, index=1).student_hash  # Blends need student 0.
+        file = self._first_logits_file
+        if not file.is_file():
+            write_array(file, data.predict(self._load_student(1), self._model))
+        logits: Float64Array = np.load(file, allow_pickle=False)
+        return logits
 
     @single_thread()
     def _teach(self, total_samples: int) -> Float64Array:

@@ -57,6 +57,8 @@ def receive_student(
     folder: Path,
     model: TrainableModel,
     evaluate: Callable[[], Mapping[str, object]],
+    *,
+    template: Path | None = None,
 ) -> Metrics:
     """Store a chunk of the only student that ``folder`` accepts; see :func:`store_student_chunk`.
 
@@ -66,6 +68,7 @@ def receive_student(
         folder: The directory that receives the student and its ``student.json``.
         model: The student's settings in the approved job.
         evaluate: Called once the student is complete. Its result is stored with the student's hash.
+        template: An earlier student of the same job, whose architecture need not be built again.
     """
     sha256 = str(fields["sha256"])
     size = int(fields["size"])
@@ -83,7 +86,7 @@ def receive_student(
         _write_chunk(file, chunk, stop - len(chunk), size)
         if stop == size:
             try:
-                _build_student(client, model, file, fields)
+                _build_student(client, model, file, fields, template)
                 write_json(metrics_file, {"sha256": sha256, **evaluate()})
             finally:  # Delete last, because only the final chunk is resent after a crash.
                 file.unlink()
@@ -125,7 +128,9 @@ def _write_chunk(file: Path, chunk: bytes, start: int, size: int) -> None:
         part.write(chunk)
 
 
-def _build_student(client: Client, model: TrainableModel, file: Path, fields: Fields) -> None:
+def _build_student(
+    client: Client, model: TrainableModel, file: Path, fields: Fields, template: Path | None
+) -> None:
     """Build the student from the local settings, and save it with the weights beside ``file``."""
     data = file.read_bytes()
     if hashlib.sha256(data).hexdigest() != fields["sha256"]:
@@ -133,10 +138,13 @@ def _build_student(client: Client, model: TrainableModel, file: Path, fields: Fi
     staging = file.with_name(f".{STUDENT_DIR}.new")
     try:
         with single_thread():
-            _build_untrained(client, model).save(staging, client.config.class_names)
+            if template is None:
+                _build_untrained(client, model).save(staging, client.config.class_names)
+                InputSpec.of(client.public_inputs("transfer")).save(staging)
+            else:
+                shutil.copytree(template, staging, dirs_exist_ok=True)
             check_architecture(staging, fields["structure"])
             load_untrusted_weights(staging, data, model.vocab_weight_names, client.cache_dir)
-        InputSpec.of(client.public_inputs("transfer")).save(staging)
         shutil.rmtree(file.with_name(STUDENT_DIR), ignore_errors=True)
         staging.rename(file.with_name(STUDENT_DIR))
     finally:

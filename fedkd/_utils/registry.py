@@ -14,6 +14,7 @@ import traceback
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cache
 from importlib import metadata
 from pathlib import Path
 from pkgutil import resolve_name
@@ -40,6 +41,7 @@ class Plugin:
 
 
 _plugins: dict[Path, Plugin] = {}
+_import_class = cache(resolve_name)  # A client looks up several classes for every request.
 
 
 @dataclass(frozen=True)
@@ -67,7 +69,7 @@ class Registry(Generic[T]):
             ScenarioError: If the entry point with this name cannot be loaded.
         """
         if name in self.builtin_paths:
-            builtin: type[T] = resolve_name(self.builtin_paths[name])
+            builtin: type[T] = _import_class(self.builtin_paths[name])
             return builtin
         return self._plugin_classes().get(name) or self._load_entry_point(name)
 
@@ -149,7 +151,7 @@ class Registry(Generic[T]):
 
     def built_in(self) -> dict[str, type[T]]:
         """Return the built-in classes, sorted by name."""
-        return {name: resolve_name(path) for name, path in sorted(self.builtin_paths.items())}
+        return {name: _import_class(path) for name, path in sorted(self.builtin_paths.items())}
 
     def _plugin_classes(self) -> dict[str, type[T]]:
         in_memory = current_session().classes.items()

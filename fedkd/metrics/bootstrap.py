@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -56,27 +57,22 @@ class BayesianBootstrap:
         Returns:
             Values of shape (num_resamples,) by metric name.
         """
-        indices = np.arange(len(self.y_true))
         y_true = self.y_true
         predicted = probs.argmax(axis=1)
-        likelihood = probs[indices, y_true].astype(np.float64)
         correct = (predicted == y_true).astype(np.float64)
-        total = self._sums(np.zeros_like(y_true))[0]
         true_weight = self._sums(y_true)
         pred_weight = self._sums(predicted)
         occurs = (true_weight + pred_weight).any(axis=1)
         f1 = 2 * self._sums(y_true, correct)[occurs] / (true_weight + pred_weight)[occurs]
         confidence = probs.max(axis=1).astype(np.float64)
         bins = np.searchsorted(np.linspace(0, 1, NUM_BINS + 1)[1:-1], confidence, side="left")
-        means = {
-            "accuracy": correct,
-            "nll": -np.log(np.maximum(likelihood, PROB_FLOOR)),
-            "w1": np.einsum("nc,cn->n", probs, self.cost[:, y_true]),
+        replicates = {
+            "accuracy": self._means(correct),
+            "nll": self.replicate_nll(probs),
+            "w1": self._means(np.einsum("nc,cn->n", probs, self.cost[:, y_true])),
+            "macro_f1": f1.mean(axis=0),
+            "ece": np.abs(self._sums(bins, correct - confidence)).sum(axis=0) / self._totals,
         }
-        one_group = np.zeros_like(y_true)
-        replicates = {name: self._sums(one_group, v)[0] / total for name, v in means.items()}
-        replicates["macro_f1"] = f1.mean(axis=0)
-        replicates["ece"] = np.abs(self._sums(bins, correct - confidence)).sum(axis=0) / total
         if self.coordinates is not None:
             errors = np.linalg.norm(probs @ self.coordinates - self.coordinates[y_true], axis=1)
             present = true_weight.any(axis=1)
@@ -87,18 +83,32 @@ class BayesianBootstrap:
             replicates |= self.replicate_regression(residuals)
         return replicates | replicate_risk_scores(probs, y_true, self.weights, self.positive)
 
+    def replicate_nll(self, probs: FloatArray) -> Float64Array:
+        """Compute only the NLL of :meth:`replicate`, shape (num_resamples,)."""
+        likelihood = probs[np.arange(len(self.y_true)), self.y_true].astype(np.float64)
+        return self._means(-np.log(np.maximum(likelihood, PROB_FLOOR)))
+
     def replicate_regression(self, residuals: Float64Array) -> dict[str, Float64Array]:
         """Compute the MAE and RMSE once per resample, each of shape (num_resamples,).
 
         Args:
             residuals: Predicted minus true values, shape (num_samples,).
         """
-        one_group = np.zeros_like(self.y_true)
-        total = self._sums(one_group)[0]
         return {
-            "mae": self._sums(one_group, np.abs(residuals))[0] / total,
-            "rmse": np.sqrt(self._sums(one_group, np.square(residuals))[0] / total),
+            "mae": self._means(np.abs(residuals)),
+            "rmse": np.sqrt(self._means(np.square(residuals))),
         }
+
+    @cached_property
+    def _totals(self) -> Float64Array:
+        """The total weight of each resample, shape (num_resamples,)."""
+        totals: Float64Array = self._sums(np.zeros_like(self.y_true))[0]
+        return totals
+
+    def _means(self, values: Float64Array) -> Float64Array:
+        """Return the weighted means of one value per sample, shape (num_resamples,)."""
+        means: Float64Array = self._sums(np.zeros_like(self.y_true), values)[0] / self._totals
+        return means
 
     def _sums(self, group: Int64Array, values: Float64Array | None = None) -> Float64Array:
         """Return the weighted sum of ``values`` per group, shape (num_groups, num_resamples)."""
@@ -159,10 +169,11 @@ def compute_bootstrap_errors(
         For each model, the half-widths for its metrics (``BOOTSTRAP_ERROR``) and for their paired
         differences from the baseline (``PAIRED_BOOTSTRAP_ERROR``).
     """
-    baseline = bootstrap.replicate(predictions[get_baseline_method(methods)])
+    baseline_name = get_baseline_method(methods)
+    baseline = bootstrap.replicate(predictions[baseline_name])
     errors = {}
     for name, probs in predictions.items():
-        replicates = bootstrap.replicate(probs)
+        replicates = baseline if name == baseline_name else bootstrap.replicate(probs)
         errors[name] = {
             BOOTSTRAP_ERROR: _unpaired_errors(
                 replicates, bootstrap.num_groups or len(bootstrap.y_true)
@@ -193,15 +204,13 @@ def gain_over_constant(probs: FloatArray, bootstrap: BayesianBootstrap) -> tuple
         True
     """
     target = bootstrap.target
-    constant: Replicates
     if target is not None and bootstrap.coordinates is not None:
-        metric = "rmse"
-        constant = bootstrap.replicate_regression(target.mean() - target)
+        constant = bootstrap.replicate_regression(target.mean() - target)["rmse"]
+        gains = constant - bootstrap.replicate(probs)["rmse"]
     else:
-        metric = "nll"
         frequencies = np.bincount(bootstrap.y_true, minlength=probs.shape[1]) / len(probs)
-        constant = bootstrap.replicate(np.broadcast_to(frequencies, probs.shape))
-    gains = constant[metric] - bootstrap.replicate(probs)[metric]
+        constant = bootstrap.replicate_nll(np.broadcast_to(frequencies, probs.shape))
+        gains = constant - bootstrap.replicate_nll(probs)
     return float(gains.mean()), _half_width(gains)
 
 

@@ -100,7 +100,7 @@ def take_rows(values: Tensor, indices: Tensor, device: torch.device | None = Non
         indices: Row indices on the CPU, shape (batch_size,).
         device: Device of the result. The default is that of ``values``.
     """
-    rows = values[indices.to(values.device, non_blocking=values.is_cuda)]
+    rows = values.index_select(0, indices.to(values.device, non_blocking=values.is_cuda))
     return rows if device is None else rows.to(device, non_blocking=device.type == "cuda")
 
 

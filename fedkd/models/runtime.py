@@ -22,7 +22,7 @@ from fedkd._utils.runtime import (
     current_runtime,
 )
 from fedkd.errors import FedkdError, ModelError
-from fedkd.models.base import Classifier, ClassifierWrapper
+from fedkd.models.base import Classifier
 
 MIN_PARALLEL_PARAMETERS = 1_000_000  # smaller models gain too little to pay for synchronization
 
@@ -106,7 +106,8 @@ def autocast(classifier: Classifier) -> AbstractContextManager[object]:
 
 def unwrap(classifier: Classifier) -> Classifier:
     """Return the classifier inside any wrappers."""
-    while isinstance(classifier, ClassifierWrapper):
+    # This runs in every step, and `isinstance` is slow with a protocol like `ClassifierWrapper`.
+    while hasattr(classifier, "inner"):
         classifier = classifier.inner
     return classifier
 
@@ -118,4 +119,5 @@ def classifier_option(classifier: Classifier, name: str) -> Any:
 
 def module_device(module: torch.nn.Module) -> torch.device:
     """Return the device of a module's parameters, or the CPU if it has none."""
-    return next(module.parameters(), torch.empty(0)).device
+    first = next(module.parameters(), None)
+    return torch.device("cpu") if first is None else first.device

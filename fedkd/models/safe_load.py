@@ -71,7 +71,7 @@ def pack_weights(folder: Path) -> bytes:
     prefixes = _weight_prefixes(folder)
     if len(prefixes) == 1:
         return (folder / WEIGHTS_FILE).read_bytes()
-    return safetensors.torch.save(_read_all_weights(folder))
+    return safetensors.torch.save(_flatten(_read_weights_by_prefix(folder)))
 
 
 def weights_hash(folder: Path) -> str:
@@ -93,9 +93,9 @@ def load_untrusted_weights(
     Raises:
         ReleaseError: If the data are not valid weights for this classifier.
     """
-    weights = read_untrusted_weights(data, _read_all_weights(folder), vocab_weight_names)
-    for prefix in _weight_prefixes(folder):  # No path comes from the peer.
-        names = read_weights(folder / prefix)
+    local = _read_weights_by_prefix(folder)
+    weights = read_untrusted_weights(data, _flatten(local), vocab_weight_names)
+    for prefix, names in local.items():  # No path comes from the peer.
         write_weights(folder / prefix, {name: weights[prefix + name] for name in names})
     try:
         classifier.load_classifier(folder, cache_dir)
@@ -111,11 +111,13 @@ def _weight_prefixes(folder: Path) -> list[str]:
     return ["", *(f"{name}/" for name in HEAD_DIRS if (folder / name / WEIGHTS_FILE).is_file())]
 
 
-def _read_all_weights(folder: Path) -> dict[str, Tensor]:
+def _read_weights_by_prefix(folder: Path) -> dict[str, dict[str, Tensor]]:
+    return {prefix: read_weights(folder / prefix) for prefix in _weight_prefixes(folder)}
+
+
+def _flatten(weights: Mapping[str, Mapping[str, Tensor]]) -> dict[str, Tensor]:
     return {
-        prefix + name: tensor
-        for prefix in _weight_prefixes(folder)
-        for name, tensor in read_weights(folder / prefix).items()
+        prefix + name: tensor for prefix, part in weights.items() for name, tensor in part.items()
     }
 
 

@@ -63,6 +63,10 @@ class LocalData:
         return self._common_features(model)[train]
 
     @single_thread()
+    def predict(self, student: Classifier, model: TrainableModel) -> Float64Array:
+        """Return the logits of a student with these settings, shape (num_samples, num_classes)."""
+        return finite_logits(student, self._common_features(model))
+
     def validate(
         self, current: Classifier, first: Classifier, model: TrainableModel
     ) -> ValidationSums:
@@ -73,9 +77,12 @@ class LocalData:
             first: Student 0.
             model: The settings of both.
         """
+        return self.validate_logits(self.predict(current, model), self.predict(first, model))
+
+    def validate_logits(self, current: Float64Array, first: Float64Array) -> ValidationSums:
+        """Like :meth:`validate`, for what :meth:`predict` returns for the two students."""
         train, held_out = self.split
-        inputs = self._common_features(model)
-        logits = np.stack([finite_logits(student, inputs) for student in (current, first)])
+        logits = np.stack([current, first])
         people = self._people(train)
         return ValidationSums(
             count=np.array([float(len(held_out))]),

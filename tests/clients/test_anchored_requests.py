@@ -15,7 +15,7 @@ from safetensors.numpy import load_file, save_file
 
 from clients.client import load_client
 from clients.simulation.app import app
-from fedkd._utils.files import hash_file, read_jsonl, write_rows
+from fedkd._utils.files import hash_file, read_jsonl, read_rows, write_rows
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.experiment.prepare import prepare_run
 from fedkd.data.types.storage import fingerprint
@@ -160,16 +160,34 @@ def test_teacher_answers_only_the_queries_of_its_round(server, monkeypatch):
         assert_refused(server.ask("query.anchored", 1, **fields), ReleaseError, key=key)
 
 
-def test_corrupt_students_are_refused_and_do_not_use_up_the_round(server):
+@pytest.mark.parametrize("index", [1, 2])  # Later rounds reuse the architecture of the first.
+def test_corrupt_students_are_refused_and_do_not_use_up_the_round(server, index):
+    if index > 1:
+        server.start(1)
     student = server.student()
     garbage = base64.b64encode(bytes((student / WEIGHTS_FILE).stat().st_size)).decode()
-    assert_refused(server.send(student, 1, block=garbage), ReleaseError, key="sha256")
-    assert_refused(server.send(server.student(7, hidden_size=8), 1), ReleaseError, key="structure")
+    assert_refused(server.send(student, index, block=garbage), ReleaseError, key="sha256")
+    wider = server.student(7, hidden_size=8)
+    assert_refused(server.send(wider, index), ReleaseError, key="structure")
     weights = load_file(student / WEIGHTS_FILE)
     poisoned = {name: w * np.nan if w.dtype.kind == "f" else w for name, w in weights.items()}
     save_file(poisoned, student / WEIGHTS_FILE)
-    assert_refused(server.send(student, 1), ReleaseError)
+    assert_refused(server.send(student, index), ReleaseError)
+    server.start(index)
+
+
+def test_validation_does_not_reuse_predictions_for_private_data_that_has_changed(server):
+    def second_validation() -> np.ndarray:
+        reply = server.validate(2, server.start(2), first)
+        return reply[ARRAYS]["losses"].numpy()
+
+    first = server.start(1)
+    file = server.client.folder / "private.jsonl"
+    write_rows(file, {name: values[::-1] for name, values in read_rows(file).items()})
+    after_edit = second_validation()
+    shutil.rmtree(server.client.folder / "anchored")
     server.start(1)
+    np.testing.assert_array_equal(after_edit, second_validation())
 
 
 @pytest.mark.filterwarnings("ignore:invalid value:RuntimeWarning")

@@ -6,13 +6,14 @@ import json
 import tomllib
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, get_args
 
 import tomli_w
 
 from fedkd._utils.files import write_text
+from fedkd._utils.registry import loaded_plugins
 from fedkd._utils.toml_files import validate_file
 from fedkd.config import client_key_path
 from fedkd.data.config import ReaderConfig
@@ -50,12 +51,18 @@ def read_policy(folder: Path) -> PrivacyPolicy | None:
     if not file.is_file():
         return None
     try:
-        text = file.read_text(encoding="utf-8")
-        return parse_policy(_upgrade_client_gaussian(tomllib.loads(text)), text)
+        definitions = (*MECHANISMS.builtin_paths, *loaded_plugins())
+        return _parse_file(file.read_text(encoding="utf-8"), definitions)
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         raise PolicyError(
             f"{POLICY_FILE} is not valid TOML: {error}.", code="invalid_toml"
         ) from error
+
+
+@lru_cache(maxsize=256)
+def _parse_file(text: str, _definitions: tuple[str, ...]) -> PrivacyPolicy:
+    """Parse a policy again only if its text changes, or what defines the names in it."""
+    return parse_policy(_upgrade_client_gaussian(tomllib.loads(text)), text)
 
 
 def _upgrade_client_gaussian(values: dict[str, Any]) -> dict[str, Any]:

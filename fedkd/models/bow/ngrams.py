@@ -14,6 +14,7 @@ import regex
 import scipy
 
 from fedkd._utils.arrays import Float32Array, Int32Array, Int64Array
+from fedkd._utils.cache.memory import SizedCache
 from fedkd._utils.imports import import_optional
 from fedkd._utils.text import TOKEN, tokenize
 from fedkd.data.types.text import TextPairs
@@ -22,6 +23,7 @@ FEATURES_VERSION = 2  # saved models are only valid with the n-grams they were t
 PREFIX_LENGTH = 4  # a language-independent stem, shared by "declined" and "declining"
 CACHE_SIZE = 4
 MAX_CACHED_TEXTS = 100_000
+MAX_CACHED_NGRAMS = 2**23  # 64 MiB per cache
 MAX_SHARED_TEXTS = 10_000
 
 
@@ -146,16 +148,19 @@ def _count(
     return counts
 
 
+# Every anchored round featurizes each client's private texts again.
+_count_private = SizedCache(_count, lambda counts: counts.nnz + counts.shape[0], MAX_CACHED_NGRAMS)
+
+
 @lru_cache(maxsize=CACHE_SIZE)
 def _count_few(texts: Sequence[str], num_buckets: int) -> scipy.sparse.csr_matrix:
     shared = _SHARED.get(num_buckets)
     if shared is None:
-        return _count(texts, num_buckets)
+        return _count_private(texts, num_buckets)
     rows, new = shared.find(texts)
     if len(new) == len(texts):
-        return _count(texts, num_buckets)
-    # The new texts may be cached, since the teacher has been trained on them alone.
-    parts = [shared.ngrams, _count_few(new, num_buckets).astype(shared.ngrams.dtype)]
+        return _count_private(texts, num_buckets)
+    parts = [shared.ngrams, _count_private(new, num_buckets).astype(shared.ngrams.dtype)]
     rows[rows < 0] = shared.ngrams.shape[0] + np.arange(len(new))
     counts: scipy.sparse.csr_matrix = scipy.sparse.vstack(parts, format="csr")[rows]
     return counts

@@ -199,11 +199,14 @@ def training_step(
     """
     optimizer.zero_grad()
     own = indices[accelerator.process_index :: step_config.num_devices] if accelerator else indices
-    for micro in filter(len, np.array_split(own, step_config.num_microbatches)):
+    num_parts = step_config.num_microbatches
+    for micro in filter(len, np.array_split(own, num_parts) if num_parts > 1 else [own]):
         with autocast(classifier):
             logits = classifier.logits(inputs, micro)
-        scaled_loss = loss(logits.float(), torch.from_numpy(micro)) * (len(micro) / len(indices))
-        torch.autograd.backward(optimizer.scaler.scale(scaled_loss))
+        value = loss(logits.float(), torch.from_numpy(micro))
+        if len(micro) < len(indices):
+            value = value * (len(micro) / len(indices))
+        torch.autograd.backward(optimizer.scaler.scale(value))
     if accelerator is not None:
         optimizer.sum_gradients(accelerator)
     if step_config.max_grad_norm is not None:

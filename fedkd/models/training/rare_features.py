@@ -9,17 +9,19 @@ common words is still learned.
 from __future__ import annotations
 
 import re
+import sys
 from collections import Counter, defaultdict
 from collections.abc import Collection, Hashable, Sequence
 from dataclasses import replace
 from typing import Any
 
+from fedkd._utils.cache.memory import SizedCache
 from fedkd._utils.text import tokenize
 from fedkd.data.schema.cells import WORD_PATTERN
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.models.base import ModelConfig
 from fedkd.models.bow.model import BagOfWords
-from fedkd.models.bow.ngrams import NgramBag, as_documents, list_ngrams, prefix
+from fedkd.models.bow.ngrams import MAX_CACHED_NGRAMS, NgramBag, as_documents, list_ngrams, prefix
 
 RARE_CATEGORY = "<rare>"  # encoded like any unknown category, and unlike a missing one
 
@@ -52,7 +54,8 @@ def drop_rare_features(
     if isinstance(inputs, TableRows):
         return _drop_rare_cells(inputs, min_frequency, groups)
     if isinstance(model, BagOfWords):
-        return type(inputs)(_common_ngrams(as_documents(inputs), min_frequency, groups))
+        texts = tuple(as_documents(inputs))
+        return type(inputs)(_cached_ngrams(texts, min_frequency, tuple(groups)))
     return inputs
 
 
@@ -73,7 +76,7 @@ def common_terms(
 
 def _common_ngrams(
     texts: Sequence[str], min_frequency: int, groups: Sequence[str]
-) -> list[NgramBag]:
+) -> tuple[NgramBag, ...]:
     """Count the n-grams themselves: in a hash bucket, a rare one could pass as a common one."""
     tokens = list(map(tokenize, texts))
     ngrams = [list_ngrams(row, prefixes=False) for row in tokens]
@@ -83,8 +86,14 @@ def _common_ngrams(
         # A rare word's prefix goes with it. Otherwise, the prefix would show the word's presence.
         kept = [ngram for ngram in candidates if ngram in common]
         prefixes = filter(None, (prefix(token) for token in row if token in common))
-        bags.append(NgramBag((*kept, *prefixes)))
-    return bags
+        bags.append(NgramBag(tuple(map(sys.intern, (*kept, *prefixes)))))  # to save memory
+    return tuple(bags)
+
+
+# A client needs the same bags twice in every anchored round.
+_cached_ngrams = SizedCache(
+    _common_ngrams, lambda bags: sum(len(bag.ngrams) + 1 for bag in bags), MAX_CACHED_NGRAMS
+)
 
 
 def _drop_rare_cells(rows: TableRows, min_frequency: int, groups: Sequence[str]) -> TableRows:

@@ -1,0 +1,50 @@
+"""An in-memory cache whose limit is the size of its results, not their number."""
+
+from __future__ import annotations
+
+import threading
+from collections import OrderedDict
+from collections.abc import Callable, Hashable
+from typing import Generic, TypeVar
+
+T = TypeVar("T")
+
+
+class SizedCache(Generic[T]):
+    """Remember the most recently used results of a pure function.
+
+    A simulation's clients take turns, so ``functools.lru_cache`` would need one entry per client
+    to ever hit, however large they are.
+
+    Args:
+        function: Takes hashable positional arguments. Callers must not modify its results.
+        size: Returns the size of a result.
+        max_size: Limit on the total size. The latest result is kept even if it is larger.
+
+    Example:
+        >>> letters = SizedCache(list, size=len, max_size=5)
+        >>> letters("abc") is letters("abc")
+        True
+    """
+
+    def __init__(self, function: Callable[..., T], size: Callable[[T], int], max_size: int) -> None:
+        self._function = function
+        self._size = size
+        self._max_size = max_size
+        self._results: OrderedDict[Hashable, T] = OrderedDict()
+        self._total = 0
+        self._lock = threading.Lock()  # The trials of a sweep run in threads.
+
+    def __call__(self, *arguments: Hashable) -> T:
+        """Return the function's result, computing it unless it is remembered."""
+        with self._lock:
+            if arguments in self._results:
+                self._results.move_to_end(arguments)
+                return self._results[arguments]
+            result = self._function(*arguments)
+            self._results[arguments] = result
+            self._total += self._size(result)
+            while self._total > self._max_size and len(self._results) > 1:
+                _, oldest = self._results.popitem(last=False)
+                self._total -= self._size(oldest)
+            return result
