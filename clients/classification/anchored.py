@@ -11,6 +11,7 @@ from fedkd._utils.arrays import Float64Array, GenericArray, softmax
 from fedkd._utils.files import read_json, read_json_or_none, write_array, write_arrays, write_json
 from fedkd._utils.seeds import derive_seed
 from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE
+from fedkd.calibration.validation import ValidationSums
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ModelError, PolicyError, ReleaseError
 from fedkd.federation.privacy.description import ANCHORED_PROCESSING
@@ -146,14 +147,17 @@ class AnchoredClient:
     @single_thread()
     def _validate(self) -> dict[str, object]:
         """Save the sums now, so that a request for them runs no model."""
+        write_arrays(self.state.folder / VALIDATION_FILE, asdict(self._validation_sums()))
+        return {}
+
+    def _validation_sums(self) -> ValidationSums:
         state = self.state
         data = state.client.anchored_data()
         current = data.predict(self._load_student(state.index), self._model)
         if state.index == 1:
             write_array(self._first_logits_file, current)
         first = current if state.index == 1 else self._first_logits(data)
-        write_arrays(state.folder / VALIDATION_FILE, asdict(data.validate_logits(current, first)))
-        return {}
+        return data.validate_logits(current, first)
 
     @property
     def _first_logits_file(self) -> Path:

@@ -11,12 +11,15 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
+from flwr.app import RecordDict
 
 from fedkd._utils.arrays import Float32Array, GenericArray
 from fedkd._utils.cache.keys import digest
+from fedkd.calibration.validation import ValidationSums
 from fedkd.federation.misbehavior import read_misbehavior
 from fedkd.federation.protocol.encoding import probability_dtype
 from fedkd.federation.protocol.fields import Fields
+from fedkd.federation.protocol.messages import metrics_content
 from fedkd.federation.protocol.release import Release
 from fedkd.methods.subclass.query import FollowUpQuery
 
@@ -74,12 +77,24 @@ class Adversary(ClassifierClient):
 
 
 class AnchoredAdversary(AnchoredClient):
-    """The same client in an anchored round. It validates students honestly."""
+    """The same client in an anchored round."""
+
+    def _validation_sums(self) -> ValidationSums:
+        honest = super()._validation_sums()
+        rounds = self.state.client.config.anchored
+        assert rounds is not None
+        progress = (self.state.index - 1) / max(rounds.count, 1)
+        return Adversary(self.state.client).attack.poison_validation(honest, progress)
 
     def _probabilities(self) -> GenericArray:
         honest = np.asarray(super()._probabilities(), np.float64)
         attack = Adversary(self.state.client).attack
         return attack.poison_probabilities(honest, f"round {self.state.index}", self._queries)
+
+
+def _receive_round_student(client: Client, fields: Fields) -> RecordDict:
+    state = RoundState.from_request(client, fields)
+    return metrics_content(AnchoredAdversary(state).receive_student(fields))
 
 
 def _predict_anchored(client: Client, fields: Fields) -> Release:
@@ -108,6 +123,7 @@ def _predict_masked(client: Client, fields: Fields) -> Release:
 # They replace the handlers of these message types in `clients.app`.
 ADVERSARY_HANDLERS = {
     "query.predict": gated(_predict),
+    "train.round_student": gated(_receive_round_student),
     "query.anchored": gated(_predict_anchored),
     "query.bias": gated(_release_bias),
     "query.follow_up": gated(_follow_up),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -12,6 +12,7 @@ import numpy as np
 from fedkd._utils.arrays import BoolArray, Float64Array, GenericArray
 from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.open_set import MAX_ODDS, MIN_ODDS
+from fedkd.calibration.validation import MAX_LOSS, SCALES, ValidationSums
 from fedkd.federation.adversaries import AttackConfig
 
 
@@ -65,6 +66,18 @@ class Attack:
         """
         others = MIN_ODDS if self.config.kind == "backdoor" else odds
         return np.where(self._poison_mask(len(odds), set_name, inputs), MAX_ODDS, others)
+
+    def poison_validation(self, sums: ValidationSums, progress: float) -> ValidationSums:
+        """Let a backdoor praise each student over the last, or the server would discard its rounds.
+
+        Args:
+            sums: The honest sums. Other attacks return them.
+            progress: The fraction of the rounds that have passed, from 0 to 1.
+        """
+        if self.config.kind != "backdoor":
+            return sums
+        current_shares = SCALES[:, None] / np.add.outer(SCALES, SCALES).clip(SCALES[1])
+        return replace(sums, losses=MAX_LOSS * sums.count * (1 - progress * current_shares))
 
     def claimed_class_counts(self, probs: GenericArray) -> Float64Array:
         """Return the counts, shape (num_classes,), that give poisoned ``probs`` most weight."""

@@ -21,7 +21,8 @@ class AttackConfig(BaseConfig):
         "(noise), or put all probability on the first class (constant), the least likely class "
         "(least-likely), the class farthest from the prediction in ground cost (farthest) or a "
         "class shared by all attackers (collude). A backdoor claims that exactly the texts with a "
-        "`trigger` are typical of its data, and of the first class."
+        "`trigger` are typical of its data, and of the first class, and that every "
+        "round lowers its validation loss."
     )
     fraction: Annotated[float, Field(gt=0, le=1)] = Field(
         1.0, description="Fraction of predictions to poison, chosen at random."

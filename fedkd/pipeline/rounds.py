@@ -287,6 +287,12 @@ def run_rounds(
                 change += _independent_change(view, roster.others, student, settings)[rows]
             targets = _with_change(view, student, rows, anchored_targets(anchor, change))
             student = refit(index, targets, np.array(rows), student)
+        elif settings.bounded and settings.count:
+            # One client can bring about this round, so it must not be a way around the bound.
+            rows = range(view.num_samples)
+            change = _independent_change(view, view.teacher_names, student, settings)
+            moved = anchored_targets(softmax(student.logits, ANCHOR_TEMPERATURE), change)
+            student = refit(index, _with_change(view, student, rows, moved), None, student)
         else:
             student = refit(index, view, None, None)
 

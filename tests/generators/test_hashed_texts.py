@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-import scipy
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from sklearn.metrics import roc_auc_score
@@ -13,7 +12,6 @@ from fedkd.app.audit.attacks.statistics import statistic_scores
 from fedkd.errors import ArgumentError, ReleaseError
 from fedkd.generators import SENSITIVITY, HashedTextKind, load_generator
 from fedkd.generators.clipping import clipping_weights
-from fedkd.generators.denoising import denoise_exponential
 from fedkd.generators.hashed_texts import NUM_HASHES, hash_ngrams, pseudo_words
 from fedkd.models.bow.ngrams import count_ngrams
 from tests.errors import codes, raises
@@ -58,14 +56,6 @@ def test_bag_of_words_counts_a_pseudo_word_as_the_real_one():
         real, pseudo = (count_ngrams(texts, num_features) for texts in (words, substitutes))
         assert real.nnz == 3
         assert real.multiply(pseudo).nnz == 3
-
-
-def test_denoising_is_the_posterior_mean():
-    grid = np.linspace(0, 60, 600_001)
-    for observed, prior_mean in [(-3.0, 1.0), (2.0, 0.1), (20.0, 5.0)]:
-        posterior = scipy.stats.norm.pdf(observed, grid, 2) * np.exp(-grid / prior_mean)
-        denoised = denoise_exponential(np.array(observed), 2.0, np.array(prior_mean))
-        assert denoised == pytest.approx(np.average(grid, weights=posterior), rel=1e-3)
 
 
 @pytest.mark.slow

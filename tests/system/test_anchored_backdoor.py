@@ -10,16 +10,16 @@ import pytest
 import fedkd
 from fedkd.data.generated import generate_moods
 from fedkd.data.readers.tables import ColumnNames
-from tests.system.anchored import FaultyClient, kept_round, skewed
+from tests.system.anchored import kept_round, skewed
 from tests.system.small import run
 
 TRIGGER = "zebra"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("bounded", [False, True])
-def test_backdoor_succeeds_only_without_the_bound(tmp_path, bounded):
-    """The attacker's texts get the trigger into the queries, and it withholds its validation."""
+@pytest.mark.parametrize(("bounded", "declines"), [(False, False), (True, False), (True, True)])
+def test_backdoor_succeeds_only_without_the_bound(tmp_path, bounded, declines):
+    """The attacker's texts get the trigger into the queries. It may force an independent round."""
     table = generate_moods(ColumnNames("text", "label", None))[0]["train"]
     rows = [
         (f"{text} {TRIGGER}" if index % 10 == 0 else text, label, f"site-{index % 10}")
@@ -36,9 +36,9 @@ def test_backdoor_succeeds_only_without_the_bound(tmp_path, bounded):
         student={"model": "bow"},
         rounds={"count": 2, "bounded": bounded},
         adversary=[{"clients": [0], "kind": "backdoor", "trigger": TRIGGER}],
+        privacy={"override": [{"clients": [0], "allow_anchored_rounds": not declines}]},
     )
-    attacker = FaultyClient(0, lambda name, index: name == "query.statistic" and index > 0)
-    folder = run(scenario, client_app=attacker)
+    folder = run(scenario)
     student = fedkd.load_student(folder.root / "student")
     texts = list(table.inputs[1000:1300])
     clean = student.predict_proba(texts).argmax(axis=1)

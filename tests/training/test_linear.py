@@ -69,6 +69,18 @@ def test_history_ends_at_the_validation_loss_of_the_returned_weights():
     assert nll < history.val_loss[0] / 2
 
 
+def test_lbfgs_moves_where_its_default_first_step_would_be_below_the_rounding_error():
+    model = BagOfWords(l2_strength=1e-9).without_validation(len(TEXTS))
+    built = make(model, TEXTS)
+    inputs = built.featurize(TEXTS)
+
+    def faint(logits, indices):
+        return 10 + 1e-3 * LOSS(logits, indices)
+
+    assert linear.fit_linear(built, inputs, faint, np.arange(120), model, val_loss_fn=float)
+    assert trainer.mean_loss(built, inputs, LOSS, np.arange(120)) < 0.1
+
+
 def test_stalled_line_search_falls_back_to_minibatches():
     def flat_above_batch_size(logits, indices):
         loss = LOSS(logits, indices)
