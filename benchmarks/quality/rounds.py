@@ -14,10 +14,14 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatch
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any
+
+import numpy as np
+import pandas as pd
 
 from benchmarks.evidence import Record, grid, measure_or_exit, read_results, write_results
 from benchmarks.quality.full.supervised import PooledData, average_weights
-from benchmarks.quality.settings import DATASETS, PARTITIONS
+from benchmarks.quality.settings import PARTITIONS
 from benchmarks.quality.synthetic import BOOSTING
 from benchmarks.suite import cases as suite
 from fedkd._utils.cache.keys import code_hash
@@ -34,6 +38,7 @@ ROUNDS = {
     "one round": {"count": 1},
     "bounded": {"bounded": True},
 }
+MAX_DIGIT_INTENSITY = 16
 COLUMNS = ("student 0", "rounds", "one round", "bounded", "fedavg")
 
 
@@ -63,12 +68,20 @@ class Row:
 
 
 def _iid_images(folder: Path, seed: int) -> suite.Tables:
+    """Save the rows of ``optdigits`` as images of 8 × 8 pixels."""
+    arrays: dict[str, Any] = {}
+    for split in ("train", "test"):
+        rows = pd.read_csv(suite.data_dir() / "tables" / "optdigits" / f"{split}.csv")
+        arrays[f"y_{split}"] = rows.pop("label").to_numpy()
+        pixels = rows.to_numpy().reshape(-1, 8, 8) * 255 // MAX_DIGIT_INTENSITY
+        arrays[f"x_{split}"] = pixels.astype(np.uint8)
+    np.savez(folder / "digits.npz", **arrays)
     clients = {"count": suite.NUM_CLIENTS, "partition": PARTITIONS["iid"]}
-    return {"data": DATASETS["fashion_mnist"].data, "clients": clients}
+    return {"data": {"source": str(folder / "digits.npz")}, "clients": clients}
 
 
 _LELP = {"method": [{"name": "lelp"}]}
-_IMAGES = suite.Case("Images", DATASETS["fashion_mnist"].model, _iid_images)
+_IMAGES = suite.Case("Images", {"model": "cnn", "channels": [8]}, _iid_images)
 _MANY_CLIENTS = {"clients": {"count": 100, "partition": PARTITIONS["non-iid"]}}
 ROWS = {
     **{f"one/{n}": Row(suite.CASES[f"{n}/skew"], runs=("one round",)) for n in suite.TABLES},
@@ -80,7 +93,7 @@ ROWS = {
     "public/banking77": Row(suite.CASES["banking77/minilm"], num_public=1500),
     "boosting/tic_tac_toe": Row(suite.CASES["tic_tac_toe/skew"], {"teacher": BOOSTING}),
     "boosting/car": Row(suite.CASES["car/skew"], {"teacher": BOOSTING}),
-    "cnn/fashion_mnist": Row(_IMAGES, num_public=1500, runs=("rounds", "one round", "fedavg")),
+    "cnn/optdigits": Row(_IMAGES, num_public=1000, runs=("rounds", "one round", "fedavg")),
 }
 
 

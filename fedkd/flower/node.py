@@ -28,6 +28,7 @@ from fedkd.flower.synthetic import SyntheticSet
 from fedkd.generators import Generator, GeneratorKind, Perturbation
 from fedkd.generators.base import check_integer
 from fedkd.models import Classifier
+from fedkd.models.base import TrainableModel
 from fedkd.models.training.anchored import has_same_architecture
 from fedkd.pipeline.local_data import LocalData
 from fedkd.pipeline.settings import DEFAULT_NUM_ROUNDS, query_range
@@ -245,13 +246,15 @@ class AnchoredNode:
 
     def _open_set_odds(self, models: LocalModels, data: LocalData) -> Float32Array | None:
         """Return a built-in teacher's instance weights, shape (num_samples,)."""
-        if isinstance(models.teacher, ModuleConfig):
+        teacher = models.teacher
+        if isinstance(teacher, ModuleConfig):
             return None
+        is_network = isinstance(teacher, TrainableModel) and teacher.uses_gradients
         return open_set_odds(
             data.inputs[self.train_indices],
             data.training_labels,
             models.queries,
-            models.teacher.model_dump(exclude_unset=True),
+            teacher.model_dump(exclude_unset=True) if is_network else None,
             groups=data.training_groups or None,
             min_document_frequency=data.min_frequency,
             seed=self._seed(0),

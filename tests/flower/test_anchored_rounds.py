@@ -148,6 +148,15 @@ def test_one_round_has_independent_teachers_and_validation():
     assert not result.strategy.failures
 
 
+@pytest.mark.slow
+def test_estimators_learn_corrections():
+    boosting = {"model": "sklearn"}
+    result = run([replace(node, teacher=boosting) for node in NODES], num_rounds=2)
+    assert ("teach", 2) in result.steps()
+    assert not result.strategy.failures
+    assert result.strategy.distilled.score(*TEST) > result.student_0(NODES[0]).score(*TEST) + 0.1
+
+
 def test_too_little_validation_data_keeps_student_0():
     nodes = [replace(n, inputs=n.inputs[:40], labels=n.labels[:40]) for n in NODES]
     assert run(nodes).steps() == ["query.statistics", ("validate", 0)]

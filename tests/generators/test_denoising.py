@@ -30,7 +30,7 @@ def test_noise_in_a_word_of_all_classes_does_not_become_evidence():
 
 
 def test_rare_word_of_one_client_keeps_its_class():
-    """It has only that client's noise, although the total of 25 clients could have five times it."""
+    """It has only that client's noise, although a total of 25 clients could have far more."""
     exact = np.eye(NUM_CLASSES) * 8
     noisy = exact + np.random.default_rng(0).normal(0, 1, exact.shape)
     denoised = denoise_word_counts(noisy, SIZES, 5.0)

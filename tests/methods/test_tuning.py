@@ -16,9 +16,10 @@ from fedkd.methods import parse_methods
 from fedkd.methods.knot import KNOT
 from fedkd.methods.lelp import LELP
 from fedkd.methods.spec import MethodSpec
+from fedkd.models.bow.model import BagOfWords
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.training.trainer import predict_proba
-from fedkd.pipeline.student import StudentSetup, train_student
+from fedkd.pipeline.student import StudentSetup, fit_student, train_student
 from tests.errors import codes, raises
 from tests.system.small import small
 
@@ -35,6 +36,26 @@ def train(method, features, probs, **settings):
     ensemble = ArrayEnsemble(len(probs), 3, np.ones(1), probs=probs[:, None])
     model = MLP(**{"hidden_sizes": (8,), "epochs": 10} | settings)
     return train_student(method, ensemble, SPACE, StudentSetup(model, 3, to_inputs(features), 0))
+
+
+def test_lbfgs_gets_further_on_knots_loss_by_starting_with_its_smooth_part(monkeypatch):
+    """The small change of a round is all within the reach of the transport term's kinks."""
+    rng = np.random.default_rng(0)
+    words = rng.zipf(1.3, (600, 8)) % 300
+    texts = to_inputs([" ".join(f"w{word}" for word in row) for row in words])
+    probs = softmax(0.1 * rng.normal(size=(300, 20))[words].sum(axis=1), axis=1)
+    ensemble = ArrayEnsemble(len(probs), 20, np.ones(1), probs=probs[:, None])
+    space = label_space(None, tuple(map(str, range(20))))
+    method = KNOT(temperature=2)
+    setup = StudentSetup(BagOfWords().with_steps(200), 20, texts, 0)
+
+    def final_loss():
+        targets = method.build_targets(ensemble, space)
+        return min(fit_student(method, targets, ensemble, space, setup)[1].val_loss)
+
+    with_start = final_loss()
+    monkeypatch.setattr(KNOT, "smooth_part", None)
+    assert with_start < final_loss()
 
 
 def test_knot_temperature_softens_only_the_cross_entropy_term():
