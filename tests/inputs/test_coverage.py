@@ -202,7 +202,8 @@ def test_check_counts_the_rows_of_the_whole_file(tmp_path):
 def test_run_reports_and_its_student_checks_new_files(tmp_path):
     run = fedkd.run(write_sites(tmp_path))
     (warning,) = (text for text in run.warnings if "'weight' in s1" in text)
-    assert warning.rpartition("'")[2] in run.report.read_text()
+    page = run.report.read_text()
+    assert warning.partition(":")[0] in page and warning.rpartition("'")[2] not in page
     new = patients(50, seed=9)
     new.assign(height=new.height / 100).to_csv(file := tmp_path / "new.csv", index=False)
     lines = predict_arguments(run.folder, [str(file)])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import zipfile
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pandas as pd
@@ -16,15 +17,31 @@ from clients.refusals import refusal_message
 from fedkd._utils.format_version import check_version
 from fedkd.app.cli.compare import compare
 from fedkd.app.cli.export import ExportFormat, export
+from fedkd.app.deploy import scheduler
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.scenario.sharing import PathMask
+from fedkd.app.sweep.evaluation import TrialResult
+from fedkd.app.sweep.page import write_sweep_page
+from fedkd.app.sweep.points import SweepFile
+from fedkd.app.sweep.results import EvaluatedTrial
 from fedkd.data.schema import DataSchema, draft_schema
 from fedkd.data.schema.common_values import MIN_PEOPLE_TO_NAME, find_common_values
-from fedkd.errors import DataError, LedgerError, Notice, QuorumError, shareable_text
+from fedkd.errors import (
+    DataError,
+    LedgerError,
+    Notice,
+    QuorumError,
+    shareable_error,
+    shareable_text,
+)
 from fedkd.federation.protocol.roster import Roster
 from tests.classification.scenarios import build
+from tests.deploy.hospitals import deploy
+from tests.deploy.jobs import run_job, submit
 from tests.patients import patients
+from tests.report.fake_run import write_fake_run
 from tests.report.html_page import Page
+from tests.sweep.fake_results import fake_results
 
 CANARY = "quill"
 # As listed in docs/sharing.md.
@@ -147,6 +164,40 @@ def test_failing_client_is_quoted_in_the_terminal_only(tmp_path, monkeypatch):
     with pytest.raises(QuorumError, match="Quillfeather"):
         run_scenario(tables(private_directory(tmp_path), **changes))
     assert not leaks(tmp_path, ["events.jsonl", "wire.jsonl"])
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("blank_charts")
+def test_server_of_a_deployment_stores_nothing_about_a_clients_bad_cells(tmp_path):
+    root = deploy(private_directory(tmp_path), "epsilon = 3\n")
+    rows = patients(200, 0).astype({"glucose": object})
+    rows.loc[:5, ["glucose", "ward"]] = "see Mrs Feather"
+    rows.to_csv(root / "clients/a/train.csv", index=False)
+    run = run_job(root, submit(root, "privacy.epsilon=3", "student.epochs=1"))
+    scheduler.run_job(root / "server", [str(run.root.relative_to(root / "server"))])
+    assert not leaks(root / "server", ["report.html", "README.md", "events.jsonl"])
+    files = [file for file in (root / "server").rglob("*") if file.is_file()]
+    assert not [file for file in files if b"mrs feather" in content(file)]
+    assert "data-code" not in (run.root.parent / "report.html").read_text(encoding="utf-8")
+
+
+@pytest.mark.usefixtures("blank_charts")
+def test_sweep_shares_neither_swept_paths_nor_error_messages(tmp_path):
+    results = fake_results(tmp_path, [[0.9], [0.8]], [1, 2])
+    error = DataError("Cannot read 'Mrs Quillfeather'.", key="data.schema")
+    outcomes = [results.trials[0].result, TrialResult({}, str(error), shareable_error(error))]
+    trials = tuple(
+        EvaluatedTrial(replace(entry.trial, params={"data.source": f"Quill{index}.csv"}), outcome)
+        for index, (entry, outcome) in enumerate(zip(results.trials, outcomes, strict=True))
+    )
+    write_fake_run(trials[0].trial.scenario.folder(), seeds=(0,), rows=60)
+    shared = replace(results, keys=("data.source",), trials=trials).shareable()
+    source = SweepFile(
+        tmp_path / "Quill.toml", ("data.schema=Quill.json", "run.output_dir='Quill'")
+    )
+    assert "data.schema)" in write_sweep_page(shared, source).read_text(encoding="utf-8")
+    assert not leaks(tmp_path, ["report.html"])
+    assert "Quill" not in json.dumps(shared.to_dict())
 
 
 def test_deployed_client_sends_no_path_even_if_it_cannot_load(tmp_path):

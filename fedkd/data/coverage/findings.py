@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from fedkd._utils.arrays import Int64Array
-from fedkd.errors import Notice
+from fedkd.errors import SEE_CHECK, Notice
 
 Summary = Mapping[str, Any]
 Labels = Mapping[str, Int64Array]
@@ -73,7 +73,10 @@ def group_findings(findings: Iterable[Finding]) -> list[Notice]:
             for found in columns.values()
             for f in found
         ]
-        notices.append(Notice(text, code=problem.code, findings=details))
+        # A site can be named by its path, and the evidence can quote cells.
+        names = _join([repr(column) for column in columns if column], ", ", MAX_COLUMNS, "columns")
+        shareable = f"{problem.title}{f': {names}' if names else ''}. {problem.remedy} {SEE_CHECK}"
+        notices.append(Notice(text, code=problem.code, shareable=shareable, findings=details))
     return notices
 
 

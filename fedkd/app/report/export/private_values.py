@@ -14,8 +14,8 @@ from fedkd.models.serialization import METADATA_FILE
 
 _DESCRIPTIONS = {
     "schema": "Its JSON files list ranges, categories and words from private tables.",
-    "words": "It knows words from private texts, including rare ones. A tokenizer lists them, and "
-    "a bag of words has their hashes, against which any word can be tested.",
+    "words": "It was trained on words from private texts, including rare ones. A tokenizer may "
+    "list them, and a bag of words has their hashes, against which any word can be tested.",
     "vocabulary": "Its vocabulary lists words from the clients' documents.",
     "path": f"{METADATA_FILE} has the local path of its pretrained encoder.",
 }
