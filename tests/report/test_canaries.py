@@ -17,8 +17,8 @@ from clients.refusals import refusal_message
 from fedkd._utils.format_version import check_version
 from fedkd.app.cli.compare import compare
 from fedkd.app.cli.export import ExportFormat, export
-from fedkd.app.deploy import scheduler
 from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.report.page import write_report
 from fedkd.app.scenario.sharing import PathMask
 from fedkd.app.sweep.evaluation import TrialResult
 from fedkd.app.sweep.page import write_sweep_page
@@ -174,11 +174,11 @@ def test_server_of_a_deployment_stores_nothing_about_a_clients_bad_cells(tmp_pat
     rows.loc[:5, ["glucose", "ward"]] = "see Mrs Feather"
     rows.to_csv(root / "clients/a/train.csv", index=False)
     run = run_job(root, submit(root, "privacy.epsilon=3", "student.epochs=1"))
-    scheduler.run_job(root / "server", [str(run.root.relative_to(root / "server"))])
+    report = write_report(run.root.parent)
     assert not leaks(root / "server", ["report.html", "README.md", "events.jsonl"])
     files = [file for file in (root / "server").rglob("*") if file.is_file()]
     assert not [file for file in files if b"mrs feather" in content(file)]
-    assert "data-code" not in (run.root.parent / "report.html").read_text(encoding="utf-8")
+    assert "data-code" not in report.read_text(encoding="utf-8")
 
 
 @pytest.mark.usefixtures("blank_charts")
