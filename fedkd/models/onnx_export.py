@@ -7,6 +7,7 @@ import logging
 import shutil
 import warnings
 from dataclasses import asdict, dataclass, replace
+from importlib import import_module
 from itertools import pairwise
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -175,6 +176,9 @@ def build_graph(spec: ExportSpec, layout: OutputLayout, metadata: dict[str, str]
                 dynamo=True,
                 verbose=False,
             )
+            # The nodes' metadata has stack traces, with local paths.
+            passes = import_module("onnxscript.ir.passes.common")
+            passes.ClearMetadataAndDocStringPass()(program.model)
             graph = program.model_proto
     except Exception as error:  # unsupported operations raise many exception types
         reason = " ".join(str(error).split())[:160]

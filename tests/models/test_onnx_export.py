@@ -75,6 +75,7 @@ def test_onnx_export_matches_pytorch_predictions(
     export = export_onnx(tmp_path / "student", file)
     write_onnx_readme(export)
     assert export.max_abs_error <= TOLERANCE
+    assert str(Path(torch.__file__).parent).encode() not in file.read_bytes(), "no local paths"
     expected = trainer.predict_proba(student, texts)
     assert np.ptp(expected, axis=0).min() > 1e-3, (
         "constant predictions would make this test vacuous"

@@ -39,7 +39,7 @@ _SERVER_SIDE = re.compile(
 _COPIED = (
     "federation.json deployment.json round*.json ledger.jsonl wire.jsonl reference.jsonl *.npz "
     "public/*.* nodes/* server/*.jsonl server/*.inputs *_predictions/*/* clients/*/ledger.jsonl "
-    "statistics/*.npz"
+    "statistics/*.npz private_details.jsonl"
 )
 
 

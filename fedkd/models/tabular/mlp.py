@@ -124,7 +124,7 @@ class MLPClassifier(FeatureClassifier):
             if dates := [column.name for column in fields if column.kind == "date"]:
                 lines.append(f"# Dates, in days since 1970-01-01: {dates}")
             lines.append(f'inputs["numbers"] = np.zeros((1, {len(rows.numeric)}))')
-        if example := [known[0] for known in self.encoder.categories.values()]:
+        if example := [""] * len(self.encoder.categories):  # A real category could be private.
             lines.append(f'# Columns, "" if missing: {list(rows.categorical)}')
             lines.append(f'inputs["categories"] = np.array([{example}], object)')
         return ExportSpec(
