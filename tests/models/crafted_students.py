@@ -7,7 +7,6 @@ import json
 import random
 import resource
 import shutil
-import signal
 import sys
 import warnings
 from collections import Counter
@@ -30,7 +29,7 @@ ROWS = TableRows.from_columns({"x": _VALUES[0], "y": _VALUES[1]}, "rows", None)
 LABEL = np.digitize(_VALUES.sum(axis=0), [-0.5, 0.5])
 EXTREMES = (-(2**31), -2, -1, 0, 1, 2, 3, 255, 2**16, 2**31 - 1, 2**40)
 _FEW_TREES = {"n_estimators": 2, "max_iter": 2}
-_MAX_SECONDS = 120
+_MAX_CPU_SECONDS = 120
 _MAX_GROWTH_KB = 500_000
 
 
@@ -123,7 +122,7 @@ def fuzz(root, count):
 
 if __name__ == "__main__":
     warnings.simplefilter("ignore")
-    signal.alarm(_MAX_SECONDS)
+    resource.setrlimit(resource.RLIMIT_CPU, (_MAX_CPU_SECONDS, _MAX_CPU_SECONDS))
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     print(json.dumps(fuzz(Path(sys.argv[1]), int(sys.argv[2]))))
     assert resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before < _MAX_GROWTH_KB
