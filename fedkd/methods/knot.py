@@ -158,6 +158,13 @@ class KNOT(Method, TunableMixin):
         return KD(temperature=candidate.temperature, weights=self.weights, display_name=self.key)
 
     @property
+    def smooth_part(self) -> Method | None:
+        """Standard distillation, which has the same minimum as the `mixture` objective."""
+        if self.objective != "mixture":
+            return None
+        return KD(temperature=self.temperature or 1.0, weights=self.weights, display_name=self.key)
+
+    @property
     def _default_key(self) -> str:
         """Default result name: ``knot/<objective>/<weights>`` and any transport options."""
         extras = (
@@ -186,7 +193,7 @@ class KNOT(Method, TunableMixin):
             f"{self.key}: the `{self.objective}` objective helps by outvoting a biased teacher, "
             f"which takes at least {MIN_TEACHERS_FOR_MAJORITY} teachers. Use the default objective."
         )
-        return (Notice(text, code="no_majority", method=self.key),)
+        return (Notice(text, code="no_majority", shareable=True, method=self.key),)
 
     def build_targets(self, predictions: Ensemble, space: LabelSpace) -> Targets:
         """Build optimal transport targets: the teachers' predictions or their barycenters."""

@@ -75,7 +75,7 @@ def student_outputs(student: Classifier, samples: Any, queries: Any) -> Outputs:
         queries: The round's queries. A linear bag of words has no hidden layer, so its features are
             its inputs in their principal directions.
     """
-    assert isinstance(student, DenseClassifier), "only such students have a generator under DP"
+    assert isinstance(student, DenseClassifier), "the plan rules out other students"
     network = student.as_dense()
     layer = output_layer(student.module)
     basis = None

@@ -129,7 +129,7 @@ _ANCHORED = (
     Rule(f.ANCHORED, f.CONSENSUS_OPTIONS, "they have their own schedule and validation"),
     Rule(f.UNMET_TEACHERS, f.NO_TEACHERS, "the clients then train no teachers"),
     Rule(f.PRIVATE_ROUNDS, f.UNTRAINABLE_TEACHER, "it has no gradients to clip"),
-    Rule(f.PRIVATE_ROUNDS, f.LOCAL_STUDENT, "clients cannot rebuild it from its weights"),
+    Rule(f.PRIVATE_ROUNDS, f.OTHER_STUDENT, "clients must rebuild it as layers on fixed features"),
     Rule(f.PRIVATE_ROUNDS, f.SERVER_DATA, "the rounds would unlearn it"),
     Rule(f.PRIVATE_ROUNDS, f.CONSENSUS_OPTIONS, "they have their own schedule and validation"),
     Rule(f.PRIVATE_ROUNDS, f.CLIENT_SAMPLING, "each client sets its budget aside for all rounds"),
