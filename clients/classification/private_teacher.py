@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
@@ -49,7 +49,11 @@ class PrivateTeacher:
         """Store a chunk of the round's student."""
         state = self.state
         model = parse_model(state.config.student, "student")
-        return receive_student(state.client, fields, state.folder, model, self._prepare_validation)
+        first = replace(state, index=1).folder / STUDENT_DIR
+        template = first if state.index > 1 and first.is_dir() else None
+        return receive_student(
+            state.client, fields, state.folder, model, self._prepare_validation, template=template
+        )
 
     def train(self, fields: Fields) -> Metrics:
         """Train the round's teacher, unless it exists. ``total_samples`` only scales its step.
