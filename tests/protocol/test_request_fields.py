@@ -21,6 +21,7 @@ ROOT = Path(clients.__file__).parent
 COMPUTED_KEYS = {
     ("app.py", "ROUND"): ["round_number"],
     ("anchoring.py", "ROUND"): ["round_number"],
+    ("private_rounds.py", "ROUND"): ["round_number"],
     ("classification/secure_aggregation.py", "ROUND"): ["round_number"],
     ("app.py", "GENERATOR_FIELD"): ["generator"],
     ("decode_generator", "GENERATOR_FIELD"): ["generator"],
