@@ -267,8 +267,10 @@ def describe_sampling(
         if split.reason:
             yield "teachers", split.describe()
         if get_mechanism(scenario.plan.privacy).unit:
-            scope = "Within the statistics' share: " if split.validates else ""
-            yield "budget", Notice(scope + kind.explain_budget(), code="budget_split")
+            explanation = kind.explain_budget()
+            if split.validates:
+                explanation += " This refers to the statistics' share."
+            yield "budget", Notice(explanation, code="budget_split")
         declining = [name for name, policy in policies.items() if not policy.generator_statistic]
         if declining:
             note = f"{format_truncated(declining)}: predictions, but no statistics"
