@@ -14,7 +14,7 @@ import traceback
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, lru_cache
 from importlib import metadata
 from pathlib import Path
 from pkgutil import resolve_name
@@ -137,13 +137,13 @@ class Registry(Generic[T]):
 
     def names(self) -> tuple[str, ...]:
         """Return all registered names, sorted."""
-        installed = metadata.entry_points(group=self.package).names
+        installed = _entry_points(self.package).names
         return tuple(sorted({*self.builtin_paths, *self._plugin_classes(), *installed}))
 
     def classes(self) -> dict[str, type[T]]:
         """Return all registered classes by name, skipping entry points that fail to load."""
         classes = self._plugin_classes() | self.built_in()
-        for point in metadata.entry_points(group=self.package):
+        for point in _entry_points(self.package):
             with suppress(ScenarioError):
                 if installed := self._load_entry_point(point.name):
                     classes[point.name] = installed
@@ -174,7 +174,7 @@ class Registry(Generic[T]):
         return (vars(kind)[self.key],) if self.key in vars(kind) else ()
 
     def _load_entry_point(self, name: str) -> type[T] | None:
-        for point in metadata.entry_points(group=self.package, name=name):
+        for point in _entry_points(self.package).select(name=name):
             try:
                 value: Any = point.load()
                 if not (isinstance(value, type) and issubclass(value, self.base)):
@@ -188,6 +188,18 @@ class Registry(Generic[T]):
                 ) from error
             return value
         return None
+
+
+def _entry_points(group: str) -> metadata.EntryPoints:
+    """Return a group's entry points. Installing a package changes a directory's time stamp."""
+    folders = [Path(entry) for entry in sys.path]
+    state = tuple((folder, folder.stat().st_mtime_ns) for folder in folders if folder.exists())
+    return _scan_packages(group, state)
+
+
+@lru_cache(maxsize=16)  # A scan takes about as long as a small client's training.
+def _scan_packages(group: str, _state: tuple[tuple[Path, int], ...]) -> metadata.EntryPoints:
+    return metadata.entry_points(group=group)
 
 
 def parse_config(kind: type[ConfigT], table: Mapping[str, Any], path: str) -> ConfigT:
