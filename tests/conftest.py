@@ -5,12 +5,14 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Iterator
+from functools import cache
 from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
 import pytest
+import typer.main
 from hypothesis import HealthCheck, settings
 
 from fedkd._utils.arrays import Float64Array
@@ -34,6 +36,8 @@ tune_gc()
 # Hypothesis's time limits fail on a busy machine, above all while it fills an empty cache.
 settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("untimed")
+# Typer would build all commands for each of several hundred calls, in a quarter of a second.
+typer.main.get_command = cache(typer.main.get_command)
 SUBPROCESS_SITE = str(Path(__file__).with_name("subprocess_site"))
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.getenv("PYTHONPATH"), SUBPROCESS_SITE]))
 
@@ -68,6 +72,14 @@ def completed_run(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
     from tests.system.small import run, small  # Importing torch takes seconds.
 
     return run(small(tmp_path_factory.mktemp("completed_run")))
+
+
+@pytest.fixture(scope="session")
+def brief_run(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
+    """Like ``completed_run``, for the cheaper scenario ``brief``."""
+    from tests.system.small import brief, run
+
+    return run(brief(tmp_path_factory.mktemp("brief_run")))
 
 
 @pytest.fixture(scope="session")

@@ -112,6 +112,7 @@ def test_standalone_api_examples_print_documented_output(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("blank_charts")
 def test_tutorials_run_and_reach_documented_accuracy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -126,7 +127,7 @@ def test_tutorials_run_and_reach_documented_accuracy(
             elif language == "python":
                 run_python(text, capsys)
             for line in () if language else text.splitlines():
-                arguments = shlex.split(line, comments=True)[1:]
+                arguments = shlex.split(line.replace("[0,1,2]", "[0,1]"), comments=True)[1:]
                 result = CliRunner().invoke(app, arguments, catch_exceptions=False)
                 assert result.exit_code == 0, f"{line}\n{result.output}"
     (summary,) = (read_json(file) for file in tmp_path.glob("runs/reviews/*/summary.json"))

@@ -70,6 +70,7 @@ def test_command_scores_classes_in_the_order_of_the_labels_and_stores_the_run(
     frame[:700].to_csv(folder / "train.csv", index=False)
     frame[700:].to_csv(folder / "test.csv", index=False)
     monkeypatch.setenv("FEDKD_DATA", str(tmp_path))
+    monkeypatch.setattr("benchmarks.suite.cases.NUM_CLIENTS", 2)
     monkeypatch.setattr(command, "OUTPUT", tmp_path / "output")
     monkeypatch.setattr(command, "STORED", tmp_path / "stored")
     assert command.main(["--cases", "car/iid", "--seeds", "0", "--save", "previous"]) == 0

@@ -26,6 +26,7 @@ OVERRIDES = (
     "data.transfer.max_samples=100",
     "teacher.epochs=2",
     "student.epochs=2",
+    "baseline=[{name='local-only'}, {name='fedavg', num_rounds=2, learning_rate=0.1}]",
 )
 MACHINES = "north south east west server"
 # One network namespace per machine. Commands that connect run in that of their directory.

@@ -30,7 +30,7 @@ def run(root, source, **labels):
     data = {"source": source, "input_type": "table"}
     data["transfer"] = {"from": "synthetic", "max_samples": 200}
     settings = {"data": data, "labels": labels, "clients": {"count": 2}, "method": "cross-entropy"}
-    return fedkd.run(settings | {"run": {"output_dir": str(root)}})
+    return fedkd.run(settings | {"rounds": {"count": 1}, "run": {"output_dir": str(root)}})
 
 
 @pytest.mark.parametrize("order", [["cancer", "healthy"], ["healthy", "cancer"]])

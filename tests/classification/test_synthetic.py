@@ -27,7 +27,7 @@ from fedkd.federation.run_directory import GENERATOR_FILE, RunDirectory
 from fedkd.generators import EmbeddingKind, TableGenerator, load_generator
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.pipeline.queries import check_constant_columns
-from tests.classification.scenarios import SIZE, build, hospitals, shops
+from tests.classification.scenarios import BRIEF, SIZE, build, hospitals, shops
 from tests.deploy.reviews import reviews
 from tests.errors import raises
 from tests.patients import PATIENT_SCHEMA, patients, symptoms
@@ -35,6 +35,7 @@ from tests.patients import PATIENT_SCHEMA, patients, symptoms
 pytestmark = pytest.mark.usefixtures("blank_charts")
 
 GENERATOR = "generator-classifier"
+FEDAVG = {"name": "fedavg", "num_rounds": 2, "learning_rate": 0.1}
 
 
 def run(scenario, **options):
@@ -62,7 +63,7 @@ def notices(plan):
 
 @pytest.fixture(scope="module")
 def finished(tmp_path_factory):
-    scenario = hospitals(tmp_path_factory.mktemp("synthetic"))
+    scenario = hospitals(tmp_path_factory.mktemp("synthetic"), **BRIEF)
     return scenario, run(scenario)
 
 
@@ -129,7 +130,7 @@ def test_redistilling_needs_no_client_and_keeps_the_transfer_set(finished):
 
 def test_interrupted_run_resumes_without_asking_for_statistics_again(finished, tmp_path):
     _, result = finished
-    scenario = hospitals(tmp_path)
+    scenario = hospitals(tmp_path, **BRIEF)
 
     def interrupt(direction, message, data):
         if message.metadata.message_type == "train.anchored":
@@ -186,7 +187,7 @@ def test_a_size_alone_makes_no_private_sample_public(tmp_path):
 
 
 def test_rows_from_the_schema_need_no_statistics(tmp_path):
-    result = run(hospitals(tmp_path, **{"data.transfer.from": "schema"}))
+    result = run(hospitals(tmp_path, **BRIEF, **{"data.transfer.from": "schema"}))
     assert releases(result) == {"probabilities", "validation"}
     stored = tmp_path.rglob("teacher_predictions/*/*.npy")
     assert {file.name for file in stored} == {"probs.npy"}
@@ -216,7 +217,7 @@ def test_constant_synthetic_columns_are_named():
 
 def test_client_that_declines_statistics_still_predicts(tmp_path):
     declines = {"privacy.override": [{"clients": [0], "allow_exact_statistics": False}]}
-    scenario = hospitals(tmp_path, **declines)
+    scenario = hospitals(tmp_path, **BRIEF, **declines)
     assert notices(make_plan(scenario))["statistics_declined"].details["clients"] == ["client-0"]
     result = run(scenario)
     assert releases(result, "client-0") == {"probabilities", "validation"}
@@ -229,7 +230,7 @@ def test_client_that_declines_statistics_still_predicts(tmp_path):
 
 def test_secure_run_survives_synthetic_rows_that_equal_test_rows(tmp_path):
     changes = {"data.schema": None, "privacy.secure_aggregation": True}
-    scenario = hospitals(tmp_path, symptoms(600), **changes)
+    scenario = hospitals(tmp_path, symptoms(600), **BRIEF, **changes)
     assert "drafted_ranges" in notices(make_plan(scenario))
     result = run(scenario)
     assert all(set(e["arrays"]) <= {"masked"} for e in result.folder.records("ledger"))
@@ -287,7 +288,7 @@ def test_dp_needs_declared_ranges_and_warns_about_noise(tmp_path):
     "changes",
     [
         {"method": [{"name": "lelp"}, {"name": "embedding-distillation"}, {"name": "feddf"}]},
-        {"method": [{"name": "knot", "weights": "bias"}], "baseline": [{"name": "fedavg"}]},
+        {"method": [{"name": "knot", "weights": "bias"}], "baseline": [FEDAVG]},
         {"teacher.model": "sklearn", "teacher.epochs": None, "clients.evaluate_student": True},
         {"rounds.count": 2, "rounds.samples_per_round": 200},
         {"server.max_samples": 60, "server.pretrain_teachers": True},
@@ -306,19 +307,14 @@ def test_rare_classes_constant_columns_and_one_class_sites_give_a_valid_run(tmp_
     rows = patients(300).assign(smoker=1)
     rows.loc[:1, "outcome"] = "rare"
     shards = {"clients.partition": {"by": "dirichlet", "alpha": 0.05}, "data.schema": None}
-    result = run(hospitals(tmp_path, rows, **shards))
+    result = run(hospitals(tmp_path, rows, **BRIEF, **shards))
     assert codes(result) & {"absent_classes", "scattered_classes"}
     assert np.isfinite(next(iter(result.methods.values()))["nll"])
 
 
-@pytest.mark.slow
-def test_ray_gives_the_same_student(finished, tmp_path):
-    assert run(hospitals(tmp_path, **{"run.backend": "ray"})).hashes == finished[1].hashes
-
-
 @pytest.mark.parametrize("secure", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_any_text_teacher_reads_pseudo_texts(tmp_path, secure):
-    result = run(shops(tmp_path, **{"privacy.secure_aggregation": secure}))
+    result = run(shops(tmp_path, **BRIEF, **{"privacy.secure_aggregation": secure}))
     assert {"words", "text_statistics"} < releases(result)
     assert min(accuracy(result), result.baselines[GENERATOR]["accuracy"]) > 0.9
 

@@ -165,9 +165,10 @@ def with_dates_and_percentages(frame):
 
 
 def run_first_method():
-    """Train only the student that a run returns, with unchanged settings."""
+    """Train only the student that a run returns, in two rounds with unchanged settings."""
     first = tomllib.loads(Path("a.toml").read_text())["method"][:1]
-    return fedkd.run("a.toml", {"method": first, "baseline": None, "run.baselines": False})
+    changes = {"method": first, "rounds.count": 2, "baseline": None, "run.baselines": False}
+    return fedkd.run("a.toml", changes)
 
 
 def accuracy(run, rows):

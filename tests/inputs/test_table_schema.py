@@ -85,8 +85,9 @@ def scenario(tmp_path, private, public, schema=None):
     if schema is not None:
         schema.write(tmp_path / "schema.json")
         data["schema"] = str(tmp_path / "schema.json")
-    run = {"output_dir": str(tmp_path), "threads": 1}
-    return {"data": data, "clients": {"count": 2}, "method": "cross-entropy", "run": run}
+    run = {"output_dir": str(tmp_path), "threads": 1, "baselines": False}
+    tables = {"data": data, "clients": {"count": 2}, "rounds": {"count": 2}, "run": run}
+    return tables | {"method": "cross-entropy"}
 
 
 def accuracy(student, new):

@@ -22,7 +22,7 @@ from fedkd.app.tasks.task_type import get_task
 from fedkd.data.samples import Samples
 from fedkd.data.server_data import ServerDataset
 from fedkd.federation.run_directory import RunDirectory
-from tests.system.small import COMMAND, same_result, small, write_scenario
+from tests.system.small import COMMAND, brief, same_result, small, write_scenario
 
 pytestmark = pytest.mark.usefixtures("blank_charts")
 
@@ -100,7 +100,7 @@ def test_resumed_parallel_sweep_matches_sequential_sweep(
     for workers in (1, 2):
         work_dir = tmp_path / str(workers)
         work_dir.mkdir()
-        file = write_scenario(work_dir / "small.toml", small(work_dir / "runs"))
+        file = write_scenario(work_dir / "small.toml", brief(work_dir / "runs"))
         if workers == 2:
             kill_after_one_run(work_dir, str(file), "--grid", grid)
         sweeps.append(run_sweep(plan_sweep(file, grid=[grid], workers=workers)))
@@ -120,7 +120,7 @@ def test_resumed_parallel_sweep_matches_sequential_sweep(
 def test_failed_trial_is_reported_and_other_trials_are_ranked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    file = write_scenario(tmp_path / "small.toml", small(tmp_path / "runs"))
+    file = write_scenario(tmp_path / "small.toml", brief(tmp_path / "runs"))
     plan = plan_sweep(file, grid=["student.hidden_size=[0,8]"])
     broken = plan.trials[1].scenario.folder()
 

@@ -19,6 +19,7 @@ from fedkd.data.generated import generate_moods
 from fedkd.data.readers.tables import ColumnNames
 from fedkd.federation.run_directory import RunDirectory
 
+BRIEF_TEACHER = {"model": "bow", "max_steps": 20}  # Anchored teachers ignore `epochs`.
 MIXED_TEACHERS = {
     "model": "bow",
     "epochs": 4,
@@ -68,6 +69,11 @@ def small(out: Path, *, public: bool = False, chunk_size: int = 500, **changes: 
         protocol = "consensus" if rounds and rounds.get("count") != 1 else "one-shot"
         changes["rounds"] = {"protocol": protocol} | rounds
     return parse_scenario(values | changes)
+
+
+def brief(out: Path, **changes: Any) -> Scenario:
+    """Return ``small`` with two short anchored rounds, for tests that compare several runs."""
+    return small(out, **{"teacher": BRIEF_TEACHER, "rounds": {"count": 2}} | changes)
 
 
 def run(

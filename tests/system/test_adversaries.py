@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fedkd._utils.files import read_json
-from tests.system.small import run, small
+from tests.system.small import brief, run, small
 
 
 def test_honest_clients_are_not_flagged_as_outliers(public_run):
@@ -15,7 +15,7 @@ def test_honest_clients_are_not_flagged_as_outliers(public_run):
 
 
 def test_adversaries_poison_a_secure_sum(tmp_path):
-    scenario = small(
+    scenario = brief(
         tmp_path,
         adversary=[{"clients": [0, 1, 2, 3], "kind": "constant"}],
         privacy={"secure_aggregation": True},

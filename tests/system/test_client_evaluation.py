@@ -17,7 +17,7 @@ from fedkd.errors import PolicyError, ScenarioError
 from fedkd.federation.protocol.messages import metrics_content, parse_request
 from fedkd.federation.run_directory import RunDirectory
 from tests.errors import raises
-from tests.system.small import PowerCutError, run, same_result, small
+from tests.system.small import PowerCutError, brief, run, same_result, small
 
 CLIENTS = {"count": 4, "partition": {"by": "domain"}, "evaluate_student": True}
 METRICS = ("accuracy", "nll", "brier")
@@ -42,12 +42,10 @@ def check_metrics(folder: RunDirectory, missing: dict[str, list[str]]) -> None:
                 assert 0 < abs(client["student"][key] - scores[key]) < tolerance, key
 
 
-def test_client_metrics_match_central_evaluation_and_leave_results_unchanged(
-    completed_run, tmp_path
-):
-    folder = run(small(tmp_path, clients=CLIENTS))
+def test_client_metrics_match_central_evaluation_and_leave_results_unchanged(brief_run, tmp_path):
+    folder = run(brief(tmp_path, clients=CLIENTS))
     check_metrics(folder, {"withheld": [], "absent": []})
-    assert same_result(completed_run, folder)
+    assert same_result(brief_run, folder)
 
 
 @pytest.fixture(scope="module")
@@ -110,7 +108,7 @@ def test_evaluation_survives_client_errors_invalid_metrics_and_server_crash(tmp_
         if direction == "down" and is_evaluation(message):
             raise PowerCutError
 
-    scenario = small(tmp_path, clients=CLIENTS, method=[{"name": "cross-entropy"}])
+    scenario = brief(tmp_path, clients=CLIENTS, method=[{"name": "cross-entropy"}])
     with pytest.raises(PowerCutError):
         run(scenario, tap=crash)
     folder = run(scenario, client_app=faulty_app)  # type: ignore[arg-type]
@@ -120,7 +118,7 @@ def test_evaluation_survives_client_errors_invalid_metrics_and_server_crash(tmp_
 @pytest.mark.slow
 def test_secure_aggregation_reveals_only_the_pooled_metrics(tmp_path):
     method, privacy = [{"name": "cross-entropy"}], {"secure_aggregation": True}
-    folder = run(small(tmp_path, clients=CLIENTS, method=method, privacy=privacy))
+    folder = run(brief(tmp_path, clients=CLIENTS, method=method, privacy=privacy))
     result = read_json(folder.result)
     assert not any("student" in client for client in result["clients"].values())
     for key in METRICS:

@@ -10,7 +10,7 @@ import pytest
 from fedkd._utils.files import read_json
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.federation.run_directory import RunDirectory
-from tests.system.small import Recorder, run, same_result, small
+from tests.system.small import BRIEF_TEACHER, Recorder, brief, run, same_result, small
 
 # Each test compares several runs.
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_charts")]
@@ -37,25 +37,25 @@ def test_results_are_independent_of_client_order(tmp_path):
     hashes = []
     for order in (names, [names[2], names[0], names[3], names[1]]):
         override = {"clients": [names[1]], "hidden_size": 8}
-        scenario = small(
+        scenario = brief(
             tmp_path / "-".join(order),
             clients={"count": 4, "partition": {"by": "domain"}, "names": order},
-            teacher={"model": "bow", "epochs": 4, "override": [override]},
+            teacher=BRIEF_TEACHER | {"override": [override]},
         )
         hashes.append(read_json(run(scenario).result)["hashes"])
     assert hashes[0] == hashes[1]
 
 
-def test_different_seeds_give_different_students(completed_run, tmp_path):
-    other = read_json(run(small(tmp_path, seeds=[1])).result)["hashes"]
-    first = read_json(completed_run.result)["hashes"]
+def test_different_seeds_give_different_students(brief_run, tmp_path):
+    other = read_json(run(brief(tmp_path, seeds=[1])).result)["hashes"]
+    first = read_json(brief_run.result)["hashes"]
     assert other["teacher_predictions"] != first["teacher_predictions"]
     assert not set(other["student"].values()) & set(first["student"].values())
 
 
 def copy_incomplete(folder: RunDirectory, out: Path) -> RunDirectory:
-    """Copy a run to the directory of ``small(out)`` and mark the copy as incomplete."""
-    copy = RunDirectory(small(out).folder(0))
+    """Copy a run to the directory of ``brief(out)`` and mark the copy as incomplete."""
+    copy = RunDirectory(brief(out).folder(0))
     shutil.copytree(folder.root, copy.root, symlinks=True)
     for name in ("DONE", "result.json"):
         (copy.root / name).unlink()
@@ -65,13 +65,13 @@ def copy_incomplete(folder: RunDirectory, out: Path) -> RunDirectory:
 @pytest.mark.parametrize(
     "deleted", ["students/cross-entropy", "teacher_predictions", "rounds/1/students"]
 )
-def test_resume_recreates_deleted_artifacts_identically(completed_run, tmp_path, deleted):
-    shutil.rmtree(copy_incomplete(completed_run, tmp_path).root / deleted)
-    assert same_result(completed_run, run(small(tmp_path)))
+def test_resume_recreates_deleted_artifacts_identically(brief_run, tmp_path, deleted):
+    shutil.rmtree(copy_incomplete(brief_run, tmp_path).root / deleted)
+    assert same_result(brief_run, run(brief(tmp_path)))
 
 
 def test_rerun_skips_completed_seed_and_retrains_deleted_baselines(tmp_path):
-    scenario = small(tmp_path)
+    scenario = brief(tmp_path)
     folder = run_scenario(scenario).seeds[0]
     before = read_json(folder.result)
     recorder, modified = Recorder(), folder.result.stat().st_mtime_ns

@@ -24,7 +24,7 @@ from tests.system.hostile import (
     TOPICS,
     HostileClients,
 )
-from tests.system.small import run, same_result, small
+from tests.system.small import brief, run, same_result, small
 from tests.topics.small_run import small_topics
 
 BOW = {"model": "bow", "hidden_size": 16, "epochs": 3}
@@ -50,7 +50,7 @@ def topic_models(out: Path) -> Scenario:
 
 
 def secure_aggregation(out: Path) -> Scenario:
-    return small(
+    return brief(
         out,
         clients={"count": 5, "partition": {"by": "dirichlet", "alpha": 0.5}, "quorum": 4},
         privacy={"secure_aggregation": True},

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from fedkd.federation.run_directory import RunDirectory
-from tests.system.small import PowerCutError, power_cut, run, same_result, small
+from tests.system.small import PowerCutError, brief, power_cut, run, same_result
 
 
 def count_prediction_messages(folder: RunDirectory) -> int:
@@ -26,19 +26,19 @@ SLOW = [pytest.param(message, marks=pytest.mark.slow) for message in (12, 21, 36
 
 
 @pytest.mark.parametrize("message", [0, 52, *SLOW])
-def test_run_resumes_after_server_crash_between_messages(message, completed_run, tmp_path):
-    scenario = small(tmp_path)
+def test_run_resumes_after_server_crash_between_messages(message, brief_run, tmp_path):
+    scenario = brief(tmp_path)
     with pytest.raises(PowerCutError):
         run(scenario, tap=power_cut(message))
     assert not RunDirectory(scenario.folder(0)).done
-    assert same_result(completed_run, run(scenario))
+    assert same_result(brief_run, run(scenario))
 
 
 @pytest.mark.parametrize("stage", ["write_result", "link_main_student"])
 def test_resumed_run_does_not_request_stored_predictions_again(
-    stage, completed_run, tmp_path, monkeypatch
+    stage, brief_run, tmp_path, monkeypatch
 ):
-    scenario = small(tmp_path)
+    scenario = brief(tmp_path)
     folder = RunDirectory(scenario.folder(0))
 
     def crash(*arguments: object) -> None:
@@ -49,18 +49,18 @@ def test_resumed_run_does_not_request_stored_predictions_again(
         with pytest.raises(PowerCutError):
             run(scenario)
     before = count_prediction_messages(folder)
-    assert same_result(completed_run, run(scenario))
+    assert same_result(brief_run, run(scenario))
     assert count_prediction_messages(folder) == before > 0
 
 
 @pytest.fixture(scope="module")
 def chunked_run(tmp_path_factory) -> RunDirectory:
-    return run(small(tmp_path_factory.mktemp("chunked"), chunk_size=64))
+    return run(brief(tmp_path_factory.mktemp("chunked"), chunk_size=64))
 
 
 @pytest.mark.slow
 def test_run_resumes_after_server_crash_between_transfer_chunks(chunked_run, tmp_path):
-    scenario = small(tmp_path, chunk_size=64)
+    scenario = brief(tmp_path, chunk_size=64)
     with pytest.raises(PowerCutError):
         run(scenario, tap=power_cut(66))
     assert same_result(chunked_run, run(scenario))
@@ -69,10 +69,10 @@ def test_run_resumes_after_server_crash_between_transfer_chunks(chunked_run, tmp
 @pytest.mark.slow
 def test_run_resumes_after_sigkill(chunked_run, tmp_path):
     code = (
-        "import sys; from pathlib import Path; from tests.system.small import run, small\n"
-        "run(small(Path(sys.argv[1]), chunk_size=64))"
+        "import sys; from pathlib import Path; from tests.system.small import brief, run\n"
+        "run(brief(Path(sys.argv[1]), chunk_size=64))"
     )
-    scenario = small(tmp_path, chunk_size=64)
+    scenario = brief(tmp_path, chunk_size=64)
     folder = RunDirectory(scenario.folder(0))
     process = subprocess.Popen(
         [sys.executable, "-c", code, str(tmp_path)], cwd=Path(__file__).parents[2]
@@ -88,8 +88,8 @@ def test_run_resumes_after_sigkill(chunked_run, tmp_path):
     assert same_result(chunked_run, run(scenario))
 
 
-def test_full_disk_raises_and_run_resumes(completed_run, tmp_path, monkeypatch):
-    scenario = small(tmp_path)
+def test_full_disk_raises_and_run_resumes(brief_run, tmp_path, monkeypatch):
+    scenario = brief(tmp_path)
 
     def full(*arguments: object, **options: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -98,4 +98,4 @@ def test_full_disk_raises_and_run_resumes(completed_run, tmp_path, monkeypatch):
         patch.setattr("server.store.append_jsonl", full)
         with pytest.raises(OSError, match="No space left"):
             run(scenario)
-    assert same_result(completed_run, run(scenario))
+    assert same_result(brief_run, run(scenario))

@@ -22,9 +22,10 @@ from fedkd.app.experiment.runner import open_engine, run_scenario
 from fedkd.app.scenario.config import Scenario
 from fedkd.errors import EngineError
 from fedkd.federation.run_directory import RunDirectory
+from tests.classification.scenarios import BRIEF, hospitals
 from tests.errors import raises
 from tests.system.anchored import held_out_losses, kept_round
-from tests.system.small import COMMAND, small, write_scenario
+from tests.system.small import COMMAND, brief, same_result, small, write_scenario
 
 pytestmark = pytest.mark.usefixtures("blank_charts")
 
@@ -34,7 +35,7 @@ RAY_PROCESS_NAMES = ("raylet", "gcs_server", "ray::")
 def ray_scenario(out: Path, **changes: object) -> Scenario:
     resources = {"address": "local", "num_cpus": detect_resources().cores}  # one worker
     run = {"output_dir": str(out), "chunk_size": 500, "backend": "ray", "resources": resources}
-    return small(out, run=run, **changes)
+    return brief(out, run=run, **changes)
 
 
 def ray_processes(processes: list[psutil.Process]) -> list[str]:
@@ -75,7 +76,7 @@ def no_leaks(monkeypatch):
 @pytest.fixture(scope="module")
 def inline(tmp_path_factory) -> RunDirectory:
     out = tmp_path_factory.mktemp("inline")
-    return run_scenario(small(out)).seeds[0]
+    return run_scenario(brief(out)).seeds[0]
 
 
 def assert_same_run(expected: RunDirectory, actual: RunDirectory) -> None:
@@ -98,7 +99,9 @@ def assert_same_run(expected: RunDirectory, actual: RunDirectory) -> None:
 def test_ray_matches_inline_backend_despite_shadowing_packages_and_stale_ray_address(
     inline, tmp_path, monkeypatch, no_leaks
 ):
-    """The same instance then times out an idle task and gives up on one that keeps crashing."""
+    """The same instance then runs a table, times out a task and gives up on a crashing one."""
+    elsewhere = {"run.output_dir": str(tmp_path / "inline")}  # Otherwise, Ray would only resume.
+    table = run_scenario(hospitals(tmp_path, **BRIEF, **elsewhere)).seeds[0]
     for package in ("clients", "fedkd"):
         (tmp_path / package).mkdir()
         (tmp_path / package / "__init__.py").write_text("raise RuntimeError('the wrong one')\n")
@@ -112,6 +115,8 @@ def test_ray_matches_inline_backend_despite_shadowing_packages_and_stale_ray_add
         scenario = ray_scenario(Path("runs"))
         with open_engine(scenario):
             assert_same_run(inline, run_scenario(scenario).seeds[0])
+            on_ray = hospitals(tmp_path, **BRIEF, run=scenario.run.model_dump(exclude_unset=True))
+            assert same_result(table, run_scenario(on_ray).seeds[0])
             assert list(run_tasks([Task(time.sleep, (600,), timeout=0.5)])) == [None]
             with raises(EngineError, code="worker_died", key="run.resources.student.memory_gb"):
                 list(run_tasks([Task(os._exit, (1,))]))

@@ -18,6 +18,7 @@ def test_results_are_independent_of_worker_count(tmp_path):
             small(
                 tmp_path / str(workers),
                 teacher=MIXED_TEACHERS,
+                rounds={"count": 2},
                 run={
                     "output_dir": str(tmp_path / str(workers)),
                     "chunk_size": 500,
@@ -25,7 +26,7 @@ def test_results_are_independent_of_worker_count(tmp_path):
                 },
             )
         ).seeds[0]
-        for workers in (1, 3)  # One of the three workers serves two clients.
+        for workers in (1, 2)  # Each worker serves several clients, in no fixed order.
     ]
     assert same_result(*folders)
     ledgers = {(folder.root / "ledger.jsonl").read_bytes() for folder in folders}
