@@ -10,6 +10,7 @@ import base64
 import hashlib
 import shutil
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -23,7 +24,7 @@ from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import Metrics
 from fedkd.models import Classifier, TrainableModel, classifier, parse_model
-from fedkd.models.determinism import single_thread
+from fedkd.models.determinism import flush_denormals, single_thread
 from fedkd.models.safe_load import check_architecture, load_untrusted_weights
 from fedkd.models.training import trainer
 
@@ -84,7 +85,10 @@ def receive_student(
         if stop == size:
             try:
                 _build_student(client, model, file, fields)
-                write_json(metrics_file, {"sha256": sha256, **evaluate()})
+                # The server chose the weights, so it could make them slow for one sample.
+                with flush_denormals() if client.policy.protected_unit else nullcontext():
+                    metrics = evaluate()
+                write_json(metrics_file, {"sha256": sha256, **metrics})
             finally:  # Delete last, because only the final chunk is resent after a crash.
                 file.unlink()
     elif existing["sha256"] != sha256:

@@ -216,14 +216,21 @@ class Word(Cells):
         return [self.word]
 
     def encode(self, values: AnyArray) -> Int64Array:
-        """Return the cell of each parsed value, shape (num_samples,)."""
-        texts = (str(value).lower() for value in values.tolist())
-        lacks = [self.word not in t or self.word not in re.findall(WORD_PATTERN, t) for t in texts]
-        return np.array(lacks, np.int64)
+        """Return the cell of each of the :func:`word_sets`, shape (num_samples,)."""
+        return np.array([self.word not in words for words in values.tolist()], np.int64)
 
     def decode(self, cells: Int64Array, uniforms: Float64Array) -> AnyArray:
         """Pick a value within each of ``cells`` by ``uniforms``, both of shape (num_samples,)."""
         return np.array([self.word, ""], object)[cells]
+
+
+def word_sets(texts: AnyArray) -> AnyArray:
+    """Return the set of lowercase words of each text. Both arrays have shape (num_samples,).
+
+    Each text is tokenized once, so that the work does not depend on which words it contains.
+    """
+    sets = (frozenset(re.findall(WORD_PATTERN, str(text).lower())) for text in texts.tolist())
+    return np.fromiter(sets, object, len(texts))
 
 
 def divide_column(column: Column, num_bins: int) -> list[Cells]:

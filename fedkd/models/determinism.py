@@ -27,6 +27,16 @@ def single_thread() -> Iterator[None]:
             torch.set_num_threads(threads)
 
 
+@contextmanager
+def flush_denormals() -> Iterator[None]:
+    """Treat subnormal floats as zero. A job could steer one record into these much slower ones."""
+    torch.set_flush_denormal(True)
+    try:
+        yield
+    finally:
+        torch.set_flush_denormal(False)
+
+
 @lru_cache(maxsize=1)
 def _thread_pools(num_modules: int) -> ThreadpoolController:
     """Cache the slow scan for thread pools until the number of imported modules changes."""

@@ -6,22 +6,27 @@ run the same code as real ones, but have no ledger and send nothing.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray, Float64Array
-from fedkd._utils.seeds import make_rng, seed_material
+from fedkd._utils.arrays import Float64Array
+from fedkd._utils.seeds import make_rng
 from fedkd._utils.text import tokenize
 from fedkd.aggregation.open_set import MAX_WEIGHT
+from fedkd.app.audit.attacks.forgery import (
+    crafted_student_scores,
+    forged_generator_scores,
+    forged_queries,
+)
 from fedkd.app.audit.attacks.membership import confidence_scores
 from fedkd.app.audit.attacks.queries import TeacherOutputs, chosen_query_scores, word_probe_scores
 from fedkd.app.audit.attacks.statistics import statistic_scores
+from fedkd.app.audit.client_statistics import PlannedStatistic, own_labels, plan_statistic
 from fedkd.app.audit.probes import PROBE_MODULE
 from fedkd.app.audit.shadow_models import distilled_predictions
 from fedkd.app.audit.trials import Scores, Trial, pool_scores
@@ -30,36 +35,24 @@ from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import load_dataset, write_dataset
 from fedkd.data.types.text import Texts
-from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
+from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import (
     accepts_anchored_rounds,
     accepts_validation,
     write_policy,
 )
-from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.protocol.client_config import ClientConfig
 from fedkd.federation.protocol.encoding import decode
 from fedkd.federation.protocol.sampling import Template
-from fedkd.federation.releases import (
-    EVALUATION,
-    WORDS,
-)
-from fedkd.generators import (
-    GENERATORS,
-    SENSITIVITY,
-    GeneratorKind,
-    Perturbation,
-    PublicFacts,
-)
-from fedkd.generators.discriminant import normalize
-from fedkd.generators.registry import find_by_statistic
-from fedkd.generators.texts import is_word
+from fedkd.federation.releases import EVALUATION, VALIDATION, WORDS
+from fedkd.generators import GENERATORS
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.models import is_pretrained, is_trainable, parse_model, parse_teacher
 from fedkd.models.training.anchored import has_same_architecture
 from fedkd.models.training.open_set import MIN_BACKGROUND, open_set_config
 
-MAX_TEXT_VOCABULARY = 8000
+MAX_ATTACKED_ROUNDS = 10
+MAX_ANCHOR_QUERIES = 1000  # The anchor is a mean, so more queries only take longer.
 _STATISTICS = tuple(kind.statistic for kind in GENERATORS.built_in().values())
 
 
@@ -77,6 +70,8 @@ class ClientAudit:
         trained: The directory of the simulated client, if it was trained on the trials' data.
         peers: The directories of the other simulated clients in a secure sum. Without them, the
             attacker sees this client's own contribution.
+        forges: Whether the attacker also forges the generator and the students, as a job that has
+            not run yet would allow.
     """
 
     config: ClientConfig
@@ -87,6 +82,7 @@ class ClientAudit:
     cache_dir: Path | None = None
     trained: Path | None = None
     peers: Sequence[Path] = ()
+    forges: bool = False
 
     @property
     def can_draw_queries(self) -> bool:
@@ -101,24 +97,33 @@ class ClientAudit:
         return accepts and config.has_anchored_rounds
 
     @property
-    def attacks_anchored_teacher(self) -> bool:
-        """Whether :meth:`attack` covers a round, which needs a teacher built like the student."""
-        rounds = self.config.anchored
-        if rounds is None or not (self.anchors and self.predicts and self.can_draw_queries):
-            return False
-        teacher = parse_teacher(self.config.teacher, "teacher")
-        return has_same_architecture(teacher, parse_model(rounds.student, "student"))
+    def validates(self) -> bool:
+        """Whether the job sends students, and the client reports their loss and predictions."""
+        accepts = accepts_validation(self.policy, deployed=self.config.deployed)
+        return accepts and self.config.anchored is not None
+
+    @property
+    def attacks_anchored_teachers(self) -> bool:
+        """Whether :meth:`attack` covers the rounds. Its replicas answer them without DP noise."""
+        is_exact = not self.policy.protected_unit
+        return self.anchors and self.predicts and self.can_draw_queries and is_exact
+
+    @property
+    def attacks_validation(self) -> bool:
+        """Whether :meth:`attack` covers the validation sums."""
+        return self.validates and self.forges and not self.policy.protected_unit
 
     @property
     def gaps(self) -> list[str]:
         """The releases from the training set that :meth:`attack` leaves out, as noun phrases."""
         config = self.config
-        known = {*_STATISTICS, WORDS, EVALUATION}
+        known = {*_STATISTICS, WORDS, EVALUATION, VALIDATION}
         gaps = [f"the statistic {n!r}" for n in self.policy.released_statistics if n not in known]
-        if self.anchors:
-            rounds = "later anchored rounds" if self.attacks_anchored_teacher else "anchored rounds"
-            gaps.append(rounds)
-        if config.anchored and accepts_validation(self.policy, deployed=config.deployed):
+        if self.anchors and not self.attacks_anchored_teachers:
+            gaps.append("anchored rounds")
+        elif self.anchors and config.anchored and config.anchored.count > MAX_ATTACKED_ROUNDS:
+            gaps.append(f"anchored rounds after the first {MAX_ATTACKED_ROUNDS}")
+        if self.validates and not self.attacks_validation:
             gaps.append("the validation of students")
         if not self.predicts:
             return gaps
@@ -160,14 +165,19 @@ class _Attacker:
         job = self.job
         scores: dict[str, Float64Array] = {}
         for name in filter(_STATISTICS.__contains__, job.policy.released_statistics):
-            kind, encode = self._plan_statistic(name)
-            known = self._own_labels(self.trial.reference)
+            statistic = self._plan_statistic(name)
+            known = own_labels(job.config, self.trial.reference)
             scores |= statistic_scores(
-                kind,
-                self._total(kind, encode),
-                (encode(known.inputs), known.label),
-                (encode(self._candidates.inputs), self._candidates.label),
+                statistic.kind,
+                statistic.total(self._client_data),
+                (statistic.encode(known.inputs), known.label),
+                (statistic.encode(self._candidates.inputs), self._candidates.label),
             )
+        if job.attacks_validation:
+            assert job.config.anchored is not None
+            student = parse_model(job.config.anchored.student, "student")
+            minimum = job.policy.min_document_frequency
+            scores["crafted-student"] = crafted_student_scores(student, self.trial, minimum)
         if job.predicts and job.can_draw_queries and not is_pretrained(job.config.teacher.model):
             if isinstance(job.public, Template):
                 scores |= self._attack_drawn_queries(job.public)
@@ -177,15 +187,29 @@ class _Attacker:
 
     @property
     def _candidates(self) -> Samples:
-        return self._own_labels(Samples.of(self.trial.challenge.inputs, self.trial.challenge.label))
+        challenge = self.trial.challenge
+        return own_labels(self.job.config, Samples.of(challenge.inputs, challenge.label))
 
     @property
     def _num_classes(self) -> int:
         return len(self.job.config.class_names)
 
-    def _own_labels(self, samples: Samples) -> Samples:
-        own = self.job.config.label_set
-        return replace(samples, label=np.asarray(own.groups)[samples.label]) if own else samples
+    @cached_property
+    def _client_data(self) -> list[Samples]:
+        """The training sets of the attacked client and of its peers."""
+        peers = (load_dataset(peer / "private.jsonl") for peer in self.job.peers)
+        return [self.trial.train, *(Samples.of(**data) for data in peers)]
+
+    def _plan_statistic(self, name: str) -> PlannedStatistic:
+        job = self.job
+        return plan_statistic(
+            name,
+            self.trial,
+            config=job.config,
+            policy=job.policy,
+            public=job.public,
+            cache_dir=job.cache_dir,
+        )
 
     def _attack_chosen_queries(self, public: Inputs) -> dict[str, Float64Array]:
         """Plant the candidates in the transfer set, and thus in the open-set background."""
@@ -218,52 +242,79 @@ class _Attacker:
         return scores | self._attack_anchored(target, reference, public)
 
     def _attack_drawn_queries(self, template: Template) -> dict[str, Float64Array]:
-        """Distill copies of the teacher and the reference model, which can be asked anything."""
+        """Attack the predictions for an honest generator, and for one aimed at the candidates."""
+        transfer, forged = self._draw_queries(template)
+        if forged is None:
+            target, reference = self._write_replicas(transfer)
+            scores = {}
+        else:
+            # Only the open-set model learns from the queries, so both attacks share the teachers.
+            background = forged.concat([transfer[: max(0, MIN_BACKGROUND - len(forged))]])
+            target, reference = self._write_replicas(background)
+            scores = forged_generator_scores(
+                self._observe(target, forged, background),
+                self._query(reference, forged),
+                self._candidates.label,
+                len(self.trial.challenge.members),
+            )
+        own = self._distill(transfer, self._observe(target, transfer, transfer))
+        expected = self._distill(transfer, self._query(reference, transfer))
+        scores |= {"distilled-copy": own, "reference-model": own - expected}
+        return scores | self._attack_anchored(target, reference, transfer)
+
+    def _draw_queries(self, template: Template) -> tuple[Inputs, Inputs | None]:
+        """Return the transfer set of an honest generator, and any queries of a forged one."""
         config = self.job.config
         assert config.sampling is not None
+        forged = None
         if config.sampling.statistic:
-            kind, encode = self._plan_statistic(config.sampling.statistic)
+            statistic = self._plan_statistic(config.sampling.statistic)
             if self.job.policy.generator_statistic:
-                total = self._total(kind, encode)
+                total = statistic.total(self._client_data)
             else:  # The known samples stand in for those of the clients that send statistics.
-                total = self._compute(kind, encode, self.trial.reference)
-            generator = kind.fit(total)
+                total = statistic.compute(self.trial.reference)
+            generator = statistic.kind.fit(total)
+            if self.job.forges:
+                rng = make_rng(config.seed, "", 0, "forged queries")
+                candidates = self._candidates.inputs
+                forged = forged_queries(template, statistic.kind, statistic.encode, candidates, rng)
         else:
             generator = template.uniform_generator(self._num_classes)
         transfer, _ = template.draw(generator, config.sampling.num_samples, config.seed)
-        target, reference = self._write_replicas(transfer)
-        model = open_set_config(parse_teacher(config.teacher, "teacher"), transfer)
+        return transfer, forged
+
+    def _distill(self, transfer: Inputs, outputs: TeacherOutputs) -> Float64Array:
+        """Distill a copy of a model, which can be asked anything, and score the candidates."""
+        config = self.job.config
         candidates = self._candidates
-        own, expected = (
-            confidence_scores(
-                distilled_predictions(
-                    model, transfer, predictions.probs, candidates.inputs, seed=config.seed
-                ),
-                candidates.label,
-            )
-            for predictions in (
-                self._observe(target, transfer, transfer),
-                self._query(reference, transfer),
-            )
+        model = open_set_config(parse_teacher(config.teacher, "teacher"), transfer)
+        probs = distilled_predictions(
+            model, transfer, outputs.probs, candidates.inputs, seed=config.seed
         )
-        scores = {"distilled-copy": own, "reference-model": own - expected}
-        return scores | self._attack_anchored(target, reference, transfer)
+        return confidence_scores(probs, candidates.label)
 
     def _attack_anchored(
         self, target: Path, reference: Path, queries: Inputs
     ) -> dict[str, Float64Array]:
-        """Send the reference model as the student, and see which candidates its teacher learns.
+        """Send the reference model as the student, and see which candidates its teachers learn.
 
-        The server is assumed to recover the teacher from its answers, which least squares does
+        The server is assumed to recover each teacher from its answers, which least squares does
         exactly for a linear model.
         """
-        if not self.job.attacks_anchored_teacher:
+        rounds = self.job.config.anchored
+        if rounds is None or not self.job.attacks_anchored_teachers:
             return {}
+        probe = import_app_module(PROBE_MODULE)
+        clients = [target, *self.job.peers]
         candidates = self._candidates
+        teacher = parse_teacher(self.job.config.teacher, "teacher")
+        if has_same_architecture(teacher, parse_model(rounds.student, "student")):
+            count = min(rounds.count, MAX_ATTACKED_ROUNDS)
+            anchor = queries[:MAX_ANCHOR_QUERIES]
+            after = probe.probe_anchored(reference, clients, anchor, candidates.inputs, count)
+        else:
+            after = probe.probe_correction(reference, clients, candidates.inputs)
         before = self._query(reference, candidates.inputs).probs
-        after = import_app_module(PROBE_MODULE).probe_anchored(
-            reference, [target, *self.job.peers], queries, candidates.inputs
-        )
         own, expected = (confidence_scores(probs, candidates.label) for probs in (after, before))
         return {"anchored-update": own - expected}
 
@@ -304,7 +355,7 @@ class _Attacker:
         """Return the client's predictions, or the weighted sum over it and its peers."""
         if not self.job.peers:
             return self._query(target, queries)
-        sizes = [len(self.trial.train), *map(len, self._peer_data())]
+        sizes = list(map(len, self._client_data))
         total = np.zeros((len(queries), self._num_classes))
         for client, size in zip([target, *self.job.peers], sizes, strict=True):
             probs, odds = self._query(client, queries)
@@ -313,63 +364,6 @@ class _Attacker:
             total += size * np.minimum(odds / mean, MAX_WEIGHT)[:, None] * probs
         weights = total.sum(axis=1).clip(1e-12)
         return TeacherOutputs(total / weights[:, None], weights / sum(sizes))
-
-    def _peer_data(self) -> Iterator[Samples]:
-        for peer in self.job.peers:
-            yield Samples.of(**load_dataset(peer / "private.jsonl"))
-
-    def _plan_statistic(self, name: str) -> tuple[GeneratorKind, Callable[[Inputs], Any]]:
-        """Return the kind that the server would request, and the encoder of its inputs."""
-        job = self.job
-        size = len(self.trial.train)
-        known = self.trial.reference.inputs
-        kind = find_by_statistic(name)
-        assert kind is not None
-        schema = job.public.schema if isinstance(job.public, Template) else None
-        facts = PublicFacts(self._num_classes, size, self._noise, schema)
-        if kind.needs_vocabulary:  # The server may ask for the candidates' words.
-            texts = (*known, *self.trial.challenge.inputs)
-            counts = Counter(word for text in texts for word in set(tokenize(text)))
-            words = sorted(filter(is_word, counts), key=lambda word: (-counts[word], word))
-            facts = replace(facts, vocabulary=words[:MAX_TEXT_VOCABULARY])
-        if not kind.reads_features:
-            return kind.from_facts(facts), _same
-        public = job.public.inputs if isinstance(job.public, Template) else job.public
-        encoder = (job.config.sampling and job.config.sampling.encoder) or job.config.teacher
-
-        def embed(inputs: Inputs) -> Float64Array:
-            features = frozen_features(encoder, public, inputs, job.cache_dir).astype(np.float64)
-            return features if kind.has_sampler else normalize(features)
-
-        # The attacker of class sums is given all dimensions, instead of a projection.
-        noise = self._noise if kind.has_sampler else 0.0
-        facts = replace(facts, features=embed(known[:1]), noise_multiplier=noise)
-        return kind.from_facts(facts), embed
-
-    @property
-    def _noise(self) -> float:
-        mechanism = get_mechanism(self.job.policy)
-        return mechanism.scale if mechanism.protection == "noisy-sums" else 0.0
-
-    def _compute(
-        self, kind: GeneratorKind, encode: Callable[[Inputs], Any], samples: Samples
-    ) -> dict[str, AnyArray]:
-        labels = self._own_labels(samples).label
-        # The same key for every client is fine, since other values get other noise.
-        key = seed_material(str(self.job.config.seed), "noise of a rehearsal")
-        perturbation = None if self._noise else Perturbation(key)
-        return dict(kind.compute(encode(samples.inputs), labels, perturbation, samples.group))
-
-    def _total(self, kind: GeneratorKind, encode: Callable[[Inputs], Any]) -> dict[str, AnyArray]:
-        """Return the statistics that the server receives."""
-        parts = [self._compute(kind, encode, s) for s in (self.trial.train, *self._peer_data())]
-        rng = make_rng(self.job.config.seed, self.job.config.name, 0, "noise of a rehearsal")
-        stddev = self._noise * SENSITIVITY
-        return {name: rng.normal(sum(part[name] for part in parts), stddev) for name in kind.shapes}
-
-
-def _same(inputs: Inputs) -> Inputs:
-    return inputs
 
 
 def _is_text(inputs: Inputs) -> bool:

@@ -52,9 +52,9 @@ AUDIT_FILE = "audit.json"
 DELTA = 1e-5
 MAX_SAMPLES = 2000
 _ANCHORED_NOTE = (
-    "Only `anchored-update` attacks anchored rounds: one round, and only if the teacher has the "
-    "student's architecture. The other attacks on predictions use independent teachers, which a "
-    "server can also ask for."
+    "Only `anchored-update` attacks anchored rounds. The other attacks on predictions use "
+    "independent teachers, which a server can also ask for. A crafted student reveals more than "
+    "either; `fedkd deploy review` measures that."
 )
 _AGGREGATE_NOTE = "Secure aggregation was used, so all attacks target the aggregate of all clients."
 

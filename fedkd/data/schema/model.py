@@ -21,6 +21,10 @@ Bound = int | float | str
 Value = bool | int | float | str
 MIN_COUNT = 5  # Rarer categories and words could identify someone, so drafts leave them out.
 MAX_CATEGORIES = 1000  # per column
+# Each distinct cell is compared with these, so one record could otherwise cause any amount of work.
+MAX_SPELLINGS = 100  # of missing values, of true and of false
+MAX_FORMAT_LENGTH = 100
+Spellings = Annotated[tuple[str, ...], Field(max_length=MAX_SPELLINGS)]
 _HINT = "See docs/schema.md for the supported properties."
 
 
@@ -124,17 +128,17 @@ class Column(_Descriptor):
 
     name: str
     type: Literal["string", "number", "integer", "year", "boolean", "date", "datetime"] = "string"
-    format: str = "default"
+    format: Annotated[str, Field(max_length=MAX_FORMAT_LENGTH)] = "default"
     title: str = ""
     description: str = ""
     constraints: Constraints = Field(default_factory=Constraints)
     categories: Annotated[tuple[Value, ...], Field(min_length=1)] | None = None
-    missing_values: tuple[str, ...] | None = None
+    missing_values: Spellings | None = None
     bare_number: bool = True
     decimal_char: Literal[".", ","] = "."
     group_char: Literal["", ",", ".", " ", "'"] = ""
-    true_values: tuple[str, ...] = ()
-    false_values: tuple[str, ...] = ()
+    true_values: Spellings = ()
+    false_values: Spellings = ()
     unit: str = ""
     skewed: bool = False
     typical_range: tuple[Bound, Bound] | None = None
@@ -208,6 +212,9 @@ class Column(_Descriptor):
     def _check_consistency(self) -> Self:
         if self.free_text and self.type != "string":
             raise ValueError("freeText needs the type 'string'")
+        words = Counter(word.lower() for word in self.vocabulary or ())
+        if repeated := [word for word, count in words.items() if count > 1]:
+            raise ValueError(f"the vocabulary lists {repeated[0]!r} more than once")
         if self.decimal_char == self.group_char:
             raise ValueError("decimalChar and groupChar must differ")
         if self.kind == "date" and self.format != "default" and "%" not in self.format:
@@ -265,7 +272,7 @@ class DataSchema(_Descriptor):
     description: str = ""
     origin: Literal["declared", "drafted", "inferred"] = "declared"
     fields: tuple[Column, ...] = ()
-    missing_values: tuple[str, ...] = ("",)
+    missing_values: Spellings = ("",)
     image: ImageSchema | None = None
 
     @model_validator(mode="after")

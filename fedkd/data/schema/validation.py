@@ -222,10 +222,13 @@ def _read_column(
         masks["required"] = is_missing & ~masks.get("invalid", masks.get("unknown_category", False))
     findings = []
     for kind, mask in masks.items():
+        expected = _expected(
+            column, kind
+        )  # Always, or one cell could cause a pass over all levels.
         if len(rows := np.flatnonzero(mask)):
             examples = dict.fromkeys(str(cells[row])[:40] for row in rows[:100].tolist())
             shown = () if kind == "required" else tuple(examples)[:MAX_EXAMPLES]
-            findings.append(Finding(column.name, kind, len(rows), shown, _expected(column, kind)))
+            findings.append(Finding(column.name, kind, len(rows), shown, expected))
     return values, findings
 
 

@@ -326,6 +326,18 @@ class ApprovalPolicy(BaseConfig):
         description="Refuse jobs without DP unless attacks on the client's own data stay below "
         "this membership AUC, with 95% confidence. Jobs with DP are judged by their ε alone.",
     )
+    max_automatic_jobs: PositiveInt = Field(
+        50,
+        description="After this many automatic approvals in a row, a job waits for the operator.",
+    )
+    max_memory_gb: PositiveFloat = Field(
+        4.0,
+        description="Refuse jobs whose samples, classes, features and student need more memory, "
+        "by a rough estimate. The client's own teacher and pretrained models are not counted.",
+    )
+    max_cpu_hours: PositiveFloat = Field(
+        24.0, description="Refuse jobs that take longer on one core, by the same estimate."
+    )
     require_secure_aggregation: bool = Field(
         False, description="Refuse jobs without secure aggregation. `min_clients` implies this."
     )

@@ -9,8 +9,6 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -27,6 +25,7 @@ from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.keystream import NoiseKey
 from fedkd.federation.privacy.public_features import latent_basis, sample_features
 from fedkd.generators.prototypes import fit_projection, signal_to_noise
+from fedkd.models.determinism import flush_denormals
 from fedkd.models.inputs import ModelInputs
 from fedkd.models.shallow import DenseNetwork
 from fedkd.models.training.checkpoints import Checkpoint
@@ -113,7 +112,7 @@ def fit_dp_sgd(
         # One query with the noise divided by √n costs exactly as much as n steps.
         stddev = RESIDUAL_SENSITIVITY * event.noise / math.sqrt(num_reserved)
         noise = key.stream("residuals", "dp-sgd intercepts").normal((num_classes,))
-        with _flush_denormals():
+        with flush_denormals():
             residuals = (_residual_sum(layers, batches) + stddev * noise) / size
         public_probs = _predict(layers, adapter.precompute(public_features)).numpy()
         bias = [*network.layers.parameters()][-1].detach()
@@ -179,7 +178,7 @@ def _train(
     # Resuming adds no step, and the steps lost since the checkpoint were never released.
     checkpoint = Checkpoint(event, layers, optimizer)
     steps = range(checkpoint.restore(0), event.count)
-    with Progress("DP-SGD teacher", len(steps)) as bar, _flush_denormals():
+    with Progress("DP-SGD teacher", len(steps)) as bar, flush_denormals():
         for step in steps:
             sums = zip(*(_clipped_sum(wrapped, *batch) for batch in batches), strict=True)
             for (name, parameter), parts in zip(layers.named_parameters(), sums, strict=True):
@@ -190,16 +189,6 @@ def _train(
             checkpoint.save(step + 1)
             bar.advance()
     wrapped.to_standard_module()
-
-
-@contextmanager
-def _flush_denormals() -> Iterator[None]:
-    """Treat subnormal floats as zero. A job could steer one record into these much slower ones."""
-    torch.set_flush_denormal(True)
-    try:
-        yield
-    finally:
-        torch.set_flush_denormal(False)
 
 
 class _Adapter(nn.Module):

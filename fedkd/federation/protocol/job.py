@@ -56,6 +56,8 @@ class PublicData(BaseConfig):
 
     @model_validator(mode="after")
     def _check_class_indices(self) -> Self:
+        if len(set(self.class_names)) < len(self.class_names):  # Copies would pass for pinned ones.
+            raise ScenarioError("$key lists a class twice.", key="class_names")
         # An invalid index or cost would make training fail only on clients that have that class.
         valid = range(len(self.class_names))
         if len(self.labels) != len(self.labeled) or any(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -107,27 +106,32 @@ class TableGenerator(Generator):
         latents = standard_normal(rng, (len(labels), loadings.shape[1])) @ loadings.T
         uniforms = scipy.special.ndtr(latents + unique * standard_normal(rng, latents.shape))
         members = {label: np.flatnonzero(labels == label) for label in np.unique(labels).tolist()}
-        parts: dict[str, list[AnyArray]] = {name: [] for name in self.kind.schema.names}
+        cells = np.zeros((len(labels), len(self.kind.columns)), np.int64)
+        positions = np.zeros(cells.shape)
         for index, (column, span) in enumerate(
             zip(self.kind.columns, self.kind.spans, strict=True)
         ):
             order = np.argsort(self.parameters["order"][span], kind="stable")
-            cells = np.zeros(len(labels), np.int64)
-            positions = np.zeros(len(labels))
             for label, rows in members.items():
                 probs = self.parameters["probs"][label, span]
                 value, missingness = uniforms[rows, 2 * index : 2 * index + 2].T
                 if isinstance(column, Bins):
-                    bins, positions[rows] = column.locate(probs[:-1], value)
-                    cells[rows] = np.where(1 - missingness < probs[-1], len(probs) - 1, bins)
+                    bins, positions[rows, index] = column.locate(probs[:-1], value)
+                    cells[rows, index] = np.where(1 - missingness < probs[-1], len(probs) - 1, bins)
                 else:
-                    cells[rows] = order[inverse_cdf(probs[order], value)]
-            parts[column.column.name].append(column.decode(cells, positions))
-        return self._assemble(parts, len(labels))
+                    cells[rows, index] = order[inverse_cdf(probs[order], value)]
+        return self.decode(cells, positions)
 
-    def _assemble(self, parts: Mapping[str, list[AnyArray]], num_samples: int) -> TableRows:
-        """Join the sampled values of each column, of which free text has one array per word."""
+    def decode(self, cells: Int64Array, positions: Float64Array) -> TableRows:
+        """Invert the kind's ``encode``, with ``positions`` from 0 to 1 within each cell.
+
+        Both arrays have shape (num_samples, num_columns). Free text has one column per word.
+        """
+        num_samples = len(cells)
         names = self.kind.schema.names
+        parts: dict[str, list[AnyArray]] = {name: [] for name in names}
+        for index, column in enumerate(self.kind.columns):
+            parts[column.column.name].append(column.decode(cells[:, index], positions[:, index]))
         categorical = tuple(self.kind.layout["categorical"])
         numbers = [parts[c.name][0] for c in self.kind.schema.fields if c.is_numeric]
         categories = np.full((num_samples, len(categorical)), "", object)

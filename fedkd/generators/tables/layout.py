@@ -15,7 +15,7 @@ from fedkd.data.types.table import TableRows
 from fedkd.generators.base import (
     GeneratorKind,
 )
-from fedkd.generators.columns import Cells, divide_column
+from fedkd.generators.columns import Cells, divide_column, word_sets
 
 DEFAULT_BINS = 12  # without DP. More bins reveal more, and the noise leaves little of them.
 
@@ -54,6 +54,7 @@ class TableLayout(GeneratorKind):
         rows = rows.conform(self.layout, "The table")
         values = dict(zip(rows.numeric, to_differences(rows.numbers, self.schema).T, strict=True))
         values |= zip(rows.categorical, rows.categories.T, strict=True)
+        values |= {c.name: word_sets(values[c.name]) for c in self.schema.fields if c.free_text}
         return [values[cells.column.name] for cells in self.columns]
 
     @property

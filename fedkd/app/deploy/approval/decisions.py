@@ -16,6 +16,7 @@ from fedkd._utils.files import (
     read_text_or_none,
     write_text,
 )
+from fedkd.app.deploy.approval.classes import check_routine_classes
 from fedkd.app.deploy.approval.client_check import check_setup
 from fedkd.app.deploy.approval.data_version import current_version, load_settings
 from fedkd.app.deploy.approval.leakage import check_leakage, describe_leakage, measure_leakage
@@ -241,16 +242,40 @@ def _prepare_job(folder: Path, job: Job, *, automatic: bool) -> JobPlan:
     """Check a job and write its directories, which are not served yet. Hold the client's lock."""
     # Waiting any later would not help: the server can poll the job, or time the lock.
     with coarse_approval_time(folder) if automatic else nullcontext():
+        if automatic:
+            _check_routine_count(folder, job.id)
         schema = job_schema(job)
         if automatic and schema and not read_client_settings(folder).data.schema_:
             check_routine_schema(schema, folder / STATE_DIR)  # before it meets the private data
         plan = JobPlan(folder, job)
         if automatic:
             _check_routine(plan)
+            check_routine_classes(plan.unknown_classes)
         if plan.own_policy.approval.max_membership_auc:
             check_leakage(plan, measure_leakage(plan), automatic=automatic)
         plan.write()
     return plan
+
+
+def _check_routine_count(folder: Path, job_id: str) -> None:
+    """Raise :class:`PolicyError` after too many automatic approvals in a row.
+
+    A budget allows any number of jobs with a tiny epsilon. Each costs time, which can be measured.
+    """
+    unattended: set[str] = set()
+    for entry in read_jsonl(folder / STATE_DIR / DECISIONS_FILE):
+        if entry["approved"] and entry.get("by") == BY_POLICY:
+            unattended.add(entry["job"])
+        elif entry["approved"]:
+            unattended.clear()
+    limit = read_client_policy(folder).approval.max_automatic_jobs
+    if len(unattended - {job_id}) >= limit:
+        raise PolicyError(
+            "The standing policy has approved $value jobs in a row, which is the limit in $key.",
+            key="approval.max_automatic_jobs",
+            value=limit,
+            hint="Review and approve this job yourself, which restarts the count.",
+        )
 
 
 def _record_policy_change(folder: Path, policy: str | None) -> None:

@@ -61,7 +61,8 @@ def measure_leakage(plan: JobPlan) -> Leakage | None:
         }
     except Exception as error:  # The job's data is untrusted, and the teacher not yet validated.
         return Leakage(reason=f"the trial run failed ({error})")
-    gaps += _unmeasured_queries(plan)
+    if len(plan.seeds) > 1:  # Each has its own public data, so the first can be a decoy.
+        gaps.append("the seeds after the first")
     reason = "this client has too few samples, or sends nothing that fedkd can attack"
     return Leakage(results, "" if results else reason, tuple(gaps))
 
@@ -112,8 +113,8 @@ def describe_leakage(plan: JobPlan, leakage: Leakage | None) -> Iterator[str]:
         text = (
             "  These numbers are for this client's own contribution before masking, not for the "
             "secure sum. They apply if the coordinator can subtract all other clients, for "
-            "example by colluding with them. Attacks on the sum alone are weaker, but measuring "
-            "them needs the other clients' data; `fedkd audit` does so in a simulation."
+            "example by colluding with them. A crafted student needs no collusion. Other attacks "
+            "on the sum are weaker; `fedkd audit` measures them in a simulation."
         )
         yield Notice(text, code="membership_without_peers")
     if leakage.results:
@@ -137,8 +138,14 @@ def _describe_results(leakage: Leakage, target: str) -> Iterator[str]:
         auc=best.auc,
         low=best.low,
         high=best.high,
-        attacks=sorted(leakage.results),
+        attacks={name: result.auc for name, result in sorted(leakage.results.items())},
     )
+    if any(name.startswith(("forged-", "crafted-")) for name in leakage.results):
+        text = (
+            "  A forged generator or a crafted student aims at about one record per class, in each "
+            "round and seed. Any record can be chosen."
+        )
+        yield Notice(text, code="targeted_attacks")
     rates = [rate for result in leakage.results.values() if (rate := result.tpr["1pct"])]
     if rates:
         rate = max(rates, key=lambda rate: rate.tpr)
@@ -151,22 +158,12 @@ def _describe_results(leakage: Leakage, target: str) -> Iterator[str]:
     else:
         text = f"  The TPR at 1% FPR is not estimable from {best.num_nonmembers} held-out records."
         yield Notice(text, code="tpr_not_estimable")
+    tried = ", ".join(f"{name} ({result.auc:.2f})" for name, result in leakage.results.items())
     yield (
         f"  These are lower bounds: better attacks may exist. fedkd tried "
-        f"{', '.join(leakage.results)} on {best.num_members} records and as many held-out ones, "
+        f"{tried} on {best.num_members} records and as many held-out ones, "
         "as an attacker who has the candidates and knows two thirds of the training set."
     )
-
-
-def _unmeasured_queries(plan: JobPlan) -> list[str]:
-    """Return the coordinator's choices that the trial run of the first seed does not see."""
-    gaps = []
-    if len(plan.seeds) > 1:  # Each has its own public data, so the first can be a decoy.
-        gaps.append("the seeds after the first")
-    sampling = plan.scenario.plan.sampling
-    if sampling and sampling.statistic and plan.uses_teacher:
-        gaps.append("predictions for a forged generator")
-    return gaps
 
 
 def _attack(plan: JobPlan) -> tuple[Scores, list[str]]:
@@ -189,6 +186,7 @@ def _attack(plan: JobPlan) -> tuple[Scores, list[str]]:
         plan.policy,
         Template.of(transfer, pool=transfer) if config.sampling else transfer,
         predicts=plan.uses_teacher,
+        forges=True,
         follow_ups=[
             query
             for method in methods

@@ -20,7 +20,9 @@ import numpy as np
 
 from fedkd._utils.cache.keys import digest
 from fedkd._utils.files import read_json, read_text_or_none, write_json
+from fedkd.app.deploy.approval.classes import accept_classes, check_pinned_classes, unknown_classes
 from fedkd.app.deploy.approval.client_check import check_declarations, size_key
+from fedkd.app.deploy.approval.cost import estimate_cost
 from fedkd.app.deploy.approval.data_version import (
     DATA_DIR,
     TEACHERS_DIR,
@@ -116,6 +118,7 @@ class JobPlan:
         job_epsilon: The epsilon of this job alone, or None without DP.
         unmasked_epsilon: The total if all other clients collude, or None without distributed noise.
         schema: The schema that private tables are read with, or None for other inputs.
+        cost: The estimated memory and CPU time.
         notes: Data quality warnings for the operator.
 
     Raises:
@@ -142,6 +145,10 @@ class JobPlan:
         policies.check_dp_consent(self.own_policy, self.policy)
         self._check_policy(secure=privacy.secure_aggregation)
         check_query_source(scenario, self.own_policy.approval.queries)
+        if isinstance(scenario, Scenario):
+            check_pinned_classes(first.public, settings)
+        self.cost = estimate_cost(self.folder, job, scenario, settings, self.policy)
+        self.cost.check(self.own_policy.approval)
         check_augmented(scenario, job)
         self.notes: list[str] = []
         self._keys: dict[str, Sequence[str]] = {}
@@ -209,6 +216,13 @@ class JobPlan:
         keys = sorted(values.keys() - TrainableModel.model_fields.keys())
         return [", ".join(f"{key} = {values.get(key)}" for key in ("model", *keys))] if keys else []
 
+    @property
+    def unknown_classes(self) -> list[str]:
+        """The job's classes that only the operator can accept."""
+        if isinstance(self.scenario, TopicScenario):
+            return []
+        return unknown_classes(self.seeds[0].setup.public, self.settings, self.private, self.state)
+
     def write(self) -> None:
         """Validate the teacher and write each seed's directory. Hold the client's lock."""
         for seed in self.seeds:
@@ -236,6 +250,7 @@ class JobPlan:
                 (run_dir.parent / "secure").mkdir(exist_ok=True)
         if self.schema:
             accept_schema(self.schema, self.state)
+        accept_classes(self.unknown_classes, self.state)
         write_json(self.state / VERSION_FILE, self.version)
 
     def _check_policy(self, *, secure: bool) -> None:

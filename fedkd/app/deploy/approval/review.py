@@ -12,6 +12,7 @@ from fedkd.app.deploy.approval.privacy_unit import describe_unit
 from fedkd.app.deploy.approval.schema import job_schema, schema_terms
 from fedkd.app.experiment.settings import flatten_keys
 from fedkd.app.scenario.config import Scenario, TopicScenario
+from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
 from fedkd.federation.privacy.budget import describe_budget, open_budget
 from fedkd.federation.privacy.config import (
@@ -70,6 +71,7 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         yield Notice(f"  {feature}: {state}", code=key, allowed=allowed)
     yield from _describe_sampling(plan)
     yield from (f"This client loads the model {name}" for name in plan.models)
+    yield from _describe_demands(plan)
     yield f"Secure aggregation: {'on' if config.secure_aggregation else 'off'}"
     if config.secure_aggregation:
         yield f"  {describe_trust(plan.requested)}"
@@ -148,9 +150,23 @@ def _describe_anchored_rounds(plan: JobPlan) -> Iterator[str]:
         f"{MAX_ROUND_QUERIES} transfer samples each. {ANCHORED_DISCLOSURE}"
     )
     yield Notice(text, code="allow_anchored_rounds", allowed=True)
-    if plan.own_policy.approval.max_membership_auc:
-        text = "  max_membership_auc covers at most one of these rounds, and no validation"
-        yield Notice(text, code="partly_measured", key="approval.max_membership_auc")
+
+
+def _describe_demands(plan: JobPlan) -> Iterator[str]:
+    """Give the job's estimated cost, and name the classes that are new to the client."""
+    cost = plan.cost
+    text = (
+        f"Rough cost, apart from the size of your teacher and of pretrained models: "
+        f"{cost.memory_gb:.2f} GB of memory and {60 * cost.cpu_hours:,.1f} CPU minutes"
+    )
+    yield Notice(text, code="cost", memory_gb=cost.memory_gb, cpu_hours=cost.cpu_hours)
+    if unknown := plan.unknown_classes:
+        text = (
+            f"{len(unknown):,} of the job's classes are new to this client: "
+            f"{format_truncated(unknown)}. Check that the federation agreed on them, since each "
+            "class lets a forged generator aim at another record."
+        )
+        yield Notice(text, code="new_classes", count=len(unknown))
 
 
 def _sends_test_metrics(policy: PrivacyPolicy) -> bool:

@@ -1,0 +1,113 @@
+"""Plan and compute the statistics that a client would release for a trial's training set."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.arrays import AnyArray, Float64Array
+from fedkd._utils.seeds import make_rng, seed_material
+from fedkd._utils.text import tokenize
+from fedkd.app.audit.trials import Trial
+from fedkd.data.samples import Samples
+from fedkd.data.types.base import Inputs
+from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
+from fedkd.federation.privacy.public_features import frozen_features
+from fedkd.federation.protocol.client_config import ClientConfig
+from fedkd.federation.protocol.sampling import Template
+from fedkd.generators import SENSITIVITY, GeneratorKind, Perturbation, PublicFacts
+from fedkd.generators.discriminant import normalize
+from fedkd.generators.registry import find_by_statistic
+from fedkd.generators.texts import is_word
+
+MAX_TEXT_VOCABULARY = 8000
+
+
+@dataclass(frozen=True)
+class PlannedStatistic:
+    """One statistic of a client, as the server would request it.
+
+    Attributes:
+        kind: The planned kind.
+        encode: Converts samples to the kind's inputs.
+        config: The client's settings for the job.
+        noise: The DP noise multiplier, or 0.
+    """
+
+    kind: GeneratorKind
+    encode: Callable[[Inputs], Any]
+    config: ClientConfig
+    noise: float
+
+    def compute(self, samples: Samples) -> dict[str, AnyArray]:
+        """Return one client's arrays, before any DP noise."""
+        labels = own_labels(self.config, samples).label
+        # The same key for every client is fine, since other values get other noise.
+        key = seed_material(str(self.config.seed), "noise of a rehearsal")
+        perturbation = None if self.noise else Perturbation(key)
+        inputs = self.encode(samples.inputs)
+        return dict(self.kind.compute(inputs, labels, perturbation, samples.group))
+
+    def total(self, clients: Sequence[Samples]) -> dict[str, AnyArray]:
+        """Return the sum that the server receives."""
+        parts = list(map(self.compute, clients))
+        rng = make_rng(self.config.seed, self.config.name, 0, "noise of a rehearsal")
+        stddev = self.noise * SENSITIVITY
+        return {n: rng.normal(sum(part[n] for part in parts), stddev) for n in self.kind.shapes}
+
+
+def plan_statistic(
+    name: str,
+    trial: Trial,
+    *,
+    config: ClientConfig,
+    policy: PrivacyPolicy,
+    public: Inputs | Template,
+    cache_dir: Path | None,
+) -> PlannedStatistic:
+    """Plan a generator's statistic for a trial.
+
+    Args:
+        name: The statistic's name.
+        trial: The client's samples, and the candidates.
+        config: The client's settings for the job.
+        policy: The policy under which it serves the job.
+        public: The job's transfer set, or its template.
+        cache_dir: The cache of the client's features, if any.
+    """
+    mechanism = get_mechanism(policy)
+    noise = mechanism.scale if mechanism.protection == "noisy-sums" else 0.0
+    known = trial.reference.inputs
+    kind = find_by_statistic(name)
+    assert kind is not None
+    schema = public.schema if isinstance(public, Template) else None
+    facts = PublicFacts(len(config.class_names), len(trial.train), noise, schema)
+    if kind.needs_vocabulary:  # The server may ask for the candidates' words.
+        texts = (*known, *trial.challenge.inputs)
+        counts = Counter(word for text in texts for word in set(tokenize(text)))
+        words = sorted(filter(is_word, counts), key=lambda word: (-counts[word], word))
+        facts = replace(facts, vocabulary=words[:MAX_TEXT_VOCABULARY])
+    if not kind.reads_features:
+        return PlannedStatistic(kind.from_facts(facts), lambda inputs: inputs, config, noise)
+    samples = public.inputs if isinstance(public, Template) else public
+    encoder = (config.sampling and config.sampling.encoder) or config.teacher
+
+    def embed(inputs: Inputs) -> Float64Array:
+        features = frozen_features(encoder, samples, inputs, cache_dir).astype(np.float64)
+        return features if kind.has_sampler else normalize(features)
+
+    # The attacker of class sums is given all dimensions, instead of a projection.
+    planned_noise = noise if kind.has_sampler else 0.0
+    facts = replace(facts, features=embed(known[:1]), noise_multiplier=planned_noise)
+    return PlannedStatistic(kind.from_facts(facts), embed, config, noise)
+
+
+def own_labels(config: ClientConfig, samples: Samples) -> Samples:
+    """Merge the classes that a client with its own label set does not tell apart."""
+    own = config.label_set
+    return replace(samples, label=np.asarray(own.groups)[samples.label]) if own else samples

@@ -1,0 +1,339 @@
+"""Estimate the memory and CPU time that a job demands of a client, and enforce its limits.
+
+A few bytes of a job can ask for any number of samples, classes, features, weights or epochs. The
+estimate uses only the job and declared sizes, and is made before any of them is allocated. It is
+rough, and leaves out what the operator chose: the size of the teacher and of pretrained models.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+from statistics import fmean
+from typing import Any, NamedTuple
+
+from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
+from fedkd.data.schema import Column
+from fedkd.data.schema.draft import MAX_INTEGER_CODES, MAX_WORDS, max_categories
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.image import Images
+from fedkd.data.types.table import TableRows, to_data_schema
+from fedkd.errors import PolicyError
+from fedkd.federation.client_settings import ClientSettings
+from fedkd.federation.privacy.config import ApprovalPolicy, PrivacyPolicy, get_mechanism
+from fedkd.federation.privacy.policy import POLICY_FILE, accepts_validation
+from fedkd.federation.protocol.job import Job, PublicData
+from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
+from fedkd.federation.topics.encoding import MAX_VOCAB_SIZE
+from fedkd.methods import parse_methods
+from fedkd.models import parse_model
+from fedkd.pipeline.settings import MAX_ROUND_QUERIES
+from fedkd.topics.config import MAX_QUERIED_WORDS, TopicModelConfig
+
+# In bytes, with the copies that exist at the same time.
+OUTPUT_BYTES = 32  # per sample and class
+WEIGHT_BYTES = 16  # with its gradient and the optimizer's state
+FEATURE_BYTES = 8
+CHARACTER_BYTES = 16  # with its share of the tokens and n-grams
+PIXEL_BYTES = 2
+
+SECONDS_PER_SAMPLE = 2e-5  # for one pass through the smallest model
+SECONDS_PER_PRODUCT = 3e-10  # forward and backward, on one core
+
+# Stand-ins for what the client's own settings decide.
+TYPICAL_EPOCHS = 20
+TYPICAL_HIDDEN_SIZE = 128
+TYPICAL_WIDTH = 1024  # of an embedding, or of a pseudo-text in characters
+TYPICAL_BATCH_SIZE = 1024
+TYPICAL_TOKENS = 128
+TYPICAL_IMAGE_SIZE = 64
+AUGMENTED_IMAGE_SIZE = 224
+
+
+class Demand(NamedTuple):
+    """One part of a job's cost for one seed, and the scenario's setting that lowers it."""
+
+    cause: str
+    key: str
+    num_bytes: float = 0.0
+    seconds: float = 0.0
+
+
+class _Network(NamedTuple):
+    """The size of a model. Products and activations are per sample."""
+
+    weights: float
+    products: float
+    activations: float
+
+    def seconds(self, num_passes: float) -> float:
+        return num_passes * (SECONDS_PER_SAMPLE + SECONDS_PER_PRODUCT * self.products)
+
+    @property
+    def num_bytes(self) -> float:
+        activations = FEATURE_BYTES * TYPICAL_BATCH_SIZE * self.activations
+        return WEIGHT_BYTES * self.weights + activations
+
+
+@dataclass(frozen=True)
+class JobCost:
+    """The demands of each seed of a job. Seeds run one after another."""
+
+    seeds: Sequence[Sequence[Demand]]
+
+    @property
+    def memory_gb(self) -> float:
+        """The estimated peak memory."""
+        return max(sum(part.num_bytes for part in seed) for seed in self.seeds) / 1e9
+
+    @property
+    def cpu_hours(self) -> float:
+        """The estimated time on one core."""
+        return sum(part.seconds for seed in self.seeds for part in seed) / 3600
+
+    def check(self, rules: ApprovalPolicy) -> None:
+        """Raise :class:`PolicyError`, which names the largest demand, if a limit is exceeded."""
+        parts = [part for seed in self.seeds for part in seed]
+        if self.memory_gb > rules.max_memory_gb:
+            largest = max(parts, key=lambda part: part.num_bytes)
+            need = f"{self.memory_gb:,.1f} GB of memory"
+            raise _too_expensive("max_memory_gb", rules.max_memory_gb, need, largest)
+        if self.cpu_hours > rules.max_cpu_hours:
+            largest = max(parts, key=lambda part: part.seconds)
+            need = f"{self.cpu_hours:,.1f} CPU hours for {len(self.seeds)} seeds"
+            raise _too_expensive("max_cpu_hours", rules.max_cpu_hours, need, largest)
+
+
+def estimate_cost(
+    folder: Path, job: Job, scenario: AnyScenario, settings: ClientSettings, policy: PrivacyPolicy
+) -> JobCost:
+    """Estimate a job's cost without reading private data or building a model.
+
+    Args:
+        folder: The client's directory.
+        job: The job.
+        scenario: Its validated scenario.
+        settings: The client's ``client.toml``.
+        policy: The policy under which the client would serve the job.
+    """
+    size = _public_size(folder, settings)
+    seeds = []
+    for public in job.public.values():
+        if isinstance(scenario, TopicScenario):
+            seeds.append([*_topic_demands(scenario, public, settings, size)])
+        else:
+            seeds.append([*_ClassifierJob(scenario, public, policy, size).demands()])
+    return JobCost(seeds)
+
+
+def _too_expensive(name: str, limit: float, need: str, largest: Demand) -> PolicyError:
+    return PolicyError(
+        f"The job needs about {need}, mostly for {largest.cause}, but $key is $value.",
+        key=f"approval.{name}",
+        value=limit,
+        hint=f"Ask the coordinator to reduce `{largest.key}`, or raise the limit in {POLICY_FILE}.",
+    )
+
+
+def _public_size(folder: Path, settings: ClientSettings) -> int:
+    """Return the declared or agreed number of samples. A refusal must not reveal the exact one."""
+    if settings.data.num_samples:
+        return settings.data.num_samples
+    members = read_roster(folder).active if (folder / ROSTER_FILE).is_file() else {}
+    agreed = members[settings.name].num_samples if settings.name in members else 0
+    return max(agreed, settings.data.num_people or 0)
+
+
+@dataclass(frozen=True)
+class _ClassifierJob:
+    """One seed of a classification job, for a client with about ``num_private`` samples."""
+
+    scenario: Scenario
+    public: PublicData
+    policy: PrivacyPolicy
+    num_private: int
+
+    def demands(self) -> Iterator[Demand]:
+        num_classes = len(self.public.class_names)
+        num_public = self._num_queries + len(self.public.test) + len(self.public.labeled)
+        if "bias" in self.policy.effective_requests:
+            num_public += self.scenario.release.num_bias_inputs
+        num_samples = num_public + self.num_private
+        num_outputs = (num_samples + num_classes) * num_classes  # with the ground cost
+        cause = f"{num_classes:,} classes × {num_samples:,} samples"
+        yield Demand(cause, "data.transfer.max_samples", OUTPUT_BYTES * num_outputs)
+
+        width, inputs = self._inputs(num_public)
+        yield inputs
+        teacher = _dense([width, TYPICAL_HIDDEN_SIZE, num_classes])
+        yield from self._teacher_demands(teacher, num_public)
+        yield from self._student_demands(width)
+
+    @property
+    def _num_queries(self) -> int:
+        sampling = self.scenario.plan.sampling
+        return sampling.num_samples if sampling else len(self.public.transfer)
+
+    def _inputs(self, num_public: int) -> tuple[float, Demand]:
+        """Return the number of features of a sample, and the memory of all samples."""
+        public = self.public
+        transfer = public.transfer
+        if isinstance(transfer, TableRows):
+            return self._table_inputs(transfer, num_public)
+        width: float = TYPICAL_WIDTH
+        num_bytes = CHARACTER_BYTES * width * num_public
+        if isinstance(transfer, Images) and transfer:
+            width = math.prod(transfer.typical_shape(TYPICAL_IMAGE_SIZE))
+            augmented = math.prod(transfer.typical_shape(AUGMENTED_IMAGE_SIZE))
+            num_bytes = PIXEL_BYTES * (width * num_public + augmented * public.num_augmented)
+        elif texts := transfer.as_text():
+            width = _text_length(texts)
+            others = (*public.test.as_text(), *public.labeled.as_text())
+            num_derived = num_public - len(others)
+            num_bytes = CHARACTER_BYTES * (width * num_derived + sum(map(len, others)))
+        return width, Demand(f"{num_public:,} samples", "data.transfer.max_samples", num_bytes)
+
+    def _table_inputs(self, rows: TableRows, num_public: int) -> tuple[float, Demand]:
+        """The job's schema also decides what the client's own rows expand to."""
+        columns = to_data_schema(rows.schema).fields
+        width = sum(_num_features(column, len(rows)) for column in columns)
+        num_samples = num_public + self.num_private
+        num_bytes = FEATURE_BYTES * width * num_samples
+        if self.scenario.plan.sampling:  # An approval holds rows for all seeds at once.
+            row_bytes = sum(map(_drawn_bytes, columns))
+            num_bytes += row_bytes * self._num_queries * (1 + len(self.scenario.seeds))
+        cause = f"{width:,} features × {num_samples:,} rows"
+        return width, Demand(cause, "data.schema", num_bytes)
+
+    def _teacher_demands(self, teacher: _Network, num_public: int) -> Iterator[Demand]:
+        mechanism = get_mechanism(self.policy)
+        rounds = self.scenario.plan.rounds
+        training = teacher.seconds(TYPICAL_EPOCHS * (self.num_private + num_public))
+        yield Demand("training a teacher", "seeds", teacher.num_bytes, training)
+
+        steps = rounds.num_trainings * getattr(mechanism, "steps", 0)
+        seconds = teacher.seconds(steps * self.num_private)
+        yield Demand(f"{steps:,} DP-SGD steps", "privacy.mechanism.steps", seconds=seconds)
+
+        num_voters = rounds.count * getattr(mechanism, "num_teachers", 0)
+        seconds = teacher.seconds(num_voters * num_public)
+        cause = f"{num_voters:,} sub-teachers"
+        yield Demand(cause, "privacy.mechanism.num_teachers", seconds=seconds)
+
+        if self.policy.allow_codistillation:
+            digest = rounds.digest_epochs * rounds.num_queries(self._num_queries)
+            revisit = rounds.revisit_epochs * self.num_private
+            seconds = teacher.seconds((rounds.count - 1) * (digest + revisit))
+            yield Demand("the epochs of co-distillation", "rounds", seconds=seconds)
+
+        methods = parse_methods(self.scenario.method)
+        splits = [split for method in methods for _, split in method.requirements.follow_ups]
+        if splits:
+            counts = [len(self.public.class_names) * split.subclasses for split in splits]
+            fitting = _dense([TYPICAL_HIDDEN_SIZE, sum(counts)])
+            yield Demand(
+                f"{sum(counts):,} pseudo-subclasses",
+                "method.num_subclasses",
+                OUTPUT_BYTES * max(counts) * self._num_queries,
+                fitting.seconds(TYPICAL_EPOCHS * self._num_queries),
+            )
+
+    def _student_demands(self, width: float) -> Iterator[Demand]:
+        plan = self.scenario.plan
+        num_passes = 0
+        if plan.clients.evaluate_student and self.policy.allow_student_evaluation:
+            num_passes += self._num_queries + self.num_private
+        if plan.anchored and accepts_validation(self.policy, deployed=True):
+            num_samples = min(self._num_queries, MAX_ROUND_QUERIES) + self.num_private
+            num_passes += plan.anchored.count * TYPICAL_EPOCHS * num_samples
+        if num_passes:
+            values = parse_model(self.scenario.student, "student").model_dump()
+            student = _student(values, self.public.transfer, width, len(self.public.class_names))
+            cause = f"a student with {student.weights:,.0f} weights"
+            yield Demand(cause, "student", num_bytes=student.num_bytes)
+            yield Demand(f"the rounds of {cause}", "rounds", seconds=student.seconds(num_passes))
+
+
+def _topic_demands(
+    scenario: TopicScenario, public: PublicData, settings: ClientSettings, num_private: int
+) -> Iterator[Demand]:
+    """The server sends the vocabulary later, so it counts as the largest that a client accepts."""
+    topics = scenario.topics
+    num_words = MAX_QUERIED_WORDS if topics.queries_words else MAX_VOCAB_SIZE
+    num_topics = topics.with_defaults(settings.topics or TopicModelConfig()).num_topics
+    documents = (*public.transfer.as_text(), *public.test.as_text())
+    cause = f"{len(documents):,} documents"
+    yield Demand(cause, "data.transfer.max_samples", CHARACTER_BYTES * sum(map(len, documents)))
+
+    model = _dense([num_words, num_topics or TYPICAL_HIDDEN_SIZE])
+    num_passes = TYPICAL_EPOCHS * num_private + topics.upload.num_posterior_samples * len(documents)
+    seconds = model.seconds(scenario.plan.rounds.count * num_passes)
+    yield Demand("the topic model and its rounds", "topics", model.num_bytes, seconds)
+
+    kind, _, dim = topics.encoder.partition(":")
+    if kind == "lsa" and dim.isdigit():
+        num_values = int(dim) * (len(documents) + num_private + num_words)
+        yield Demand("the documents' embeddings", "topics.encoder", FEATURE_BYTES * num_values)
+
+
+def _dense(sizes: Sequence[float]) -> _Network:
+    """Return the size of fully connected layers, from the input to the output."""
+    weights = sum(inputs * outputs for inputs, outputs in pairwise(sizes))
+    return _Network(weights, weights, sum(sizes[1:]))
+
+
+def _student(values: Mapping[str, Any], inputs: Inputs, width: float, num_classes: int) -> _Network:
+    """Return the size of the layers that a student's settings ask for."""
+    hidden = [size for size in values.get("hidden_sizes", [values.get("hidden_size")]) if size]
+    head = _dense([width, *hidden, num_classes])
+    if values["model"] == "bow":  # A text touches only the rows of its own n-grams.
+        return head._replace(weights=_dense([values["num_features"], *hidden, num_classes]).weights)
+    if values["model"] == "transformer" and not values["name"]:
+        size = values["hidden_size"]
+        layers = values["num_layers"] * 12 * size**2  # Kaplan et al. (2020), Equation 2.1
+        positions = values["vocab_size"] + (values["max_length"] or TYPICAL_TOKENS)
+        weights = layers + (positions + num_classes) * size
+        return _Network(weights, TYPICAL_TOKENS * layers, values["num_layers"] * size)
+    if values["model"] == "cnn" and isinstance(inputs, Images) and inputs:
+        height, image_width, depth = inputs.typical_shape(values["image_size"])
+        area = height * image_width
+        parts = [_Network(0, 0, area * depth)]
+        for channels in values["channels"]:
+            area = math.ceil(area / 4)
+            weights = 9 * depth * channels
+            parts.append(_Network(weights, area * weights, area * channels))
+            depth = channels
+        parts.append(_dense([area * depth, *hidden, num_classes]))
+        return _Network(*map(sum, zip(*parts, strict=True)))
+    return head
+
+
+def _num_features(column: Column, num_public: int) -> int:
+    """Return the most features that a column becomes."""
+    if column.is_numeric:
+        return 2 + (MAX_INTEGER_CODES if column.type == "integer" else 1)
+    if column.kind == "text":
+        words = MAX_WORDS if column.vocabulary is None else len(column.vocabulary)
+        return 1 + words + len(column.levels or ())
+    return 1 + (max_categories(num_public) if column.levels is None else len(column.levels))
+
+
+def _drawn_bytes(column: Column) -> int:
+    """Return the size of the largest cell that a generator can draw."""
+    words = sum(len(word) + FEATURE_BYTES for word in column.vocabulary or ())
+    return FEATURE_BYTES + words + max(map(len, column.levels or ("",)))
+
+
+def _text_length(texts: Sequence[str]) -> float:
+    """Return the mean length of texts, or of random ones from their words if those are longer."""
+    words: set[str] = set()
+    num_words = 0
+    for text in texts:
+        split = text.split()
+        words.update(split)
+        num_words += len(split)
+    random_length = num_words / len(texts) * fmean(map(len, words or {""}))
+    return max(fmean(map(len, texts)), random_length)
