@@ -36,6 +36,7 @@ NUM_CLIENTS = 5
 CLIENT_SIZE = 800
 NUM_TRANSFER = 1500
 MAX_MEMBERS = 300
+ONE_SHOT = {"rounds": {"protocol": "one-shot"}}
 # Each setting's origin of the transfer set, and its [privacy] table.
 SETTINGS: Mapping[str, tuple[str, dict[str, Any]]] = {
     "rare words kept": ("train", {"min_document_frequency": 1}),
@@ -48,7 +49,7 @@ SETTINGS: Mapping[str, tuple[str, dict[str, Any]]] = {
 
 
 def build_scenario(setting: str, seed: int, folder: Path) -> Scenario:
-    """Return five IID clients with the default models and method."""
+    """Return five IID clients with the default models and method, which answer at most once."""
     origin, privacy = SETTINGS[setting]
     data = {"source": "ag_news", "max_samples": NUM_CLIENTS * CLIENT_SIZE}
     return parse_scenario(
@@ -58,14 +59,15 @@ def build_scenario(setting: str, seed: int, folder: Path) -> Scenario:
             "data": data | {"transfer": {"from": origin, "max_samples": NUM_TRANSFER}},
             "clients": {"count": NUM_CLIENTS, "partition": {"by": "iid"}},
             "privacy": privacy,
+            **({} if privacy.keys() & {"epsilon", "statistics_only"} else ONE_SHOT),
             "method": [{"name": "knot"}],
             "run": {"output_dir": str(folder), "baselines": False, "backend": "inline"},
         }
     )
 
 
-def review_auc(scenario: Scenario, run: RunDirectory, root: Path) -> float | None:
-    """Return the AUC that the first client's review of the job shows, or None with DP."""
+def review_aucs(scenario: Scenario, run: RunDirectory, root: Path) -> dict[str, float]:
+    """Return the AUC of each attack in the first client's review of the job. DP has none."""
     names = read_json(run.manifest)["clients"]
     sizes = {name: count_rows(run.client(i) / "private.jsonl") for i, name in enumerate(names)}
     init_server(root / "server", "localhost", 8443)
@@ -78,7 +80,8 @@ def review_auc(scenario: Scenario, run: RunDirectory, root: Path) -> float | Non
     details = {getattr(line, "code", ""): getattr(line, "details", {}) for line in lines}
     if details.keys() & {"refused", "membership_not_estimable"}:
         raise RuntimeError("\n".join(lines))
-    return round(details["membership_auc"]["auc"], 3) if "membership_auc" in details else None
+    attacks = details.get("membership_auc", {}).get("attacks", {})
+    return {name: round(auc, 3) for name, auc in attacks.items()}
 
 
 def measure(setting: str, seed: int) -> Record:
@@ -89,11 +92,12 @@ def measure(setting: str, seed: int) -> Record:
             run = run_seed(scenario, seed, grid_for)
         (scores,) = read_json(run.result)["methods"].values()
         pooled = audit_seed(run, MAX_MEMBERS).pooled
+        review = review_aucs(scenario, run, Path(name) / "deployment")
         return {
             "accuracy": round(scores["accuracy"], 4),
             "auc": {attack: round(result.auc, 3) for attack, result in pooled.items()},
             "tpr": {a: round(r.tpr, 3) for a, found in pooled.items() if (r := found.tpr["1pct"])},
-            "review_auc": review_auc(scenario, run, Path(name) / "deployment"),
+            "review_auc": max(review.values(), default=None),
         }
 
 

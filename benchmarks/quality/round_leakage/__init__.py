@@ -1,0 +1,1 @@
+"""Membership inference on runs with one, three and five rounds."""
