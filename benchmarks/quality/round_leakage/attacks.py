@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import product
 from pathlib import Path
 from shutil import copy
 from tempfile import TemporaryDirectory
@@ -28,6 +29,7 @@ from sklearn.preprocessing import QuantileTransformer, normalize
 from clients.classification.client import ClassifierClient
 from clients.client import load_client
 from clients.public_sets import accept_generator, public_fingerprint
+from clients.statistics import StatisticRequest, release_statistic
 from fedkd._utils.files import read_arrays, read_json
 from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE
 from fedkd.calibration.validation import UNITS
@@ -36,9 +38,9 @@ from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
 from fedkd.data.types.storage import load_dataset
-from fedkd.federation.protocol.sampling import encode_generator
+from fedkd.federation.protocol.sampling import Template, encode_generator
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.generators import EmbeddingKind, Generator, TableKind, load_generator
+from fedkd.generators import EmbeddingKind, Generator, GeneratorKind, TableKind, load_generator
 from fedkd.generators.tables.kind import MAX_BINS
 from fedkd.models import parse_model
 from fedkd.models.classifier import load_classifier
@@ -122,6 +124,11 @@ class Game:
         """Whether the samples are table rows, and not embeddings."""
         return isinstance(self.generator.kind, TableKind)
 
+    @property
+    def is_secure(self) -> bool:
+        """Whether the server received only sums over the clients."""
+        return load_client(self.run.client(0)).config.secure_aggregation
+
     def best_auc(self, scores: Sequence[Array]) -> float:
         """Return the highest AUC of each score alone, and of all in a cross-validated model."""
         is_member = np.arange(len(self.candidates)) % 2 == 0
@@ -156,8 +163,9 @@ def attack_transcript(game: Game) -> float:
     changes = list(_teacher_changes(game, features))
     if changes:
         # A member pulls the teacher along its own residual.
-        residuals = np.eye(expected.shape[1])[candidates.label] - np.exp(expected)
-        for change in (changes[0], sum(changes)):
+        first = log_softmax(predict_logits(game.student(), candidates.inputs), axis=1)
+        for change, log_probs in product((changes[0], sum(changes)), (expected, first)):
+            residuals = np.eye(expected.shape[1])[candidates.label] - np.exp(log_probs)
             pull = (change * residuals).sum(axis=1)
             scores += [pull, pull / np.linalg.norm(residuals, axis=1).clip(1e-6)]
     return game.best_auc(scores)
@@ -167,20 +175,40 @@ def _statistic_scores(game: Game) -> Array:
     """Correlate each candidate with the part of its class's sum that the known samples leave."""
     kind = game.generator.kind
     encode = (lambda inputs: inputs) if game.is_table else game.features
+    candidates = game.candidates
+    count = len(candidates)
+    separate = replace(kind, num_classes=count)
+    own = separate.compute(encode(candidates.inputs), np.arange(count), None)[kind.class_array]
+    known = _join(game.known)
+    sums = kind.compute(encode(known.inputs), known.label, None)[kind.class_array]
+    directions = normalize(own - _class_means(kind, sums)[candidates.label])
+    scores = np.zeros(count)
+    for index, samples in enumerate(game.known):
+        received = _received_sums(game, index)
+        if not game.is_secure:
+            sums = kind.compute(encode(samples.inputs), samples.label, None)[kind.class_array]
+        rest = received - sums
+        excess = rest - (rest @ kind.size_weights)[:, None] * _class_means(kind, sums)
+        rows = game.owners == index
+        scores[rows] = (directions[rows] * excess[candidates.label[rows]]).sum(axis=1)
+    return scores
 
-    def class_sums(samples: Samples) -> Array:
-        return kind.compute(encode(samples.inputs), samples.label, None)[kind.class_array]
 
-    total = read_arrays(game.run.statistic(kind.statistic))[kind.class_array]
-    known = class_sums(_join(game.known))
-    means = known / (known @ kind.size_weights).clip(1)[:, None]
-    excess = total - (total @ kind.size_weights)[:, None] * means
-    inputs = encode(game.candidates.inputs)
-    scores = []
-    for row, label in enumerate(game.candidates.label):
-        own = kind.compute(inputs[row : row + 1], np.array([label]), None)[kind.class_array][label]
-        scores.append(normalize([own - means[label]])[0] @ excess[label])
-    return np.array(scores)
+def _received_sums(game: Game, index: int) -> Array:
+    """Return the secure sum, or have a client repeat its reply, which the server does not keep."""
+    kind = game.generator.kind
+    if game.is_secure:
+        return read_arrays(game.run.statistic(kind.statistic))[kind.class_array]
+    template = Template.read(game.run.public)
+    fields = {"statistic": kind.statistic, "transfer_id": template.id, **kind.to_request()}
+    client = load_client(game.run.client(index))
+    request = StatisticRequest.parse(client, fields)
+    values = release_statistic(client, fields).arrays[kind.class_array]
+    return values / request.statistic.resolution(request.query)
+
+
+def _class_means(kind: GeneratorKind, sums: Array) -> Array:
+    return sums / (sums @ kind.size_weights).clip(1)[:, None]
 
 
 def _teacher_changes(game: Game, features: Array) -> Iterator[Array]:

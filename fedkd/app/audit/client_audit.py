@@ -289,7 +289,12 @@ class _Attacker:
         candidates = self._candidates
         model = open_set_config(parse_teacher(config.teacher, "teacher"), transfer)
         probs = distilled_predictions(
-            model, transfer, outputs.probs, candidates.inputs, seed=config.seed
+            model,
+            transfer,
+            outputs.probs,
+            candidates.inputs,
+            seed=config.seed,
+            cache_dir=self.job.cache_dir,
         )
         return confidence_scores(probs, candidates.label)
 

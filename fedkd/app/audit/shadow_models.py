@@ -6,6 +6,7 @@ They never see the private samples, so they serve as reference models for member
 from __future__ import annotations
 
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -63,6 +64,7 @@ def distilled_predictions(
     *,
     seed: int,
     rows: Int64Array | None = None,
+    cache_dir: Path | None = None,
 ) -> Float64Array:
     """Distill one model from released predictions, and query it on the candidates.
 
@@ -73,6 +75,7 @@ def distilled_predictions(
         candidates: The samples to predict.
         seed: Seed for initialization and training.
         rows: Indices of the transfer samples to train on, shape (num_selected,). By default, all.
+        cache_dir: Directory for the features of frozen encoders.
 
     Returns:
         Class probabilities, shape (num_candidates, num_classes).
@@ -85,7 +88,11 @@ def distilled_predictions(
 
     with single_thread():
         shadow = model.build(
-            released.shape[1], seed=seed, public_inputs=transfer, fit_inputs=transfer
+            released.shape[1],
+            seed=seed,
+            public_inputs=transfer,
+            fit_inputs=transfer,
+            cache_dir=cache_dir,
         )
         inputs = Subset(shadow.featurize(transfer), rows)
         trainer.fit(shadow, inputs, trainer.TargetLoss(loss, released[rows]), model, seed=seed)
