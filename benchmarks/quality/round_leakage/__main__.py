@@ -39,11 +39,13 @@ NUM_QUERIES = 4000
 MAX_MEMBERS = 400
 MAX_FORGED_MEMBERS = 70
 MAX_CRAFTED_MEMBERS = 15
+# By default, a small budget goes to the statistics alone, and there are no rounds to compare.
+DP_TEACHERS = {"secure_aggregation": True, "statistics_only": False}
 SETTINGS: Mapping[str, dict[str, Any]] = {
     "per client": {},
     "secure aggregation": {"secure_aggregation": True},
-    "epsilon=8": {"epsilon": 8},
-    "epsilon=1": {"epsilon": 1},
+    "epsilon=8": {"epsilon": 8, **DP_TEACHERS},
+    "epsilon=1": {"epsilon": 1, **DP_TEACHERS},
 }
 CRAFTED = "crafted-student"
 

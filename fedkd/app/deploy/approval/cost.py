@@ -27,6 +27,7 @@ from fedkd.federation.privacy.config import ApprovalPolicy, PrivacyPolicy, get_m
 from fedkd.federation.privacy.policy import POLICY_FILE, accepts_validation
 from fedkd.federation.protocol.job import Job, PublicData
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
+from fedkd.federation.rounds import RoundsConfig
 from fedkd.federation.topics.encoding import MAX_VOCAB_SIZE
 from fedkd.methods import parse_methods
 from fedkd.models import parse_model
@@ -246,9 +247,12 @@ class _ClassifierJob:
         num_passes = 0
         if plan.clients.evaluate_student and self.policy.allow_student_evaluation:
             num_passes += self._num_queries + self.num_private
-        if plan.anchored and accepts_validation(self.policy, deployed=True):
+        validates = plan.anchored and accepts_validation(self.policy, deployed=True)
+        may_teach_with_dp = self.policy.protected_unit and self.policy.allow_anchored_rounds
+        if validates or may_teach_with_dp:
+            num_rounds = (self.scenario.rounds or RoundsConfig()).count
             num_samples = min(self._num_queries, MAX_ROUND_QUERIES) + self.num_private
-            num_passes += plan.anchored.count * TYPICAL_EPOCHS * num_samples
+            num_passes += num_rounds * TYPICAL_EPOCHS * num_samples
         if num_passes:
             values = parse_model(self.scenario.student, "student").model_dump()
             student = _student(values, self.public.transfer, width, len(self.public.class_names))
