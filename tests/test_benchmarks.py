@@ -10,6 +10,7 @@ from unittest.mock import patch
 import pytest
 import torch
 
+from benchmarks.evidence import read_results
 from benchmarks.quality import (
     federated_topics,
     leakage,
@@ -21,6 +22,7 @@ from benchmarks.quality import (
 )
 from benchmarks.quality.full import cases, plots, tables
 from benchmarks.quality.full.records import Results
+from benchmarks.quality.round_leakage import __main__ as round_leakage
 from benchmarks.speed import problems
 
 
@@ -68,7 +70,16 @@ def test_method_pages_and_plots_match_the_committed_results(page):
 
 
 def test_leakage_page_matches_the_committed_results():
-    assert leakage.PAGE.read_text("utf-8") == leakage.render()
+    assert leakage.PAGE.read_text("utf-8") == leakage.render() == round_leakage.render()
+
+
+def test_review_is_close_to_the_best_of_the_benchmarks_own_attacks():
+    rows = round_leakage.rows(read_results(round_leakage.RESULTS)).values()
+    reviewed = [row for row in rows if "review" in row]
+    assert reviewed
+    for row in reviewed:
+        assert row["review"] >= max(row["honest"], row["forged"], row["crafted"]) - 0.05
+        assert row["review_replies"] >= max(row["honest"], row["forged"]) - 0.05
 
 
 def test_page_on_privacy_units_matches_the_committed_results():

@@ -34,7 +34,9 @@ class ClientDataConfig(ReaderConfig):
         "it is required instead of `num_samples`.",
     )
     class_names: tuple[LabelName, ...] | None = Field(
-        None, description="Classes that the labels may have, in index order. Required with DP."
+        None,
+        description="All of the federation's classes, in index order, even those that this client "
+        "has no sample of. Jobs with other classes are refused. Required with DP.",
     )
     bins: BinEdges | None = Field(
         None, description="The job's `labels.bins`, if the label column is a continuous target."

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+import torch
 from flwr.app import RecordDict
 from safetensors.numpy import load_file, save_file
 
@@ -97,6 +98,26 @@ def test_client_evaluates_student_and_keeps_the_exact_metrics_to_itself(
         for fields in iter_student_chunks(student, 5000)
     ]
     assert [parse_metrics(reply)["bytes"] for reply in again] == [*range(5000, size, 5000), size]
+
+
+def test_student_is_evaluated_without_subnormal_numbers_under_dp(
+    student, send_request, run_dir, monkeypatch
+):
+    """They are slow, and a crafted student can produce them for one chosen sample."""
+    if not torch.set_flush_denormal(False):
+        pytest.skip("This CPU cannot flush subnormal numbers.")
+    write_policy(
+        run_dir.client(0), PrivacyPolicy(mechanism={"name": "dp-sgd", "noise_multiplier": 1})
+    )
+    products = []
+
+    def evaluate_subnormal(client):
+        products.append(float(torch.tensor(1e-30) * 1e-10))
+        return {}
+
+    monkeypatch.setattr("clients.classification.student._evaluate", evaluate_subnormal)
+    send_student(send_request, student)
+    assert products == [0]
 
 
 def replace_weights(student: Path, **arrays: Any) -> None:

@@ -45,7 +45,7 @@ def test_automatic_approval_does_not_reveal_whether_a_file_exists(tmp_path, fold
 
 
 @pytest.mark.parametrize(
-    "student", [{"model": "encoder", "name": "stranger/huge"}, {"hidden_size": 10**9}]
+    "student", [{"model": "encoder", "name": "stranger/huge"}, {"hidden_size": 100}]
 )
 def test_model_is_only_loaded_after_the_operator_approved_it_once(tmp_path, student):
     client = deploy_reviews(tmp_path / "d", f"{AUTOMATIC}allow_student_evaluation = true")

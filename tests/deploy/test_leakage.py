@@ -20,6 +20,8 @@ from tests.errors import codes, raises
 
 LIMIT = "approval = { automatic = true, max_membership_auc = 0.8 }\n"
 CHOSEN = {"chosen-queries", "reference-model", "combined", "word-probes"}
+FORGED = {"forged-generator", "forged-reference-model", "forged-combined"}
+DRAWN = {"distilled-copy", "reference-model", *FORGED}
 SYNTHETIC = "data={transfer={from='synthetic', max_samples=100}}"
 SMALL_TEACHER = {"model": "bow", "num_features": 4096, "max_steps": 20}
 
@@ -87,12 +89,14 @@ def test_harmless_first_seed_does_not_get_the_others_approved(tmp_path):
         approve_job(client, job.id, automatic=True)
 
 
-@pytest.mark.slow
-def test_generator_that_arrives_after_the_measurement_needs_the_operator(tmp_path):
-    client = deploy(root := tmp_path / "d", f"min_document_frequency = 1000\n{LIMIT}")
-    job = submit(root, SYNTHETIC)
-    assert not receive_job(client, job.to_bytes())
-    approve(client, job)
+def test_limit_covers_a_generator_that_is_forged_after_the_approval(tmp_path):
+    """The client declines the statistics, and 100 honest queries reveal little."""
+    client = deploy(tmp_path / "d", LIMIT)
+    lines = review(client, SYNTHETIC)
+    aucs = found(lines)["attacks"]
+    assert aucs["distilled-copy"] < 0.8 < max(aucs[name] for name in FORGED)
+    assert details(lines, "refused", "key") == {"approval.max_membership_auc"}
+    assert details(lines, "not_attacked", "gaps") == {()}
 
 
 def test_small_client_is_not_estimable_and_cannot_pass_a_limit(tmp_path):
@@ -137,7 +141,7 @@ def test_regenerated_queries_rule_out_chosen_ones_but_not_attacks_on_statistics(
     policy = "allow_exact_statistics = true\napproval.queries = 'synthetic'"
     client = deploy(tmp_path / "d", policy)
     both = found(review(client, SYNTHETIC))
-    assert set(both["attacks"]) == {"class-sums", "counts", "distilled-copy", "reference-model"}
+    assert set(both["attacks"]) == {"class-sums", "counts", *DRAWN}
     alone = found(review(client, SYNTHETIC, "privacy.statistics_only=true"))
     assert set(alone["attacks"]) == {"class-sums", "counts"} and alone["low"] > 0.85
 
@@ -146,11 +150,7 @@ def test_review_attacks_table_statistics_and_predictions(tmp_path):
     client = hospitals.deploy(tmp_path) / "clients/a"
     statistics = {"class-sums", "counts", "second-moments"}
     assert set(found(review(client, "privacy.statistics_only=true"))["attacks"]) == statistics
-    assert set(found(review(client))["attacks"]) == {
-        *statistics,
-        "distilled-copy",
-        "reference-model",
-    }
+    assert set(found(review(client))["attacks"]) == statistics | DRAWN
 
 
 def test_review_names_a_teacher_that_cannot_read_the_inputs(tmp_path):
@@ -170,7 +170,7 @@ def test_review_covers_embeddings_and_subclasses(tmp_path, split_at):
 
 def test_review_attacks_word_counts_of_a_topic_job_and_names_the_rest(topic_deployment):
     lines = review(topic_deployment / "clients/client-0")
-    assert found(lines)["attacks"] == ["word-counts"]
+    assert set(found(lines)["attacks"]) == {"word-counts"}
     assert all(details(lines, "not_attacked", "gaps"))
 
 
