@@ -224,13 +224,14 @@ class Word(Cells):
         return np.array([self.word, ""], object)[cells]
 
 
-def word_sets(texts: AnyArray) -> AnyArray:
-    """Return the set of lowercase words of each text. Both arrays have shape (num_samples,).
+def word_sets(column: Column, texts: AnyArray) -> AnyArray:
+    """Return which of a column's words each text has. Both arrays have shape (num_samples,).
 
     Each text is tokenized once, so that the work does not depend on which words it contains.
     """
-    sets = (frozenset(re.findall(WORD_PATTERN, str(text).lower())) for text in texts.tolist())
-    return np.fromiter(sets, object, len(texts))
+    vocabulary = frozenset(column.vocabulary or ())
+    tokens = (re.findall(WORD_PATTERN, str(text).lower()) for text in texts.tolist())
+    return np.fromiter(map(vocabulary.intersection, tokens), object, len(texts))
 
 
 def divide_column(column: Column, num_bins: int) -> list[Cells]:

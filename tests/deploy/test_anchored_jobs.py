@@ -25,6 +25,7 @@ from tests.deploy.reviews import configure
 from tests.errors import assert_refused, codes, events
 from tests.system.anchored import anchoring_clients, held_out_losses
 
+FOREST = {"model": "sklearn", "estimator": "RandomForestClassifier", "params": {"n_estimators": 5}}
 CONSENT = f"{hospitals.CONSENT}allow_anchored_rounds = true\n"
 
 
@@ -89,7 +90,7 @@ def test_crafted_student_finds_texts_unless_all_their_words_are_dropped(min_freq
 @pytest.mark.usefixtures("_one_trial")
 @pytest.mark.parametrize(
     ("teacher", "num_teachers"),
-    [({"model": "mlp"}, 3), ({"model": "sklearn", "estimator": "RandomForestClassifier"}, 1)],
+    [({"model": "mlp"}, 3), (FOREST, 1)],
     ids=["student", "correction"],
 )
 def test_review_attacks_every_round(tmp_path, monkeypatch, teacher, num_teachers):

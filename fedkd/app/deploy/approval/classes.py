@@ -6,11 +6,13 @@ queries at another record.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from fedkd._utils.files import read_json_or_none, write_json
 from fedkd.data.bins import bin_names
+from fedkd.data.label_sets import LabelSet
 from fedkd.data.samples import Samples, format_truncated
 from fedkd.errors import PolicyError
 from fedkd.federation.client_settings import ClientSettings
@@ -50,7 +52,8 @@ def unknown_classes(
         return []
     known = _declared(settings) or {public.class_names[i] for i in set(private.label.tolist())}
     known |= set(read_json_or_none(state / ACCEPTED_FILE) or ())
-    return [name for name in public.class_names if name not in known]
+    names = _as_mapped(public.class_names, public.label_sets.get(settings.name))
+    return [name for name in names if name not in known]
 
 
 def check_routine_classes(unknown: Collection[str]) -> None:
@@ -69,6 +72,22 @@ def accept_classes(names: Sequence[str], state: Path) -> None:
     if names:
         file = state / ACCEPTED_FILE
         write_json(file, sorted({*(read_json_or_none(file) or ()), *names}))
+
+
+def _as_mapped(names: Sequence[str], own: LabelSet | None) -> Sequence[str]:
+    """Say which of its own classes a client's label set puts in place of each of the job's.
+
+    >>> _as_mapped(["bad", "good"], LabelSet({"bad": 0, "good": 0}, (0, -1)))
+    ['bad (for bad, good)', 'good (for none)']
+    """
+    if own is None:
+        return names
+    by_group = defaultdict(list)
+    for label, group in own.classes.items():
+        by_group[group].append(label)
+    sources = (by_group[group] or ["none"] for group in own.groups)
+    pairs = zip(names, sources, strict=True)
+    return [name if used == [name] else f"{name} (for {', '.join(used)})" for name, used in pairs]
 
 
 def _declared(settings: ClientSettings) -> set[str]:
