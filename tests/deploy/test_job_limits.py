@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import tracemalloc
 
+import numpy as np
 import pytest
 
+from fedkd.app.deploy.approval.cost import estimate_cost
 from fedkd.app.deploy.approval.decisions import approve_job, receive_job, review_job
 from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.data.schema import DataSchema
+from fedkd.data.types.image import Images
 from fedkd.data.types.table import TableRows
 from fedkd.errors import DeployError, PolicyError
 from fedkd.federation.protocol.job import Job
+from fedkd.models.spec import ModelSpec
 from tests.deploy import hospitals
 from tests.deploy.coordinator import FIXED_NOISE, ROUNDS, forge
 from tests.deploy.federation import set_policy
@@ -175,3 +179,26 @@ def test_standing_policy_approves_only_so_many_jobs_in_a_row(client):
         approve_job(client, jobs[2].id, automatic=True)
     approve_job(client, jobs[2].id)
     assert receive_job(client, jobs[3].to_bytes())
+
+
+@pytest.mark.parametrize(
+    ("small", "large"),
+    [
+        ({"model": "cnn"}, {"channels": [10**5, 10**5]}),
+        ({"model": "mlp"}, {"hidden_sizes": [1, 10**7]}),
+        ({"model": "transformer"}, {"num_layers": 10**4}),
+    ],
+    ids=["cnn", "mlp", "transformer"],
+)
+def test_estimate_counts_the_layers_of_every_student(client, small, large):
+    job = submit(client.parents[1])
+    plan = JobPlan(client, job)
+    if small["model"] == "cnn":
+        images = Images.from_python(np.zeros((60, 28, 28), np.uint8), "images")
+        job = with_public(job, transfer=images, test=images[:0])
+
+    def memory_gb(student):
+        scenario = plan.scenario.model_copy(update={"student": ModelSpec(**student)})
+        return estimate_cost(client, job, scenario, plan.settings, plan.policy).memory_gb
+
+    assert memory_gb(small) < 0.1 and memory_gb(small | large) > 4
