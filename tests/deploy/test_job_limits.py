@@ -186,9 +186,8 @@ def test_standing_policy_approves_only_so_many_jobs_in_a_row(client):
     [
         ({"model": "cnn"}, {"channels": [10**5, 10**5]}),
         ({"model": "mlp"}, {"hidden_sizes": [1, 10**7]}),
-        ({"model": "transformer"}, {"num_layers": 10**4}),
     ],
-    ids=["cnn", "mlp", "transformer"],
+    ids=["cnn", "mlp"],
 )
 def test_estimate_counts_the_layers_of_every_student(client, small, large):
     job = submit(client.parents[1])

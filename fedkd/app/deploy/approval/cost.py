@@ -49,7 +49,6 @@ TYPICAL_EPOCHS = 20
 TYPICAL_HIDDEN_SIZE = 128
 TYPICAL_WIDTH = 1024  # of an embedding, or of a pseudo-text in characters
 TYPICAL_BATCH_SIZE = 1024
-TYPICAL_TOKENS = 128
 TYPICAL_IMAGE_SIZE = 64
 AUGMENTED_IMAGE_SIZE = 224
 
@@ -295,12 +294,6 @@ def _student(values: Mapping[str, Any], inputs: Inputs, width: float, num_classe
     head = _dense([width, *hidden, num_classes])
     if values["model"] == "bow":  # A text touches only the rows of its own n-grams.
         return head._replace(weights=_dense([values["num_features"], *hidden, num_classes]).weights)
-    if values["model"] == "transformer" and not values["name"]:
-        size = values["hidden_size"]
-        layers = values["num_layers"] * 12 * size**2  # Kaplan et al. (2020), Equation 2.1
-        positions = values["vocab_size"] + (values["max_length"] or TYPICAL_TOKENS)
-        weights = layers + (positions + num_classes) * size
-        return _Network(weights, TYPICAL_TOKENS * layers, values["num_layers"] * size)
     if values["model"] == "cnn" and isinstance(inputs, Images) and inputs:
         height, image_width, depth = inputs.typical_shape(values["image_size"])
         area = height * image_width
