@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from fedkd.app.report.terminal.dry_run import DryRun
     from fedkd.app.scenario.config import Scenario, TopicScenario
     from fedkd.app.scenario.load import load_scenario
+    from fedkd.app.sweep.api import sweep
+    from fedkd.app.sweep.results import SweepResults
     from fedkd.distillation.api import DistillResult, distill
     from fedkd.distillation.augmentation import augment
     from fedkd.distillation.classifier import TrainedClassifier
@@ -37,6 +39,7 @@ __all__ = [
     "RunResults",
     "Scenario",
     "Student",
+    "SweepResults",
     "TopicScenario",
     "TrainedClassifier",
     "__version__",
@@ -49,12 +52,15 @@ __all__ = [
     "plan",
     "redistill",
     "run",
+    "sweep",
 ]
 # `attach_stub` would avoid repeating the names, but Flower's app bundle omits .pyi files.
 __getattr__, __dir__, _ = lazy_loader.attach(
     __name__,
     submod_attrs={
         "app.api": ["load_student", "plan", "redistill", "run"],
+        "app.sweep.api": ["sweep"],
+        "app.sweep.results": ["SweepResults"],
         "distillation.api": ["DistillResult", "distill"],
         "distillation.open_set": ["open_set_odds"],
         "distillation.augmentation": ["augment"],

@@ -264,6 +264,11 @@ class LabelsConfig(BaseConfig):
         description="The positive class among two, to which thresholds, coefficients and risk "
         "metrics refer. The default is the second class, unless the first is rare (under 30%).",
     )
+    min_frequency: Annotated[float, Field(gt=0, le=0.5)] | None = Field(
+        None,
+        description="A public estimate of the rarest class's share of all samples, for the "
+        "forecast of a DP run. The default assumes a fifth of an even share.",
+    )
     override: tuple[LabelSetConfig, ...] = ()
 
     @model_validator(mode="before")

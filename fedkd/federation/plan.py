@@ -183,8 +183,11 @@ class Plan(BasePlan):
 
     @property
     def methods(self) -> tuple[Method, ...]:
-        """The distillation methods, without the steps that clients take before a secure sum."""
-        methods = parse_methods(self.method)
+        """The distillation methods, without the steps that clients take before a secure sum.
+
+        Without teachers there is only the first, since all would copy the same classifier.
+        """
+        methods = parse_methods(self.method if self.has_teachers else self.method[:1])
         if self.secure_sum is None:
             return methods
         return adapt_to_secure_aggregation(methods, self.aggregation, self.secure_sum)

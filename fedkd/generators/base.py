@@ -97,6 +97,8 @@ class GeneratorKind(ABC):
         ranks_texts: Whether it can select queries from a pool; see :meth:`Generator.rank`.
         class_array: Name of the statistic that has one row per class.
         has_only_counts: Whether that statistic's exact values are never negative.
+        samples_per_noise: How many samples a class needs per unit of noise in a cell; see
+            :meth:`min_class_size`. ``benchmarks/quality/forecast.py`` measures it.
         num_classes: Number of classes.
     """
 
@@ -114,6 +116,7 @@ class GeneratorKind(ABC):
     ranks_texts: ClassVar[bool] = False
     class_array: ClassVar[str]
     has_only_counts: ClassVar[bool] = False
+    samples_per_noise: ClassVar[float] = 16.0
 
     num_classes: int
 
@@ -134,6 +137,15 @@ class GeneratorKind(ABC):
     def from_facts(cls, facts: PublicFacts) -> Self:
         """Plan the statistics, for example their number of bins. By default, nothing is chosen."""
         return cls.from_request(facts.num_classes, facts.schema, {})
+
+    @classmethod
+    def min_class_size(cls, facts: PublicFacts) -> float:
+        """Forecast the size at which a class keeps about three quarters of its signal under DP.
+
+        A class's mean has the noise of a cell divided by the class size, so the size must grow
+        with that noise. ``facts`` has no features here: a review must not load a job's model.
+        """
+        return cls.samples_per_noise * facts.noise_multiplier
 
     def to_request(self) -> RequestFields:
         """Return the :attr:`planned_fields`, from which a client rebuilds this kind."""

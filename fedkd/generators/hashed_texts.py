@@ -51,8 +51,6 @@ PRIOR_SCALE = 4.0  # A word's weight in a class has a prior mean of this many ev
 SMOOTHING = 0.2  # in even shares
 MIN_MEAN_WORDS = 4  # per pseudo-text
 MAX_WORDS = 32
-# For the same loss of accuracy, a frozen encoder's class sums tolerate this much more noise.
-NOISE_PENALTY = 5.0
 PSEUDO_WORD = "_id_{}"  # All have one prefix, so that a student's prefix feature learns nothing.
 SEARCH_CHUNK = 2**16
 
@@ -89,6 +87,7 @@ class HashedTextKind(GeneratorKind):
     needs_dp: ClassVar[bool] = True
     class_array: ClassVar[str] = "counts"
     has_only_counts: ClassVar[bool] = True
+    samples_per_noise: ClassVar[float] = 128.0  # A text has few of its class's words.
 
     num_buckets: int
 

@@ -166,9 +166,13 @@ def signal_to_noise(
     """
     if not noise:
         return math.inf
-    size = num_samples / num_clients if num_clients else 0
-    norm = math.sqrt(size + 0.3 * size**2 / num_classes)  # 0.3: typical cosine within a class
+    norm = client_norm(num_samples / num_clients, num_classes) if num_clients else 0
     return num_samples / (num_classes * noise * (norm or 1))
+
+
+def client_norm(num_samples: float, num_classes: int) -> float:
+    """Estimate the norm of one client's class sums, in units of a sample."""
+    return math.sqrt(num_samples + 0.3 * num_samples**2 / num_classes)  # 0.3: cosine in a class
 
 
 def projection_dim(snr: float) -> int:

@@ -25,7 +25,7 @@ class MethodSpec(ExtensibleConfig):
 
 _BASELINE_NAMES = re.compile(
     "teachers?[/-].*|student-(transfer|server)-labels|centralized(-teacher|-linear)?|ensemble"
-    "|server-model|generator-classifier|local-only|fedavg|fedprox"
+    "|server-model|generator-classifier|local-only|(dp-)?fedavg|fedprox|statistics-alone"
 )
 
 
@@ -45,4 +45,4 @@ def check_student_names(keys: Sequence[str]) -> None:
         folders.add(folder)
 
 
-BaselineName = Literal["fedavg", "fedprox", "local-only", "centralized"]
+BaselineName = Literal["fedavg", "dp-fedavg", "fedprox", "local-only", "centralized"]

@@ -89,6 +89,7 @@ VALUES: dict[str, Any] = {
     "name": "other",
     "*.display_name": "other",
     "labels.geometry": "hybrid",
+    "labels.min_frequency": 0.1,
     "rounds.count": 3,
     "faults.clients": ["client-0"],
     "*.max_df": 0.3,

@@ -26,8 +26,8 @@ def list_results(
     for run in runs:
         seeds = f"{len(run.completed_seeds)}/{len(run.completed_seeds) + len(run.missing_seeds)}"
         seeds = DASH if run.state == "incompatible" else seeds
-        rows.append([str(run.folder), run.state, seeds, *(run.best() or (DASH, DASH))])
-    header = ["run", "state", "seeds", "best method", "metric"]
+        rows.append([str(run.folder), run.state, seeds, *(run.best() or [DASH] * 3)])
+    header = ["run", "state", "seeds", "best method", "metric", "ε"]
     print_table(header, rows, left=5)
     if any(run.state == "incompatible" for run in runs):
         print_text("Incompatible runs were written by another version of fedkd and cannot be read.")

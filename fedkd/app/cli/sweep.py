@@ -25,25 +25,27 @@ def sweep(
     yes: Annotated[bool, typer.Option("--yes", help="Allow more than 500 runs.")] = False,
     quiet: Quiet = False,
 ) -> None:
-    """Run a hyperparameter sweep and report the best configuration."""
+    """Find the best hyperparameters, or plot each method against the privacy budget."""
     log: LogFunction = (lambda line: None) if quiet else typer.echo
     log(f"sweeping {file}")  # Give feedback before the slow imports.
     from fedkd.app.experiment.results import run_warnings
     from fedkd.app.sweep.plan import plan_sweep
+    from fedkd.app.sweep.privacy import print_curves
     from fedkd.app.sweep.runner import run_sweep
     from fedkd.app.sweep.summary import print_sweep_table
 
     plan = plan_sweep(file, overrides or [], grid=grid or [], workers=workers, allow_large=yes)
     with disable_progress() if quiet else nullcontext():
         results = run_sweep(plan, log=log)
-    print_sweep_table(results, plan.source)
-    if results.ranking:
-        best = results.trials[results.ranking[0]]
-        for text in run_warnings(best.trial.folders):
+    if results.curves:
+        print_curves(results.curves, results.folder)
+    else:
+        print_sweep_table(results, plan.source)
+        for text in run_warnings(results.trials[results.ranking[0]].trial.folders):
             typer.echo(f"warning  {text}", err=True)
     for outcome in results.trials:
         if outcome.result.error:
             typer.echo(f"failed   {outcome.trial.name}: {outcome.result.error}", err=True)
-    typer.echo(f"report   {results.folder / 'report.html'}")
+    typer.echo(f"report   {results.report}")
     if any(outcome.result.error for outcome in results.trials):
         raise typer.Exit(1)

@@ -11,7 +11,7 @@ from typing import Literal
 from fedkd._utils.files import file_lock, suggest_path
 from fedkd._utils.format_version import FORMAT_VERSION, read_marker
 from fedkd.app.experiment.settings import diff_settings, flatten_settings, read_scenario_values
-from fedkd.app.report.formatting import format_interval, join_words
+from fedkd.app.report.formatting import format_epsilon, format_interval, join_words
 from fedkd.app.tasks.task_type import task_from_results
 from fedkd.errors import DataError
 from fedkd.federation.run_directory import RunDirectory, lock_file, started_seeds
@@ -47,14 +47,16 @@ class RunInfo:
         missing = f"; missing: {join_words(self.missing_seeds)}" if self.missing_seeds else ""
         return f"{self.scenario}: {self.state}, {finished}{missing}"
 
-    def best(self) -> tuple[str, str] | None:
-        """Return the best method and its formatted metric, or None if unavailable."""
+    def best(self) -> tuple[str, str, str] | None:
+        """Return the best method, its formatted metric and its ε, or None if unavailable."""
         with suppress(Exception):  # `fedkd show` explains missing or corrupt results.
             summary = task_from_results(self.folder).load_metrics(self.folder)
             if best := summary.best:
                 metric = summary.titles[summary.primary_metric]
                 value = format_interval(best.metrics[summary.primary_metric].interval)
-                return best.name, f"{metric.short_name or metric.title} {value}"
+                name = best.name if summary.has_teachers else "(no teachers)"
+                score = f"{metric.short_name or metric.title} {value}"
+                return name, score, format_epsilon(best.epsilon)
         return None
 
 

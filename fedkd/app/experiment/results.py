@@ -14,7 +14,8 @@ from fedkd._utils.cache.keys import code_hash
 from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_json, read_json_or_none
 from fedkd.app.experiment.integrity import report_corruption
-from fedkd.app.report.results import check_positive_class
+from fedkd.app.report.results import check_positive_class, read_result
+from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.app.tasks.task_type import TaskType, task_from_results, task_from_student
 from fedkd.errors import ModelError, Notice, closest
 from fedkd.federation.run_directory import RunDirectory, completed_seeds, started_seeds
@@ -52,7 +53,10 @@ class RunResults:
 
     @property
     def seed_metrics(self) -> pd.DataFrame:
-        """A DataFrame with one row per (model, seed) and one column per metric."""
+        """A DataFrame with one row per (model, seed) and one column per metric.
+
+        The last column is ``epsilon``, the privacy cost, which is infinite without DP.
+        """
         import pandas as pd  # noqa: PLC0415  # slow to import
 
         summary = task_from_results(self.folder).load_metrics(self.folder)
@@ -64,7 +68,9 @@ class RunResults:
             if seed in seeds
         }
         frame = pd.DataFrame.from_dict(rows, orient="index", dtype=float)
-        return frame.rename_axis(["model", "seed"]).dropna(axis="columns", how="all")
+        frame = frame.rename_axis(["model", "seed"]).dropna(axis="columns", how="all")
+        epsilons = {row.name: row.epsilon for row in summary.models}
+        return frame.assign(epsilon=[epsilons[name] for name, _ in rows])
 
     @property
     def metrics(self) -> pd.DataFrame:
@@ -79,7 +85,8 @@ class RunResults:
     def _repr_html_(self) -> str:
         table: str = self.metrics.to_html(float_format="{:.3f}".format, na_rep="", max_rows=40)
         reused = [f"Reused seeds: {list(self.reused_seeds)}"] if self.reused_seeds else []
-        notes = (*self.warnings, *reused, f"Report: {self.report}")
+        privacy = describe_leakage([read_result(seed) for seed in self.seeds])
+        notes = (*privacy, *self.warnings, *reused, f"Report: {self.report}")
         return table + "".join(f"<p>{escape(note)}</p>" for note in notes)
 
 

@@ -36,6 +36,7 @@ class ComparedStudent:
         metrics: Metrics over all seeds of the student's run.
         differences: Differences over the seeds that both runs have in common, if any.
         p_values: P-values of the differences, Holm-corrected across all compared students.
+        epsilon: The student's privacy cost, as in its summary.
     """
 
     run: str
@@ -44,6 +45,7 @@ class ComparedStudent:
     metrics: Mapping[str, MetricStats]
     differences: Mapping[str, PairedDifference]
     p_values: dict[str, float]
+    epsilon: float
 
     def is_better(self, name: str, metric: Metric) -> bool | None:
         """Return whether a metric improved on the reference run, or None if not significant."""
@@ -61,7 +63,7 @@ def compare_runs(runs: Sequence[ComparedRun]) -> tuple[ComparedStudent, ...]:
     """
     first, *others = runs
     students = [
-        ComparedStudent(first.name, model.name, "", model.metrics, {}, {})
+        ComparedStudent(first.name, model.name, "", model.metrics, {}, {}, model.epsilon)
         for model in first.metrics.students
     ]
     by_name = {model.name: model for model in first.metrics.students}
@@ -80,7 +82,9 @@ def compare_runs(runs: Sequence[ComparedRun]) -> tuple[ComparedStudent, ...]:
                 errors.get(model.name),
             )
             students.append(
-                ComparedStudent(run.name, model.name, other.name, model.metrics, differences, {})
+                ComparedStudent(
+                    run.name, model.name, other.name, model.metrics, differences, {}, model.epsilon
+                )
             )
     for metric in first.metrics.titles:
         tested = [student for student in students if metric in student.differences]

@@ -8,7 +8,13 @@ from pathlib import Path
 
 from fedkd.app.report.charts.html import LegendEntry, StripChart, StripRow, interval_marks
 from fedkd.app.report.comparison import ComparedRun, ComparedStudent
-from fedkd.app.report.formatting import DASH, format_interval, format_number, join_words
+from fedkd.app.report.formatting import (
+    DASH,
+    format_epsilon,
+    format_interval,
+    format_number,
+    join_words,
+)
 from fedkd.app.report.layout import render_page
 from fedkd.app.report.metrics import Metric, ScoreCell, ScoreGroup, ScoreRow, score_cell
 from fedkd.app.report.terminal.table import print_notes, print_table
@@ -70,11 +76,11 @@ def print_comparison(runs: Sequence[ComparedRun], students: Sequence[ComparedStu
     for _, metric in metrics:
         short = metric.short_name or metric.title
         header += [short, f"Δ{short}", "p"]
-    rows = [
-        [student.name, student.run, *(c for name, m in metrics for c in _cells(student, name, m))]
-        for student in students
-    ]
-    print_table(header, rows, left=2)
+    rows = []
+    for student in students:
+        cells = [cell for name, metric in metrics for cell in _cells(student, name, metric)]
+        rows.append([student.name, student.run, *cells, format_epsilon(student.epsilon)])
+    print_table([*header, "ε"], rows, left=2)
     print_notes(*describe_comparison(runs, students))
 
 
@@ -158,7 +164,8 @@ def _compare_students(
 def _score_row(student: ComparedStudent, titles: Mapping[str, Metric]) -> ScoreRow:
     cells = tuple(_score_cell(student, name, metric) for name, metric in titles.items())
     other = student.compared_to if student.compared_to != student.name else ""
-    return ScoreRow(student.name, cells, tag=f"vs. {other}" if other else "")
+    tag = f"vs. {other}" if other else ""
+    return ScoreRow(student.name, cells, tag=tag, epsilon=format_epsilon(student.epsilon))
 
 
 def _score_cell(student: ComparedStudent, name: str, metric: Metric) -> ScoreCell:

@@ -53,6 +53,13 @@ def format_interval(
     return text
 
 
+def format_epsilon(epsilon: float) -> str:
+    """Format a privacy cost. It is infinite without DP, and NaN if it is not known."""
+    if math.isnan(epsilon):
+        return "?"
+    return "∞" if math.isinf(epsilon) else f"{float(f'{epsilon:.3g}'):g}"
+
+
 def join_words(items: Iterable[object]) -> str:
     """Join items as an English list, such as ``a, b and c``."""
     *head, last = [str(item) for item in items] or [""]

@@ -76,6 +76,7 @@ class ScoreRow:
     cells: tuple[ScoreCell, ...]
     kind: str = ""
     tag: str = ""
+    epsilon: str = ""
 
 
 @dataclass(frozen=True)

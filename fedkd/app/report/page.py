@@ -17,7 +17,7 @@ from fedkd.app.report.charts.clients import (
 )
 from fedkd.app.report.charts.methods import MAX_PANELS, predictions_to_plot
 from fedkd.app.report.export.model_cards import write_model_cards
-from fedkd.app.report.formatting import format_bytes, format_number
+from fedkd.app.report.formatting import format_bytes, format_epsilon, format_number
 from fedkd.app.report.layout import describe_seeds, render_page, write_page
 from fedkd.app.report.metrics import MetricStats, ScoreGroup, ScoreRow, compare_rows, score_cell
 from fedkd.app.report.results import SeedResult, load_labels, load_results, mean_bytes_sent
@@ -165,7 +165,8 @@ def _score_row(
     """Format the named metrics, with their differences from ``control`` if it is given."""
     gains = compare_rows(stats, control.metrics) if control else {}
     cells = tuple(score_cell(_SPECS[name], stats[name], gains.get(name)) for name in names)
-    return ScoreRow(row.name, cells, "control" if row.is_control else "")
+    kind = "control" if row.is_control else ""
+    return ScoreRow(row.name, cells, kind, epsilon=format_epsilon(row.epsilon))
 
 
 def _distillation_gaps(summary: Summary) -> ScoreGroup | None:

@@ -48,6 +48,7 @@ def _environment() -> Environment:
     environment.filters.update(breakable=add_word_breaks, number=format_number, shorten=shorten)
     environment.filters.update(interval=format_interval, sanitize=sanitize, code=mark_code)
     environment.globals.update(csv_data_uri=csv_data_uri, score_rows=score_rows)
+    environment.globals.update(any_epsilon=any_epsilon)
     return environment
 
 
@@ -73,13 +74,21 @@ def csv_data_uri(rows: Iterable[Sequence[object]]) -> str:
     return f"data:text/csv;charset=utf-8,{quote(buffer.getvalue(), safe=',.:;/()')}"
 
 
+def any_epsilon(groups: Sequence[ScoreGroup]) -> bool:
+    """Return whether the rows of a metrics table are models, which have a privacy cost."""
+    return any(row.epsilon for group in groups for row in group.rows)
+
+
 def score_rows(metrics: Sequence[Metric], groups: Sequence[ScoreGroup]) -> Iterator[list[object]]:
     """Yield the CSV header and rows of a metrics table, with one number per cell."""
-    yield ["group", "name", *(f"{m.title}{kind}" for m in metrics for kind in _CSV_SUFFIXES)]
+    has_epsilon = any_epsilon(groups)
+    titles = [f"{m.title}{kind}" for m in metrics for kind in _CSV_SUFFIXES]
+    yield ["group", "name", *titles, *(["epsilon"] if has_epsilon else [])]
     for group in groups:
         for row in group.rows:
             cells = (cell.numbers or (cell.value, None, None, None) for cell in row.cells)
-            yield [group.title, row.name, *(value for numbers in cells for value in numbers)]
+            values = [value for numbers in cells for value in numbers]
+            yield [group.title, row.name, *values, *([row.epsilon] if has_epsilon else [])]
 
 
 def _cell(value: object) -> object:

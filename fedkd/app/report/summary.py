@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
 from fedkd._utils.files import write_text
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY
+from fedkd.app.report.epsilon import PrivacyCosts
 from fedkd.app.report.metrics import Metric, MetricStats, aggregate_seeds, compare_rows
 from fedkd.app.report.results import SeedResult
 from fedkd.app.report.sites import SiteSummary, summarize_sites
@@ -72,6 +73,7 @@ class SummaryRow:
         metrics: Metrics on the pooled test set, including the distillation gap.
         clients: The same metrics on each client's local test set.
         paired: Paired differences from the baseline method. Empty for that method itself.
+        epsilon: The privacy cost for the clients: infinite without DP, and NaN if it is unknown.
     """
 
     name: str
@@ -79,6 +81,7 @@ class SummaryRow:
     metrics: Mapping[str, MetricStats]
     clients: Mapping[str, Mapping[str, MetricStats]]
     paired: Mapping[str, PairedDifference]
+    epsilon: float
 
     @property
     def is_control(self) -> bool:
@@ -99,7 +102,7 @@ class Summary:
     metrics, and ``primary_metric`` is the one that ranks methods. With a natural partition,
     ``sites`` compares the first student with each site's own model. ``adversaries`` are the
     rows of teachers whose predictions a simulated attack has replaced. ``has_teachers`` is False if
-    agreement is measured against a classifier fitted to the clients' statistics.
+    the only student learned from a classifier fitted to the clients' statistics.
     """
 
     scenario: str
@@ -170,10 +173,8 @@ def summarize(results: Sequence[SeedResult]) -> Summary:
     """
     baseline = get_baseline_method([name for result in results for name in result.methods])
     if results[0].num_held_out:
-        has_teachers = results[0].has_teachers
-        specs = AGREEMENT_SPECS if has_teachers else _STATISTICS_AGREEMENT_SPECS
-        summary = summarize_metrics(results, specs, baseline, "agreement")
-        return replace(summary, has_teachers=has_teachers)
+        specs = AGREEMENT_SPECS if results[0].has_teachers else _STATISTICS_AGREEMENT_SPECS
+        return summarize_metrics(results, specs, baseline, "agreement")
     if any("mae" in scores for scores in results[0].methods.values()):
         return summarize_metrics(results, REGRESSION_SPECS | METRIC_SPECS, baseline, "mae")
     students = [scores for result in results for scores in result.methods.values()]
@@ -199,6 +200,7 @@ def summarize_metrics(
     methods = _group_by_name([result.methods for result in results])
     baselines = _group_by_name(align_teachers(results))
     baseline_metrics = _aggregate(methods.get(baseline) or [{}] * len(results), titles)
+    costs = PrivacyCosts(results)
 
     def row(name: str, seeds: Sequence[Mapping[str, Any]]) -> SummaryRow:
         metrics = _aggregate(seeds, titles)
@@ -210,6 +212,7 @@ def summarize_metrics(
             metrics=metrics,
             clients={client: _aggregate(scores, titles) for client, scores in clients.items()},
             paired={} if name == baseline else compare_rows(metrics, baseline_metrics, errors),
+            epsilon=costs.epsilon(name),
         )
 
     return Summary(
@@ -227,6 +230,7 @@ def summarize_metrics(
             for name, client in result.clients.items()
             if client.get("adversary")
         ),
+        has_teachers=results[0].has_teachers,
     )
 
 

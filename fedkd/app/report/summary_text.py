@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -12,6 +13,7 @@ import numpy as np
 from fedkd.app.report.formatting import (
     DASH,
     format_bytes,
+    format_epsilon,
     format_interval,
     format_number,
     join_words,
@@ -41,6 +43,7 @@ _BINARY_METRICS = ("auroc", "brier", "predicted_observed", "calibration_slope")
 _REFERENCES = (
     GENERATOR_BASELINE,
     SERVER_MODEL,
+    "dp-fedavg",
     "fedavg",
     "fedprox",
     "centralized",
@@ -70,10 +73,18 @@ def headline(summary: Summary) -> tuple[str, ...]:
         gain = difference.interval.mean
         size = format_interval(replace(difference.interval, mean=abs(gain)))
         text += f", {size} {'below' if gain < 0 else 'above'} the {local.name} baseline"
-    rows = filter(None, map(summary.row, _REFERENCES))
-    others = [f"{r.name} reaches {format_interval(r.metrics['accuracy'].interval)}" for r in rows]
+    others = [
+        f"{_name_beside(row, student)} reaches {format_interval(row.metrics['accuracy'].interval)}"
+        for row in filter(None, map(summary.row, _REFERENCES))
+    ]
     context = [f"For comparison, {join_words(others)}."] if others else []
     return (Notice(f"{text}.", code="student_accuracy", gain=gain), *context, *_risks(summary))
+
+
+def _name_beside(row: SummaryRow, student: SummaryRow) -> str:
+    """Name a baseline, and mark it if it lacks the student's privacy guarantee."""
+    lacks_dp = math.isinf(row.epsilon) and math.isfinite(student.epsilon)
+    return f"{row.name} without DP" if lacks_dp else row.name
 
 
 def _pooled_sentence(summary: Summary, student: SummaryRow) -> str:
@@ -112,7 +123,8 @@ def local_baseline(summary: Summary) -> SummaryRow | None:
         seeds = zip(*(teacher.metrics[name].values for teacher in teachers), strict=True)
         known = ([value for value in values if value is not None] for values in seeds)
         metrics[name] = aggregate_seeds([fmean(values) if values else None for values in known])
-    return SummaryRow("single-teacher", False, metrics, {}, {})
+    epsilon = max(teacher.epsilon for teacher in teachers)
+    return SummaryRow("single-teacher", False, metrics, {}, {}, epsilon)
 
 
 def _regression_sentences(summary: Summary, student: SummaryRow) -> tuple[str, ...]:
@@ -122,7 +134,10 @@ def _regression_sentences(summary: Summary, student: SummaryRow) -> tuple[str, .
         f"{rmse} against the unbinned target."
     )
     rows = filter(None, (local_baseline(summary), *map(summary.row, _REFERENCES)))
-    others = [f"{row.name} has {format_interval(row.metrics['mae'].interval)}" for row in rows]
+    others = [
+        f"{_name_beside(row, student)} has {format_interval(row.metrics['mae'].interval)}"
+        for row in rows
+    ]
     context = [f"For comparison, {join_words(others)} (MAE)."] if others else []
     return (Notice(text, code="student_error"), *context)
 
@@ -185,10 +200,11 @@ def baseline_histories(results: Sequence[SeedResult], name: str) -> list[list[di
 
 def overview_header(summary: Summary) -> tuple[str, ...]:
     """Return the column titles for :func:`overview_rows`."""
-    return ("", *_overview_metrics(summary).values(), "rounds", "upload", "download")
+    return ("", *overview_metrics(summary).values(), "rounds", "upload", "download", "ε")
 
 
-def _overview_metrics(summary: Summary) -> dict[str, str]:
+def overview_metrics(summary: Summary) -> dict[str, str]:
+    """Return the column titles of a run's main metrics, by name."""
     if summary.primary_metric == "mae":
         return {"mae": "MAE", "rmse": "RMSE"}
     if summary.sites and "auroc" in summary.titles:
@@ -212,10 +228,10 @@ def overview_rows(results: Sequence[SeedResult], summary: Summary) -> list[list[
             cost = np.zeros(3)
         scores = (
             format_interval(row.metrics[name].interval, summary.titles[name].decimals)
-            for name in _overview_metrics(summary)
+            for name in overview_metrics(summary)
         )
         traffic = [DASH] * 3 if cost is None else [f"{cost[0]:g}", *map(format_bytes, cost[1:])]
-        rows.append([row.name, *scores, *traffic])
+        rows.append([row.name, *scores, *traffic, format_epsilon(row.epsilon)])
     return rows
 
 
@@ -241,13 +257,11 @@ def print_metrics(summary: Summary) -> None:
     """Print every metric of every model, with 95% confidence intervals over seeds."""
     rows = (*summary.methods_in_order, *summary.select_baselines(MAX_TEACHERS))
     shown = [(n, m) for n, m in summary.titles.items() if any(r.metrics[n].interval for r in rows)]
-    print_table(
-        ["", *(metric.short_name or metric.title for _, metric in shown)],
-        [
-            [r.name, *(format_interval(r.metrics[n].interval, m.decimals) for n, m in shown)]
-            for r in rows
-        ],
-    )
+    lines = []
+    for row in rows:
+        scores = (format_interval(row.metrics[n].interval, m.decimals) for n, m in shown)
+        lines.append([row.name, *scores, format_epsilon(row.epsilon)])
+    print_table(["", *(metric.short_name or metric.title for _, metric in shown), "ε"], lines)
 
 
 def _caveats(summary: Summary) -> Iterator[str]:

@@ -10,12 +10,19 @@ from fedkd.config import BaseConfig, PositiveFloat, PositiveInt
 from fedkd.errors import ScenarioError
 from fedkd.methods.spec import BaselineName
 
+_KEYS = {
+    "fedavg": ("num_rounds", "learning_rate", "local_epochs"),
+    "dp-fedavg": ("num_rounds", "learning_rate"),
+    "fedprox": ("num_rounds", "learning_rate", "local_epochs", "proximal_mu"),
+}
+
 
 class BaselineConfig(BaseConfig):
     """A supervised baseline with the student's architecture (simulation only)."""
 
     name: BaselineName = Field(
-        description="Weight averaging, each client alone, or pooled data (always included)."
+        description="Weight averaging, each client alone, or pooled data (always included). Only "
+        "'dp-fedavg' has DP, with the ε and unit of [privacy]."
     )
     num_rounds: PositiveInt = Field(50, description="Number of rounds, each with all clients.")
     local_epochs: PositiveInt = Field(1, description="Epochs of local SGD per round.")
@@ -27,6 +34,6 @@ class BaselineConfig(BaseConfig):
     @model_validator(mode="after")
     def _check_unused_keys(self) -> Self:
         for key, value in self.model_dump(exclude={"name"}, exclude_defaults=True).items():
-            if self.name != "fedprox" and (self.name != "fedavg" or key == "proximal_mu"):
+            if key not in _KEYS.get(self.name, ()):
                 raise ScenarioError(f"$key does not apply to {self.name}.", key=key, value=value)
         return self

@@ -219,6 +219,13 @@ def _choose_teachers(draft: _Draft[ClassificationTables]) -> None:
         draft.choices.append(Choice("teachers", "are not trained", reason))
 
 
+def _explain_single_student(draft: _Draft[ClassificationTables]) -> None:
+    """Say that further methods are skipped if there are no teachers to tell them apart."""
+    if len(draft.tables.method) > 1 and sends_only_statistics(draft.privacy):
+        reason = "without teachers, every method would copy the same classifier"
+        draft.choices.append(Choice("methods after the first", "are skipped", reason))
+
+
 def _choose_instance_weights(draft: _Draft[ClassificationTables]) -> None:
     """Sites choose rows from the schema to send no statistics, so also omit class counts."""
     tables = draft.tables
@@ -406,6 +413,7 @@ _CLASSIFICATION_STEPS: tuple[Callable[[_Draft[ClassificationTables]], None], ...
     _explain_teacher_schedule,
     _choose_teachers,
     _choose_instance_weights,
+    _explain_single_student,
     _explain_defenses,
     _choose_client_evaluation,
     _choose_cell_repair,

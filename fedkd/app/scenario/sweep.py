@@ -30,7 +30,8 @@ class SweepConfig(BaseConfig):
     objective: str | None = Field(
         None,
         description="Metric to optimize, such as 'transfer/agreement', 'server/accuracy' or "
-        "'test/accuracy'. Defaults to a metric that needs no labels.",
+        "'test/accuracy'. Defaults to a metric that needs no labels. A sweep over epsilon plots "
+        "it instead, if it is unset or a test metric.",
     )
     tradeoff_metric: str | None = Field(
         None,

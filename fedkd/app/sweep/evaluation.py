@@ -40,6 +40,8 @@ class TrialResult:
     def score(self, seed: int, method: int, name: str) -> float | None:
         """Return a metric of the method at index ``method``, or None if it is missing."""
         students = tuple(self.seeds.get(seed, {}).values())
+        if len(students) == 1:  # Without teachers, one student stands for every method.
+            method = 0
         return students[method].get(name) if method < len(students) else None
 
 

@@ -15,7 +15,6 @@ from fedkd.app.report.layout import SvgFigure, render_page, write_page
 from fedkd.app.report.results import load_results
 from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.app.sweep.points import SweepFile, short_keys, to_toml
-from fedkd.app.sweep.privacy import privacy_section
 from fedkd.app.sweep.results import SweepResults
 from fedkd.app.sweep.summary import best_trial_command, describe_sweep
 
@@ -44,7 +43,6 @@ def write_sweep_page(results: SweepResults, source: SweepFile) -> Path:
         strips=[(titles[key], _compare_values(results, key)) for key in strips],
         scatter=_draw_parameters(results, scatter_keys) if scatter_keys else None,
         pareto_front=_draw_pareto_front(results),
-        privacy=privacy_section(results),
         header=["Trial", *titles.values(), *metrics, "Seeds"],
         rows=[_row(results, index) for index in (*results.ranking, *unranked)],
         text_columns=1 + len(results.keys),

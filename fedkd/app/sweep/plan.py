@@ -10,6 +10,7 @@ from fedkd.app.report.metrics import Metric
 from fedkd.app.scenario.config import AnyScenario, TopicScenario
 from fedkd.app.scenario.load import load_scenario
 from fedkd.app.scenario.sweep import SweepConfig
+from fedkd.app.sweep.curves import BudgetRuns, list_trials, plan_budgets
 from fedkd.app.sweep.evaluation import COST_METRICS
 from fedkd.app.sweep.points import (
     SweepFile,
@@ -20,6 +21,7 @@ from fedkd.app.sweep.points import (
     iter_grid,
     iter_one_at_a_time,
 )
+from fedkd.app.sweep.results import TEST_ACCURACY
 from fedkd.app.tasks.classification.selection import HELD_OUT_LOSS
 from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import ScenarioError, closest
@@ -38,6 +40,8 @@ class SweepPlan:
         settings: The ``[sweep]`` table, including command-line overrides.
         trials: The trials, in grid order.
         metrics: The objective followed by the candidate trade-off metrics, by name.
+        budgets: The runs of each privacy budget, if the sweep draws curves over epsilon instead of
+            ranking its trials. ``trials`` then lists all of these runs.
     """
 
     source: SweepFile
@@ -45,6 +49,7 @@ class SweepPlan:
     settings: SweepConfig
     trials: tuple[Trial, ...]
     metrics: Mapping[str, Metric]
+    budgets: tuple[BudgetRuns, ...] = ()
 
     @property
     def folder(self) -> Path:
@@ -54,7 +59,10 @@ class SweepPlan:
     @property
     def size(self) -> str:
         """A description of the number of trials, seeds and runs."""
-        return describe_size(self.settings.grid, len(self.scenario.seeds))
+        num_seeds = len(self.scenario.seeds)
+        size = describe_size(self.settings.grid, num_seeds)
+        num_added = num_seeds * (len(self.trials) - count_trials(self.settings.grid))
+        return f"{size}, and {num_added} for baselines" if num_added > 0 else size
 
 
 def plan_sweep(
@@ -135,8 +143,21 @@ def check_sweep(
         trials = source.check(iter_grid(settings.grid))
         check_unique(trials)
     _check_scored_method([trial.scenario for trial in trials], settings)
-    metrics = _select_metrics([trial.scenario for trial in trials], settings)
-    return SweepPlan(source, scenario, settings, trials, metrics)
+    scenarios = [trial.scenario for trial in trials]
+    if not _draws_curves(scenarios, settings):
+        return SweepPlan(source, scenario, settings, trials, _select_metrics(scenarios, settings))
+    on_test_set = settings.model_copy(update={"objective": settings.objective or TEST_ACCURACY})
+    metrics = _select_metrics(scenarios, on_test_set)
+    budgets = plan_budgets(trials)
+    return SweepPlan(source, scenario, settings, list_trials(budgets), metrics, budgets)
+
+
+def _draws_curves(scenarios: Sequence[AnyScenario], settings: SweepConfig) -> bool:
+    """Return whether trials differ in epsilon, so that a ranking would pick the least private."""
+    epsilons = {scenario.plan.privacy.epsilon for scenario in scenarios}
+    is_tuning = not (settings.objective or TEST_ACCURACY).startswith("test/")
+    is_tested = all(scenario.data.has_test_set for scenario in scenarios)
+    return len(epsilons) > 1 and is_tested and not is_tuning
 
 
 def _check_scored_method(scenarios: Sequence[AnyScenario], settings: SweepConfig) -> None:

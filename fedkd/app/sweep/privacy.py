@@ -1,121 +1,158 @@
-"""The privacy-utility table and chart of a sweep whose trials differ in privacy settings."""
+"""The report, files and terminal table of a sweep over epsilon."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from fedkd.app.report.charts.scatter import Point, draw_scatter
-from fedkd.app.report.charts.svg import BLUE, GREY, ORANGE
-from fedkd.app.report.formatting import format_interval
-from fedkd.app.report.layout import SvgFigure
+from markupsafe import Markup
+
+from fedkd._utils.files import write_text
+from fedkd.app.report.charts.svg import draw_svg
+from fedkd.app.report.formatting import DASH, format_epsilon, format_interval, join_words
+from fedkd.app.report.layout import SvgFigure, render_page, write_page
 from fedkd.app.report.metrics import aggregate_seeds
-from fedkd.app.report.results import SeedResult, load_results, seed_guarantee
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.report.parts import render_template
+from fedkd.app.report.results import SeedResult, read_result, seed_guarantee
+from fedkd.app.report.terminal.table import print_notes, print_table, print_text
+from fedkd.app.sweep.curves import STATISTICS_ALONE, PrivacyCurves
+from fedkd.app.sweep.figure import FIGURE_NAME, FORMATS, draw_curves, figure_size, write_figures
+from fedkd.app.sweep.points import Trial
 from fedkd.app.sweep.results import SweepResults
-from fedkd.federation.privacy.description import mechanism_label
-from fedkd.federation.privacy.guarantee import weakest_guarantee
+from fedkd.app.tasks.classification.dp_fedavg import DP_FEDAVG
+from fedkd.errors import Notice
+from fedkd.federation.privacy.guarantee import Guarantee, weakest_guarantee
 from fedkd.metrics.intervals import Interval
 
-METRIC_TITLES = {
-    "accuracy": "Accuracy",
-    "semantic_distance": "SemD",
-    "epsilon": "Epsilon",
-    "label_tv": "Label inference TV",
-    "member_auc": "Membership AUC",
+LEAKAGE_TITLES = {"label_tv": "Label inference TV", "member_auc": "Membership AUC"}
+_BASELINE_NOTES = {
+    STATISTICS_ALONE: "spends the whole budget on statistics and trains no teacher",
+    DP_FEDAVG: "has the same ε, δ, unit and noise shares. Its tuning on the clients’ validation "
+    "data and its preprocessing are not charged, which favors it",
 }
-_COLORS = {"record": BLUE, "person": BLUE, "client": ORANGE, None: GREY}
 
 
 @dataclass(frozen=True)
-class PrivacyUtility:
-    """Test metrics, privacy cost and audited leakage of one trial.
+class TrialPrivacy:
+    """The guarantee that holds for all clients and seeds of a trial, and its audited leakage.
 
-    Attributes:
-        unit: The privacy unit that holds for every client and seed; None without a guarantee.
-        metrics: An interval over seeds, or None, for each key of ``METRIC_TITLES``.
+    ``leakage`` has an interval over seeds, or None, for each key of ``LEAKAGE_TITLES``.
     """
 
-    unit: str | None
-    metrics: Mapping[str, Interval | None]
-
-    def cells(self) -> list[str]:
-        """Format the trial's unit of privacy, epsilon and other metrics as table cells."""
-        cells = {name: format_interval(interval) for name, interval in self.metrics.items()}
-        epsilon = self.metrics["epsilon"]
-        cells["epsilon"] = f"{epsilon.mean:.3g}" if epsilon else "none"
-        return [self.unit or "none", *cells.values()]
+    guarantee: Guarantee
+    leakage: Mapping[str, Interval | None]
 
 
-def privacy_utility(results: Sequence[SeedResult], method: int = 0) -> PrivacyUtility:
-    """Average a trial's accuracy and privacy metrics over seeds, for method number ``method``."""
-    guarantees = [seed_guarantee(result.folder) for result in results]
-    unit = weakest_guarantee(guarantees).unit
-    seeds = [
-        {**list(result.methods.values())[method], **_leakage(result), **(vars(dp) if unit else {})}
-        for result, dp in zip(results, guarantees, strict=True)
-    ]
-    metrics = {
-        name: aggregate_seeds([s.get(name) for s in seeds]).interval for name in METRIC_TITLES
-    }
-    return PrivacyUtility(unit, metrics)
+def trial_privacy(results: Sequence[SeedResult]) -> TrialPrivacy:
+    """Read a trial's ledgers and any audits."""
+    guarantee = weakest_guarantee(seed_guarantee(result.folder) for result in results)
+    audits = [_leakage(result) for result in results]
+    leakage = {n: aggregate_seeds([audit[n] for audit in audits]).interval for n in LEAKAGE_TITLES}
+    return TrialPrivacy(guarantee, leakage)
 
 
-def privacy_section(results: SweepResults) -> dict[str, Any] | None:
-    """Build the privacy-utility section; None without test accuracy or if privacy is not swept."""
-    scenarios = {n + 1: results.trials[n].trial.scenario for n in sorted(results.ranking)}
-    first = next(iter(scenarios.values()))
-    has_accuracy = isinstance(first, Scenario) and first.data.has_test_set
-    if not has_accuracy or all(other.privacy == first.privacy for other in scenarios.values()):
-        return None
-    points = {}
+def tabulate_curves(curves: PrivacyCurves, setting: str) -> tuple[list[str], list[list[str]]]:
+    """Return the header and rows of a table with one row per model and one column per epsilon."""
+    epsilons = sorted({point.epsilon for point in curves.points if point.setting == setting})
     rows = []
-    for number, scenario in scenarios.items():
-        seeds = [load_results(scenario.folder(seed))[0] for seed in results.seeds]
-        point = privacy_utility(seeds, results.method)
-        mechanism = scenario.plan.privacy.mechanism.name if scenario.plan.privacy else "none"
-        points[f"{number} {mechanism}"] = point
-        rows.append([str(number), mechanism_label(mechanism), *point.cells()])
-    audited = any(point.metrics["member_auc"] for point in points.values())
-    costs = ("epsilon", "member_auc") if audited else ("epsilon",)
-    panels = [
-        _draw_panel(points, cost, score)
-        for score in ("accuracy", "semantic_distance")
-        for cost in costs
-    ]
-    caption = "Filled: record- or person-level DP. Squares: client-level DP. Hollow: no guarantee."
-    return {
-        "header": ["Trial", "Mechanism", "Unit", *METRIC_TITLES.values()],
-        "rows": rows,
-        "chart": SvgFigure(caption, "".join(panels)),
-        "audited": audited,
-    }
+    for model, points in curves.by_model(setting).items():
+        cells = dict.fromkeys(epsilons, DASH)
+        for point in points:
+            cells[point.epsilon] = format_interval(point.stats.interval, curves.metric.decimals)
+            if point.kind == "method" and not point.has_teachers:
+                cells[point.epsilon] = "no teachers"
+        rows.append([model, *cells.values()])
+    title = curves.metric.noun or curves.metric.title
+    return [title, *(f"ε = {format_epsilon(epsilon)}" for epsilon in epsilons)], rows
 
 
-def _draw_panel(points: Mapping[str, PrivacyUtility], cost: str, score: str) -> str:
-    overflow = "no guarantee" if cost == "epsilon" else ""
-    marks = []
-    for name, point in points.items():
-        x = point.metrics[cost]
-        y = point.metrics[score]
-        if not y or not (x or overflow):
-            continue
-        mark = Point(
-            name,
-            x.mean if x else None,
-            y.mean,
-            tooltip=f"{name}: {format_interval(y)} at {format_interval(x)}",
-            color=_COLORS[point.unit],
-            marker="s" if point.unit == "client" else "o",
-            filled=point.unit is not None,
-            x_bounds=x.bounds if x else None,
-            y_bounds=y.bounds,
+def describe_scores(curves: PrivacyCurves) -> str:
+    """Say what the numbers are."""
+    count = len(curves.seeds)
+    spread = f"means of {count} seeds with 95 % Student-t intervals" if count > 1 else "of one seed"
+    guarantees = join_words(dict.fromkeys(curves.guarantees.values()))
+    noun = curves.metric.noun or curves.metric.title
+    return f"Test {noun} against each client’s budget ε ({guarantees}). Scores are {spread}."
+
+
+def describe_curves(curves: PrivacyCurves) -> list[str]:
+    """Say where the methods coincide, and what each baseline is or why it is missing."""
+    notes: list[str] = []
+    methods = [point for point in curves.points if point.kind == "method"]
+    if epsilons := sorted({point.epsilon for point in methods if not point.has_teachers}):
+        text = (
+            f"At ε = {join_words(map(format_epsilon, epsilons))}, no teacher is trained, so every "
+            f"method gives the student of {STATISTICS_ALONE}."
         )
-        marks.append(mark)
-    titles = METRIC_TITLES[cost], METRIC_TITLES[score]
-    return draw_scatter(f"privacy-{cost}-{score}", marks, *titles, overflow_label=overflow)
+        notes.append(Notice(text, code="no_teachers", epsilons=epsilons))
+    models = {point.model for point in curves.points if math.isfinite(point.epsilon)}
+    for name, note in _BASELINE_NOTES.items():
+        if name in models:
+            notes.append(f"{name} {note}.")
+        else:
+            text = f"{name} is missing: `run.baselines` is off, or it cannot use these models."
+            notes.append(Notice(text, code="missing_baseline", baseline=name))
+    return notes
+
+
+def print_curves(curves: PrivacyCurves, folder: Path) -> None:
+    """Print each setting's table, the notes and the paths of the plot and its numbers."""
+    for setting in curves.guarantees:
+        print_notes("", *([setting or "defaults"] if len(curves.guarantees) > 1 else []))
+        print_table(*tabulate_curves(curves, setting))
+    print_notes("", describe_scores(curves), *describe_curves(curves))
+    print_text(f"plot     {folder / FIGURE_NAME}.{{{','.join(FORMATS)},csv}}")
+
+
+def write_curves(results: SweepResults, curves: PrivacyCurves) -> Path:
+    """Write the figure, its numbers and ``report.html``, and return the report's path."""
+    write_text(results.folder / f"{FIGURE_NAME}.csv", curves.to_frame().to_csv(index=False))
+    write_figures(curves, results.folder)
+    width, height = figure_size(curves)
+    size = (width, height) if len(curves.guarantees) > 1 else (1.7 * width, 1.4 * height)
+    svg = draw_svg("curves", describe_scores(curves), size, partial(draw_curves, curves=curves))
+    figure = SvgFigure("∞ is without differential privacy.", svg)
+    completed = [entry.trial for entry in results.trials if not entry.result.error]
+    privacy = [trial_privacy(list(map(read_result, trial.folders))) for trial in completed]
+    audited = any(interval for trial in privacy for interval in trial.leakage.values())
+    header = ["Run", "Teachers", "Unit", "ε", *(LEAKAGE_TITLES.values() if audited else ())]
+    page = render_page(
+        "pages/privacy_sweep.html",
+        (),
+        title=results.scenario,
+        kind="sweep",
+        lead=[describe_scores(curves)],
+        opening=render_template(
+            "sections/privacy_curves.html",
+            figure=figure,
+            name=FIGURE_NAME,
+            formats=(*FORMATS, "csv"),
+        ),
+        tables={setting: tabulate_curves(curves, setting) for setting in curves.guarantees},
+        notes=describe_curves(curves),
+        header=header,
+        rows=[_row(*pair)[: len(header)] for pair in zip(completed, privacy, strict=True)],
+        audited=audited,
+        errors=[(t.trial.name, t.result.error) for t in results.trials if t.result.error],
+    )
+    return write_page(results.folder, page)
+
+
+def _row(trial: Trial, privacy: TrialPrivacy) -> list[str]:
+    scenario = trial.scenario
+    guarantee = privacy.guarantee
+    return [
+        Markup('<a href="../{}/report.html">{}</a>').format(scenario.config_hash, trial.name),
+        "yes" if scenario.plan.has_teachers else "no",
+        guarantee.unit or "none",
+        format_epsilon(math.inf if guarantee.epsilon is None else guarantee.epsilon),
+        *map(format_interval, privacy.leakage.values()),
+    ]
 
 
 def _leakage(result: SeedResult) -> dict[str, float | None]:

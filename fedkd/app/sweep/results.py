@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+from base64 import b64encode
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
+from html import escape
 from pathlib import Path
 from typing import Any
+
+import pandas as pd
+from matplotlib.figure import Figure
 
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY
 from fedkd.app.report.formatting import format_interval
 from fedkd.app.report.metrics import Metric, MetricStats, aggregate_seeds, compare_to_baseline
+from fedkd.app.sweep.curves import PrivacyCurves
 from fedkd.app.sweep.evaluation import TrialResult
+from fedkd.app.sweep.figure import FIGURE_NAME, make_figure
 from fedkd.app.sweep.points import Trial, to_toml
+from fedkd.errors import ArgumentError
 from fedkd.metrics.intervals import holm_correction
 
 SIGNIFICANCE_LEVEL = 0.05
@@ -35,7 +43,7 @@ class EvaluatedTrial:
 
 @dataclass(frozen=True)
 class SweepResults:
-    """The evaluated trials of a sweep, in grid order.
+    """The evaluated trials of a sweep, in grid order. Notebooks display its table and any plot.
 
     Attributes:
         scenario: Scenario name.
@@ -43,6 +51,7 @@ class SweepResults:
         keys: Swept scenario keys.
         metrics: The objective followed by the candidate trade-off metrics, by name.
         method: Index of the method whose student is evaluated.
+        curves: The privacy-utility curves of a sweep over epsilon, which has no best trial.
     """
 
     scenario: str
@@ -52,6 +61,42 @@ class SweepResults:
     metrics: Mapping[str, Metric]
     method: int
     trials: tuple[EvaluatedTrial, ...]
+    curves: PrivacyCurves | None = None
+
+    @property
+    def report(self) -> Path:
+        """Path of ``report.html``."""
+        return self.folder / "report.html"
+
+    @property
+    def table(self) -> pd.DataFrame:
+        """One row per model and epsilon for a sweep over epsilon, else per trial, best first."""
+        if self.curves:
+            return self.curves.to_frame()
+        rows = {
+            index + 1: {**self.trials[index].trial.params}
+            | {name: self.mean(index, name) for name in self.shown_metrics}
+            for index in self.ranking
+        }
+        return pd.DataFrame.from_dict(rows, orient="index").rename_axis("trial")
+
+    def plot(self) -> Figure:
+        """Return the privacy-utility plot as a matplotlib figure, to restyle or save.
+
+        Raises:
+            ArgumentError: If the sweep does not vary epsilon.
+        """
+        if self.curves is None:
+            message = "Only a sweep over $key has this plot. See the report for the others."
+            raise ArgumentError(message, key="privacy.epsilon")
+        return make_figure(self.curves)
+
+    def _repr_html_(self) -> str:
+        html: str = self.table.to_html(float_format="{:.3f}".format, max_rows=40)
+        if self.curves:
+            image = b64encode((self.folder / f"{FIGURE_NAME}.png").read_bytes()).decode()
+            html = f'<img src="data:image/png;base64,{image}" width="480" alt="Plot">{html}'
+        return f"{html}<p>Report: {escape(str(self.report))}</p>"
 
     @property
     def objective(self) -> str:
@@ -153,6 +198,11 @@ class SweepResults:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the JSON-serializable contents of ``sweep.json``."""
+        ranking = {
+            "best": next(iter(self.ranking), None),
+            "tied_with_best": self.tied_with_best,
+            "pareto_front": self.pareto_front,
+        }
         return {
             VERSION_KEY: FORMAT_VERSION,
             "scenario": self.scenario,
@@ -161,9 +211,7 @@ class SweepResults:
             "uses_test_set": self.uses_test_set,
             "method_index": self.method,
             "seeds": list(self.seeds),
-            "best": next(iter(self.ranking), None),
-            "tied_with_best": self.tied_with_best,
-            "pareto_front": self.pareto_front,
+            **({} if self.curves else ranking),
             "trials": [self._trial_to_dict(entry) for entry in self.trials],
         }
 

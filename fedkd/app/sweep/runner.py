@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from fedkd._utils.files import write_json
 from fedkd._utils.progress import LogFunction, Progress
 from fedkd.app.engines.tasks import coordinate
 from fedkd.app.experiment.reuse import describe_reuse
 from fedkd.app.experiment.runner import start_workers
+from fedkd.app.sweep.curves import read_curves
 from fedkd.app.sweep.evaluation import run_trial
 from fedkd.app.sweep.page import write_sweep_page
 from fedkd.app.sweep.plan import SweepPlan
+from fedkd.app.sweep.privacy import write_curves
 from fedkd.app.sweep.results import TEST_ACCURACY, EvaluatedTrial, SweepResults, size_metric
 from fedkd.errors import DataError
 from fedkd.federation.run_directory import lock_run_directory
@@ -29,7 +33,7 @@ def _run_trials(plan: SweepPlan) -> list[EvaluatedTrial]:
 
 
 def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> SweepResults:
-    """Run a sweep and write ``sweep.json`` and ``report.html``.
+    """Run a sweep and write ``sweep.json``, ``report.html`` and any privacy-utility plot.
 
     Each trial is an ordinary run, so completed runs are reused, including those of ``fedkd run``.
 
@@ -64,6 +68,12 @@ def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> Sweep
                 value=results.objective,
                 hint="Choose another objective.",
             )
+        if plan.budgets:
+            completed = [entry.trial for entry in evaluated if not entry.result.error]
+            curves = read_curves(plan.budgets, completed, settings.objective)
+            results = replace(results, curves=curves)
+            write_curves(results, curves)
+        else:
+            write_sweep_page(results, plan.source)
         write_json(plan.folder / "sweep.json", results.to_dict())
-        write_sweep_page(results, plan.source)
     return results

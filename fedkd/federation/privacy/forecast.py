@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import math
-from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
 import numpy as np
 
-from fedkd.errors import BudgetError, Notice
+from fedkd.errors import BudgetError
 from fedkd.federation.privacy.accountant import (
     PrivacyEvent,
     calibrate_noise,
@@ -24,50 +23,10 @@ from fedkd.federation.privacy.keystream import NoiseKey
 from fedkd.federation.privacy.ledger import Ledger
 from fedkd.federation.privacy.mechanisms.base import Mechanism, require_epsilon
 from fedkd.federation.privacy.mechanisms.dp_sgd import DPSGD
-from fedkd.federation.privacy.secure_aggregation.terms import plan_tolerance
-from fedkd.generators.prototypes import signal_to_noise
 
-MIN_SNR = 5.0  # Below this, many-class students lose about half of their accuracy.
 EXHAUSTED_FRACTION = 0.95  # The rest of a budget would only buy a teacher that is all noise.
 DEFAULT_JOB_FRACTION = 0.5  # of epsilon, which leaves room for about two more such jobs
 _MAX_DRAWS = 2_000_000
-
-
-def describe_signal(
-    policy: PrivacyPolicy, noise: float, sizes: Sequence[int], num_classes: int, *, shared: bool
-) -> Notice:
-    """Forecast the signal-to-noise ratio and, if it is too low, the data that would suffice.
-
-    Args:
-        policy: The policy, which sets the privacy unit and the tolerated collusion.
-        noise: Noise multiplier of one client's whole training or release.
-        sizes: Public training set size of each client.
-        num_classes: Number of classes.
-        shared: Whether the clients share the noise under secure aggregation.
-    """
-    count = len(sizes)
-    size = sum(sizes) / len(sizes)
-
-    def snr(count: int, size: float) -> float:
-        num_honest = plan_tolerance(policy, count).num_honest if shared else 1
-        total = noise * (count / num_honest) ** 0.5
-        clients = count if policy.protected_unit == "client" else None
-        return signal_to_noise(count * size, num_classes, total, clients)
-
-    ratio = snr(count, size)
-    text = f"The DP signal-to-noise ratio per class is {ratio:.1f}"
-    if ratio >= MIN_SNR:
-        return Notice(f"{text} (at least {MIN_SNR:g} is useful).", code="signal", snr=ratio)
-    candidates = range(10**12)
-    clients = bisect_left(candidates, MIN_SNR, lo=count, key=lambda n: snr(n, size))
-    samples = bisect_left(candidates, MIN_SNR, lo=1, key=lambda n: snr(count, n))
-    text += f", so noise will dominate. A ratio of {MIN_SNR:g} needs about {clients:,} such clients"
-    if samples in candidates:  # Client-level DP caps what more samples can add.
-        text += f", {samples:,} samples per client (now {size:,.0f})"
-    text += " or a larger epsilon."
-    if not shared:
-        text += " Class prototypes with `privacy.secure_aggregation` need less noise."
-    return Notice(text, code="low_signal", snr=ratio, num_clients=clients, num_samples=samples)
 
 
 def expected_vote_accuracy(

@@ -123,6 +123,11 @@ class TableKind(TableLayout):
         assert facts.schema is not None, "tables have a schema"
         return cls.plan(facts.schema, facts.num_classes, facts.num_samples, facts.noise_multiplier)
 
+    @classmethod
+    def min_class_size(cls, facts: PublicFacts) -> float:
+        """Allow for the columns and second moments, which share each row's sensitivity."""
+        return super().min_class_size(facts) * SENSITIVITY / cls.from_facts(facts).unit
+
     def explain_budget(self) -> str:
         """Say in a sentence how the statistics share a privacy budget, and why."""
         histograms = f"per-class histograms with about {self.num_bins} bins"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Iterator
 from contextlib import chdir
 
@@ -12,7 +13,7 @@ from fedkd.app.deploy.approval.privacy_unit import describe_unit
 from fedkd.app.deploy.approval.schema import job_schema, schema_terms
 from fedkd.app.experiment.settings import flatten_keys
 from fedkd.app.scenario.config import Scenario, TopicScenario
-from fedkd.errors import Notice
+from fedkd.errors import FedkdError, Notice
 from fedkd.federation.privacy.budget import describe_budget, open_budget
 from fedkd.federation.privacy.config import (
     PrivacyPolicy,
@@ -27,7 +28,10 @@ from fedkd.federation.privacy.description import (
     describe_trust,
 )
 from fedkd.federation.privacy.forecast import EXHAUSTED_FRACTION
+from fedkd.federation.privacy.mechanisms.dp_sgd import DPSGD
+from fedkd.federation.privacy.utility import forecast_utility
 from fedkd.federation.protocol.job import Job
+from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.releases import EVALUATION, VALIDATION
 from fedkd.federation.requests import REQUESTS
 from fedkd.models import parse_teacher
@@ -82,6 +86,7 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         text = f"  total epsilon after this job: {plan.epsilon:.4g}"
         yield Notice(text, code="forecast", epsilon=plan.epsilon)
     yield from _describe_job_budget(plan)
+    yield from _forecast_utility(plan)
     yield from describe_unit(policy, plan.state, plan.private.group)
     sizes = f"{len(plan.private)} training and {len(plan.test)} test samples"
     yield f"Data version {plan.version[0]}: {sizes}"
@@ -218,6 +223,29 @@ def _describe_job_budget(plan: JobPlan) -> Iterator[str]:
     if is_shared and not privacy.spare_clients:
         text = "  The job has no spare clients: any one can stop it after this budget is spent."
         yield Notice(text, code="no_spare_client")
+
+
+def _forecast_utility(plan: JobPlan) -> Iterator[str]:
+    """Say whether the budget is likely to be spent on a useful model, from declared facts alone."""
+    scenario = plan.scenario
+    mechanism = plan.mechanism
+    config = plan.seeds[0].config
+    if not (isinstance(scenario, Scenario) and plan.job_epsilon and config.declared_samples):
+        return
+    noise = mechanism.scale
+    if isinstance(mechanism, DPSGD):
+        noise /= math.sqrt(mechanism.steps)
+    elif mechanism.protection != "noisy-sums":
+        return
+    sizes = [config.declared_samples] * len(plan.job.clients)
+    schema = Template.of(plan.job.public[config.seed].transfer).schema
+    try:
+        notice = forecast_utility(scenario.plan, sizes, noise, len(config.class_names), schema)
+    except FedkdError as error:  # The job is untrusted, and its generator not yet planned.
+        yield Notice(f"  The forecast failed: {error}", code="forecast_failed")
+        return
+    assumption = f"If all {len(sizes)} clients have this one's declared size and noise"
+    yield Notice(f"  {assumption}: {notice}", code=notice.code, **notice.details)
 
 
 def _describe_coverage(plan: JobPlan) -> list[str]:

@@ -28,8 +28,9 @@ def _metrics_frame(metrics: Summary) -> pd.DataFrame:
     """Return the metrics as a long-format table.
 
     The columns are ``model``, ``kind`` (method or baseline), ``client`` (empty for the pooled test
-    set), ``metric``, ``mean`` with the 95 % interval ``low`` to ``high``, the paired ``difference``
-    from the baseline method with its interval, and one column per seed.
+    set), ``epsilon`` (infinite without DP), ``metric``, ``mean`` with the 95 % interval ``low`` to
+    ``high``, the paired ``difference`` from the baseline method with its interval, and one column
+    per seed.
     """
     frame = pd.DataFrame(row for model in metrics.models for row in _records(model, metrics))
     return frame.astype(dict.fromkeys(frame.loc[:, "mean":], float))
@@ -45,7 +46,7 @@ def _records(model: SummaryRow, metrics: Summary) -> Iterator[dict[str, Cell]]:
             difference = None if client else model.paired.get(name)
             change = difference.interval if difference else None
             row: dict[str, Cell] = {"model": model.name, "kind": kind, "client": client}
-            row |= {"metric": name, "mean": stats.interval.mean}
+            row |= {"epsilon": model.epsilon, "metric": name, "mean": stats.interval.mean}
             row["low"], row["high"] = stats.interval.bounds or (None, None)
             row["difference"] = change.mean if change else None
             bounds = change.bounds if change else None

@@ -8,9 +8,16 @@ from statistics import fmean
 from fedkd._utils.files import read_jsonl
 from fedkd.app.report.formatting import format_bytes
 from fedkd.app.report.results import SeedResult, mean_bytes_sent, seed_guarantee
+from fedkd.errors import Notice
 from fedkd.federation.privacy.description import describe_collusion, describe_disclosure
 from fedkd.federation.privacy.guarantee import max_unmasked_epsilon, weakest_guarantee
 from fedkd.federation.privacy.ledger import LEDGER_FILE
+
+NO_TEACHERS = Notice(
+    "No teacher was trained. The only student learned from the clients’ statistics, so this run "
+    "does not compare distillation methods.",
+    code="no_teachers",
+)
 
 
 def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
@@ -36,6 +43,7 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
     return (
         f"Clients sent {format_bytes(sent)}, including evaluation, with {privacy}.",
         *([describe_collusion(worst)] if worst and guarantee.unit else []),
+        *([] if results[0].has_teachers else [NO_TEACHERS]),
         *describe_disclosed(results),
         *(f"Chosen: {text}." for text in results[0].choices if text.startswith("privacy.")),
         *describe_audit(results),

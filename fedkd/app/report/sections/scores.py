@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from fedkd.app.report.charts.methods import compare_methods
+from fedkd.app.report.formatting import format_epsilon
 from fedkd.app.report.metrics import Metric, ScoreGroup, ScoreRow, bootstrap_error_cell, score_cell
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.summary import MAX_TEACHERS, Summary, SummaryRow
@@ -72,8 +73,9 @@ def _score_row(row: SummaryRow, summary: Summary) -> ScoreRow:
     cells = tuple(
         score_cell(summary.titles[m], row.metrics[m], row.paired.get(m)) for m in _columns(summary)
     )
+    epsilon = format_epsilon(row.epsilon)
     if row.is_control:
-        return ScoreRow(row.name, cells, "control", "CE^γ control")
+        return ScoreRow(row.name, cells, "control", "CE^γ control", epsilon)
     if row.name == summary.baseline:
-        return ScoreRow(row.name, cells, "baseline", "reference")
-    return ScoreRow(row.name, cells)
+        return ScoreRow(row.name, cells, "baseline", "reference", epsilon)
+    return ScoreRow(row.name, cells, epsilon=epsilon)

@@ -316,7 +316,7 @@ AUGMENTATION = Feature("an augmented transfer set", keys("data.transfer.num_augm
 BASELINES = Feature("supervised baselines", tables("baseline"))
 WEIGHT_AVERAGING = Feature(
     "a baseline that averages weights",
-    keys("baseline.*.name", where=lambda name: name in ("fedavg", "fedprox")),
+    keys("baseline.*.name", where=lambda name: name in ("fedavg", "dp-fedavg", "fedprox")),
     remedy="Remove that [[baseline]] table.",
 )
 NO_TEST_SET = Feature("a simulation without a test set", finders.missing_test_set)

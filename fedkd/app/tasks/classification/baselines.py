@@ -19,6 +19,7 @@ from fedkd.app.report.results import read_result
 from fedkd.app.report.summary import MEAN_BASELINE
 from fedkd.app.scenario.baselines import BaselineConfig
 from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.classification.dp_fedavg import DP_FEDAVG, AveragingPrivacy, DPFedAvgTrainer
 from fedkd.app.tasks.classification.fedavg import FedAvgTrainer
 from fedkd.app.tasks.classification.sites import compare_sites
 from fedkd.data.samples import Samples, concat_datasets
@@ -51,15 +52,18 @@ TRANSFER_BASELINE = "student-transfer-labels"
 LOCAL_BASELINE = "local-only"
 CENTRALIZED_BASELINE = "centralized"
 LINEAR_BASELINE = "centralized-linear"
+AVERAGING_BASELINES = ("fedavg", DP_FEDAVG, "fedprox")
 LINEAR_MODEL = {"model": "sklearn", "estimator": "LogisticRegression"}
 
 
 def check_baselines(scenario: Scenario) -> None:
-    """Raise :class:`ScenarioError` if two ``[[baseline]]`` tables have the same name."""
+    """Raise :class:`ScenarioError` if ``[[baseline]]`` tables share a name or one cannot run."""
     names = [config.name for config in scenario.baseline]
     if len(set(names)) < len(names):
         message = "$key has duplicate names: $value. Use [sweep] to compare their settings."
         raise ScenarioError(message, key="baseline", value=names)
+    if DP_FEDAVG in names:
+        AveragingPrivacy.of(scenario)
 
 
 def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
@@ -75,7 +79,8 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     with np.load(folder.test_labels, allow_pickle=False) as arrays:
         labels, y_true, owner = (arrays[n].astype(np.int64) for n in ("transfer", "test", "client"))
     configs = {str(config.name): config for config in scenario.baseline}
-    averaging = {key: config for key, config in configs.items() if key in ("fedavg", "fedprox")}
+    averaging = {key: config for key, config in configs.items() if key in AVERAGING_BASELINES}
+    privacy = {DP_FEDAVG: AveragingPrivacy.of(scenario)} if DP_FEDAVG in configs else {}
     pooled = pool_private_data(folder, scenario.clients.count)
     owners = np.array(pooled.domain if LOCAL_BASELINE in configs else ())
     local = {f"local-{k}": pooled.select(np.flatnonzero(owners == k)) for k in np.unique(owners)}
@@ -92,7 +97,7 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     tasks = (
         Task(
             train_baseline,
-            (models[key], seed, folder, key, data, averaging.get(key)),
+            (models[key], seed, folder, key, data, averaging.get(key), privacy.get(key)),
             name=f"seed {seed}, {key}",
             model=models[key].settings,
             reads=[folder.manifest, folder.public, folder.test_labels],
@@ -222,6 +227,7 @@ def train_baseline(  # noqa: PLR0917 (called as a task)
     key: str,
     data: Samples,
     averaging: BaselineConfig | None = None,
+    privacy: AveragingPrivacy | None = None,
 ) -> None:
     """Train a supervised student and save its test predictions to ``baselines/<key>.npz``.
 
@@ -232,6 +238,7 @@ def train_baseline(  # noqa: PLR0917 (called as a task)
         key: Name of the baseline, in file names and progress messages.
         data: Labeled training samples. For weight averaging, ``data.domain`` names their clients.
         averaging: Settings of weight averaging, or None to train on all of ``data`` at once.
+        privacy: The guarantee of weight averaging, if it has one.
     """
     num_classes = len(folder.read_manifest().class_names)
     init_seed = student_seed(seed)
@@ -258,9 +265,11 @@ def train_baseline(  # noqa: PLR0917 (called as a task)
             probs = trainer.predict_proba(student, folder.public_inputs("test"))
         else:
             test = folder.public_inputs("test"), read_arrays(folder.test_labels)["test"]
-            probs, history = FedAvgTrainer(student, model, data, init_seed).fit(averaging, *test)
+            arguments = student, model, data, init_seed
+            fedavg = DPFedAvgTrainer(*arguments, privacy) if privacy else FedAvgTrainer(*arguments)
+            probs, history = fedavg.fit(averaging, *test)
             write_json(folder.baselines / f"{key}.json", history)
         write_arrays(folder.root / output, {"test": probs})
 
-    inputs = [model, seed, num_classes, data, folder.public, averaging, folder.test_labels]
+    inputs = [model, seed, num_classes, data, folder.public, averaging, privacy, folder.test_labels]
     folder.cache.run("baselines", inputs, folder.root, [output, f"baselines/{key}.json"], train)

@@ -154,7 +154,7 @@ def dry_run(scenario: Scenario) -> DryRun:
             *_describe_uploads(scenario, byte_counts, policies),
             *anchored.describe(scenario),
             *_describe_privacy(scenario, federation, resolved),
-            *(("", note) for note in signal if note.code != "low_signal"),
+            *(("forecast", note) for note in signal if note.code != "low_signal"),
             *(
                 ("not claimed", sentence)
                 for sentence in disclaimers(
@@ -164,7 +164,8 @@ def dry_run(scenario: Scenario) -> DryRun:
             *_describe_adversaries(scenario, [client.name for client in federation.clients]),
         ),
         students=tuple(
-            (m.key, _describe_targets(m, secagg) if has_teachers else stand_in) for m in methods
+            (m.key, _describe_targets(m, secagg) if has_teachers else stand_in)
+            for m in scenario.plan.methods
         ),
         warnings=(
             *federation.warnings,

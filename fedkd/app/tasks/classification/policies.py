@@ -8,7 +8,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from statistics import median
 
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.communication import (
@@ -33,7 +32,6 @@ from fedkd.federation.privacy.config import (
     sends_only_statistics,
 )
 from fedkd.federation.privacy.forecast import (
-    describe_signal,
     expected_vote_accuracy,
 )
 from fedkd.federation.privacy.keystream import NoiseKey
@@ -48,10 +46,10 @@ from fedkd.federation.privacy.policy import (
     scenario_error_paths,
 )
 from fedkd.federation.privacy.secure_aggregation.terms import max_noise_shares
-from fedkd.federation.protocol.sampling import no_statistics_error
+from fedkd.federation.privacy.utility import forecast_utility
+from fedkd.federation.protocol.sampling import Template, no_statistics_error
 from fedkd.federation.releases import EVALUATION
 from fedkd.federation.requests import RequestKind
-from fedkd.generators.hashed_texts import NOISE_PENALTY, HashedTextKind
 from fedkd.methods import Method, needs_bias, parse_methods
 
 
@@ -253,21 +251,20 @@ def describe_privacy_cost(
 
 
 def forecast_signal(scenario: Scenario, data: Federation, resolved: ClientPolicies) -> list[Notice]:
-    """Forecast the signal-to-noise ratio if all clients use DP-SGD or class prototypes."""
-    noises = [
-        event.noise / math.sqrt(1 if not scenario.plan.has_teachers else event.count)
-        for name, event in resolved.events.items()
-        if event and get_mechanism(resolved.policies[name]).protection != "noisy-labels"
-    ]
-    privacy = scenario.plan.privacy
+    """Forecast the model's utility, if all clients add DP noise to statistics or gradients."""
+    noises = []
+    for name, event in resolved.events.items():
+        mechanism = get_mechanism(resolved.policies[name])
+        if event and mechanism.protection == "noisy-sums":
+            noises.append(mechanism.scale)
+        elif event and mechanism.protection == "dp-training":
+            noises.append(event.noise / math.sqrt(event.count))
     sizes = public_sizes(scenario, data)
     if len(noises) < len(sizes) or not any(sizes):
         return []
-    shared = privacy.secure_aggregation and sends_only_statistics(privacy)
-    noise = max(noises) if shared else median(noises)
-    if scenario.plan.generator is HashedTextKind:
-        noise *= NOISE_PENALTY
-    return [describe_signal(privacy, noise, sizes, len(data.class_names), shared=shared)]
+    noise = math.hypot(*noises) / math.sqrt(len(noises))
+    schema = Template.of(data.transfer.inputs).schema
+    return [forecast_utility(scenario.plan, sizes, noise, len(data.class_names), schema)]
 
 
 def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:

@@ -190,7 +190,7 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
     ]
     has_server_teacher = scenario.server is not None and scenario.server.use_as_teacher
     num_teachers = (len(names) if scenario.plan.has_teachers else 1) + has_server_teacher
-    for method in methods:
+    for method in scenario.plan.methods:
         notes += check_student_loss(method, student)
         notes += method.limitations(
             num_classes=num_classes,

@@ -18,7 +18,7 @@ from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.means import mixture
 from fedkd.app.report.metrics import Metric
 from fedkd.app.report.results import read_result
-from fedkd.app.report.summary import AGREEMENT_SPECS, METRIC_SPECS
+from fedkd.app.report.summary import AGREEMENT_SPECS, METRIC_SPECS, REGRESSION_SPECS, RISK_SPECS
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.transfer import student_samples
 from fedkd.calibration import Calibration
@@ -62,7 +62,10 @@ def selection_metrics(scenario: Scenario) -> dict[str, Metric]:
     one_shot = scenario.plan.rounds.count == 1 and not scenario.plan.anchored
     if student.max_steps is None and not selects_on_server and one_shot:
         metrics |= _TRANSFER_METRICS  # otherwise no transfer sample is held out from all training
-    specs = METRIC_SPECS if scenario.data.has_test_set else AGREEMENT_SPECS
+    specs = METRIC_SPECS | RISK_SPECS | (REGRESSION_SPECS if scenario.labels.bins else {})
+    if not scenario.data.has_test_set:
+        specs = AGREEMENT_SPECS
+    specs = {name: metric for name, metric in specs.items() if metric.higher_is_better is not None}
     return metrics | {f"test/{name}": metric for name, metric in specs.items()}
 
 

@@ -1,0 +1,47 @@
+"""The privacy cost of each model in a run's results."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import numpy as np
+
+from fedkd._utils.files import read_jsonl
+from fedkd.app.report.results import SeedResult
+from fedkd.data.server_config import GENERATOR_BASELINE, SERVER_LABELS_BASELINE, SERVER_MODEL
+from fedkd.federation.privacy.guarantee import Guarantee, guarantees_by_client, weakest_guarantee
+from fedkd.federation.privacy.ledger import LEDGER_FILE
+
+_FROM_RELEASES = (GENERATOR_BASELINE, "majority-class", "ensemble")
+_FROM_SERVER_DATA = (SERVER_MODEL, SERVER_LABELS_BASELINE)
+
+
+class PrivacyCosts:
+    """Looks up the ε with which a model protects the clients' data.
+
+    What the server computes from releases has the ε of the least protected client in the ledger.
+    Any other baseline reads private data directly, so it has no guarantee unless it records one.
+    """
+
+    def __init__(self, results: Sequence[SeedResult]) -> None:
+        ledgers = (read_jsonl(result.folder.root / LEDGER_FILE) for result in results)
+        self._seeds = list(zip(results, map(guarantees_by_client, ledgers), strict=True))
+
+    def epsilon(self, name: str) -> float:
+        """Return a model's largest ε in any seed: infinite without DP, or NaN without a ledger."""
+        return float(np.max([_epsilon(name, *seed) for seed in self._seeds]))
+
+
+def _epsilon(name: str, result: SeedResult, clients: dict[str, Guarantee]) -> float:
+    if name in _FROM_SERVER_DATA:
+        return 0.0
+    is_teacher = name.startswith(("teacher/", "teachers-"))
+    if not (is_teacher or name in result.methods or name in _FROM_RELEASES):
+        return float(result.baselines.get(name, {}).get("epsilon", math.inf))
+    if not clients:
+        return math.nan
+    guarantee = weakest_guarantee(clients.values())
+    if is_teacher:
+        guarantee = clients.get(name.removeprefix("teacher/"), guarantee)
+    return math.inf if guarantee.epsilon is None else guarantee.epsilon

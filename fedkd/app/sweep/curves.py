@@ -1,0 +1,258 @@
+"""The privacy-utility curves of a sweep over epsilon: which runs they need, and their numbers."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Literal
+
+import pandas as pd
+
+from fedkd.app.report.metrics import Metric, MetricStats
+from fedkd.app.report.results import load_results, seed_guarantee
+from fedkd.app.report.summary import Summary, SummaryRow, summarize
+from fedkd.app.report.summary_text import overview_metrics
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.load import parse_scenario
+from fedkd.app.sweep.points import Trial, format_params
+from fedkd.app.tasks.classification.baselines import CENTRALIZED_BASELINE
+from fedkd.app.tasks.classification.dp_fedavg import DP_FEDAVG
+from fedkd.app.tasks.task_type import get_task
+from fedkd.errors import DataError, FedkdError
+from fedkd.federation.privacy.guarantee import weakest_guarantee
+from fedkd.methods import parse_methods
+
+STATISTICS_ALONE = "statistics-alone"
+FEDAVG = "fedavg"
+# What the statistics alone keep of [privacy]: the guarantee, and whom the clients must trust.
+_SHARED_PRIVACY = ("epsilon", "delta", "unit", "secure_aggregation", "max_colluding", "max_dropout")
+_SHARED_PRIVACY += ("min_clients", "spare_clients", "max_unmasked_epsilon")
+PointKind = Literal["method", "baseline", "reference"]
+
+
+@dataclass(frozen=True)
+class BudgetRuns:
+    """The runs behind one value of epsilon.
+
+    Attributes:
+        setting: The other swept parameters, as text. Each setting gets its own panel.
+        trial: The methods under DP, with DP-FedAvg if it can train the student.
+        statistics: The same budget for the statistics alone, or None if they cannot replace the
+            teachers. It is ``trial`` itself if that has no teachers.
+        reference: The methods without DP, with FedAvg.
+    """
+
+    setting: str
+    trial: Trial
+    statistics: Trial | None
+    reference: Trial | None
+
+
+@dataclass(frozen=True)
+class CurvePoint:
+    """A model's score at one epsilon, which is infinite without DP.
+
+    ``has_teachers`` is False if the model learned from statistics or labels instead.
+    """
+
+    setting: str
+    model: str
+    kind: PointKind
+    epsilon: float
+    has_teachers: bool
+    stats: MetricStats
+
+
+@dataclass(frozen=True)
+class PrivacyCurves:
+    """The test score of each method and baseline over epsilon.
+
+    Attributes:
+        metric_name: The key of the plotted metric, such as "accuracy".
+        metric: Its title and direction.
+        seeds: The seeds, in the order of each point's values.
+        guarantees: The unit of privacy and δ of each setting, as text.
+        points: The scores, with each model's in the order of increasing epsilon.
+    """
+
+    metric_name: str
+    metric: Metric
+    seeds: tuple[int, ...]
+    guarantees: Mapping[str, str]
+    points: tuple[CurvePoint, ...]
+
+    def by_model(self, setting: str) -> dict[str, list[CurvePoint]]:
+        """Return one setting's curves: the methods, then the baselines, then the references."""
+        curves: dict[str, list[CurvePoint]] = {}
+        for kind in ("method", "baseline", "reference"):
+            for point in self.points:
+                if (point.setting, point.kind) == (setting, kind):
+                    curves.setdefault(point.model, []).append(point)
+        return curves
+
+    def to_frame(self) -> pd.DataFrame:
+        """Return one row per point, with its mean, 95 % interval and each seed's value."""
+        rows = []
+        for point in self.points:
+            interval = point.stats.interval
+            assert interval is not None, "points without a score are left out"
+            low, high = interval.bounds or (math.nan, math.nan)
+            row: dict[str, Any] = {"setting": point.setting} if len(self.guarantees) > 1 else {}
+            row |= {"model": point.model, "kind": point.kind, "epsilon": point.epsilon}
+            row |= {"has_teachers": point.has_teachers, "metric": self.metric_name}
+            row |= {"mean": interval.mean, "low": low, "high": high}
+            values = zip(self.seeds, point.stats.values, strict=True)
+            rows.append(row | {f"seed {seed}": value for seed, value in values})
+        return pd.DataFrame(rows)
+
+
+def plan_budgets(trials: Sequence[Trial]) -> tuple[BudgetRuns, ...]:
+    """Add the baselines and references to each trial with a budget, unless `run.baselines` is off.
+
+    A trial of the grid that has no DP is usually the reference of the others anyway.
+    """
+    budgets = []
+    for trial in trials:
+        scenario = trial.scenario
+        assert isinstance(scenario, Scenario), "topic models have no epsilon"
+        privacy = scenario.plan.privacy
+        if privacy.epsilon is None:
+            continue
+        setting = format_params(_without_epsilon(trial.params))
+        own = _with_baseline(trial, DP_FEDAVG) or trial
+        statistics = None if scenario.plan.has_teachers else own
+        reference = None
+        if scenario.run.baselines:
+            statistics = statistics or _statistics_alone(trial)
+            reference = _without_dp(trial)
+        budgets.append(BudgetRuns(setting, own, statistics, reference))
+    return tuple(budgets)
+
+
+def _without_epsilon(params: Mapping[str, Any]) -> dict[str, Any]:
+    others = {key: value for key, value in params.items() if key != "privacy.epsilon"}
+    table = others.pop("privacy", {})
+    return others | {f"privacy.{key}": value for key, value in table.items() if key != "epsilon"}
+
+
+def _with_baseline(trial: Trial, name: str) -> Trial | None:
+    """Return a trial that also trains this baseline, or None if it cannot."""
+    tables = _written(trial).get("baseline", ())
+    if any(table["name"] == name for table in tables) or not trial.scenario.run.baselines:
+        return trial
+    return _derive(trial, trial.params, baseline=[*tables, {"name": name}])
+
+
+def _statistics_alone(trial: Trial) -> Trial | None:
+    """Return a trial that spends the whole budget on statistics, or None if there are none."""
+    written = _written(trial)
+    privacy = {key: value for key, value in written["privacy"].items() if key in _SHARED_PRIVACY}
+    privacy["statistics_only"] = True
+    params = {**trial.params, "statistics_only": True}
+    # The first method would train this student if the plan itself chose statistics.
+    for method in (written["method"][0], {"name": "cross-entropy"}):
+        tables = {"method": [method], "rounds": None, "baseline": None}
+        if derived := _derive(trial, params, privacy=privacy, **tables):
+            return derived
+    return None
+
+
+def _without_dp(trial: Trial) -> Trial | None:
+    params = {key: value for key, value in trial.params.items() if not key.startswith("privacy")}
+    tables = [table for table in _written(trial).get("baseline", ()) if table["name"] != DP_FEDAVG]
+    derived = _derive(trial, params | {"privacy": "none"}, privacy=None, baseline=tables)
+    return derived and (_with_baseline(derived, FEDAVG) or derived)
+
+
+def _written(trial: Trial) -> dict[str, Any]:
+    return trial.scenario.model_dump(
+        mode="json", by_alias=True, exclude_unset=True, exclude_none=True
+    )
+
+
+def _derive(trial: Trial, params: Mapping[str, Any], **tables: Any) -> Trial | None:
+    """Replace whole tables, or with None remove them. Return None if the result cannot run."""
+    values = {key: value for key, value in (_written(trial) | tables).items() if value is not None}
+    with suppress(FedkdError):
+        scenario = parse_scenario(values)
+        get_task(scenario).check(scenario)
+        return Trial(params, scenario)
+    return None
+
+
+def list_trials(budgets: Sequence[BudgetRuns]) -> tuple[Trial, ...]:
+    """Return the distinct trials that the curves need, with those of the grid first."""
+    listed = [budget.trial for budget in budgets]
+    listed += [trial for b in budgets for trial in (b.statistics, b.reference) if trial]
+    distinct: dict[str, Trial] = {}
+    for trial in listed:
+        distinct.setdefault(trial.scenario.config_hash, trial)
+    return tuple(distinct.values())
+
+
+def read_curves(
+    budgets: Sequence[BudgetRuns], completed: Sequence[Trial], objective: str | None
+) -> PrivacyCurves:
+    """Collect the test scores of the completed trials.
+
+    Args:
+        budgets: The planned runs.
+        completed: The trials whose seeds have all finished.
+        objective: A metric such as "test/auroc", or None for the first in a run's results table.
+
+    Raises:
+        DataError: If no trial with a budget has this metric.
+    """
+    summaries = {trial.scenario.config_hash: _summarize(trial) for trial in completed}
+    first = next(iter(summaries.values()))
+    name = objective.removeprefix("test/") if objective else next(iter(overview_metrics(first)))
+    points: dict[tuple[str, str, float], CurvePoint] = {}
+    guarantees = {}
+    for budget in budgets:
+        if budget.trial.scenario.config_hash not in summaries:
+            continue
+        guarantee = weakest_guarantee(map(seed_guarantee, budget.trial.folders))
+        guarantees[budget.setting] = "not all clients have DP"
+        if guarantee.unit:
+            guarantees[budget.setting] = f"{guarantee.unit}-level DP, δ = {guarantee.delta:g}"
+        for model, kind, row, has_teachers in _models(budget, summaries):
+            if name in row.metrics and row.metrics[name].interval:
+                epsilon = float(f"{row.epsilon:.3g}")  # Calibrated noise spends slightly less.
+                stats = row.metrics[name]
+                point = CurvePoint(budget.setting, model, kind, epsilon, has_teachers, stats)
+                points.setdefault((budget.setting, model, epsilon), point)
+    if not points:
+        message = "$key is $value, but no trial with a budget produced this metric."
+        hint = f"Available metrics: {', '.join(f'test/{title}' for title in first.titles)}."
+        raise DataError(message, key="sweep.objective", value=f"test/{name}", hint=hint)
+    ordered = tuple(sorted(points.values(), key=lambda point: point.epsilon))
+    return PrivacyCurves(name, first.titles[name], first.seeds, guarantees, ordered)
+
+
+def _summarize(trial: Trial) -> Summary:
+    """Summarize the sweep's seeds, although the directory may have others."""
+    return summarize([load_results(folder.root)[0] for folder in trial.folders])
+
+
+def _models(
+    budget: BudgetRuns, summaries: Mapping[str, Summary]
+) -> Iterator[tuple[str, PointKind, SummaryRow, bool]]:
+    """Yield the name, kind and scores of each model, and whether it learned from teachers."""
+    own, statistics, reference = (
+        summaries.get(trial.scenario.config_hash) if trial else None
+        for trial in (budget.trial, budget.statistics, budget.reference)
+    )
+    assert own is not None
+    for index, method in enumerate(parse_methods(budget.trial.scenario.method)):
+        # Without teachers, the only student is what every method would have learned.
+        yield method.key, "method", own.students[index if own.has_teachers else 0], own.has_teachers
+    if statistics:
+        yield STATISTICS_ALONE, "baseline", statistics.students[0], False
+    if row := own.row(DP_FEDAVG):
+        yield DP_FEDAVG, "baseline", row, False
+    if reference:
+        yield from ((row.name, "method", row, reference.has_teachers) for row in reference.students)
+        for row in filter(None, map(reference.row, (FEDAVG, CENTRALIZED_BASELINE))):
+            yield row.name, "reference", row, False

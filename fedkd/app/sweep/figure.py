@@ -1,0 +1,206 @@
+"""The privacy-utility figure, for a paper and for the sweep's report."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from itertools import cycle
+from pathlib import Path
+from typing import Any
+
+import matplotlib as mpl
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
+
+from fedkd.app.report.charts.svg import BACKGROUND_COLOR, GRID_COLOR, MUTED_COLOR, TEXT_COLOR
+from fedkd.app.report.formatting import format_epsilon, shorten
+from fedkd.app.sweep.curves import FEDAVG, STATISTICS_ALONE, CurvePoint, PrivacyCurves
+from fedkd.app.tasks.classification.baselines import CENTRALIZED_BASELINE
+from fedkd.app.tasks.classification.dp_fedavg import DP_FEDAVG
+
+FIGURE_NAME = "privacy-utility"
+FORMATS = ("png", "pdf", "svg")
+_PANEL_SIZE = (3.5, 2.6)  # inches: one column of a two-column paper
+_MAX_COLUMNS = 2
+_LEGEND_ROW_HEIGHT = 0.18
+_MAX_LABEL_LENGTH = 26
+_DODGE = 0.014  # of the axis, between the markers of methods at one epsilon
+_GAP = 0.22  # of the axis, from the largest epsilon to the runs without DP
+_PAPER_STYLE: dict[str, Any] = {
+    **{"svg.fonttype": "none", "svg.hashsalt": "fedkd", "pdf.fonttype": 42, "savefig.dpi": 300},
+    **{"text.parse_math": False, "font.size": 8, "axes.titlesize": 8, "axes.linewidth": 0.6},
+    **{"axes.spines.top": False, "axes.spines.right": False, "legend.frameon": False},
+    **{"xtick.major.width": 0.6, "ytick.major.width": 0.6, "legend.fontsize": 7.5},
+}
+# Okabe and Ito's colors, with distinct markers and dashes for print in gray.
+_METHOD_COLORS = ("#0072b2", "#009e73", "#cc79a7", "#56b4e9", "#e69f00")
+_METHOD_MARKERS = ("o", "s", "D", "v", "P", "X")
+_VERMILION = "#d55e00"
+_BASELINE_STYLES: dict[str, dict[str, Any]] = {
+    STATISTICS_ALONE: {"color": TEXT_COLOR, "marker": "o", "ls": "--", "mfc": BACKGROUND_COLOR},
+    DP_FEDAVG: {"color": _VERMILION, "marker": "^", "ls": "-."},
+    FEDAVG: {"color": _VERMILION, "marker": "^", "ls": "none", "mfc": BACKGROUND_COLOR},
+    CENTRALIZED_BASELINE: {"color": MUTED_COLOR, "ls": ":"},
+}
+_LABELS = {
+    STATISTICS_ALONE: "Statistics alone",
+    DP_FEDAVG: "DP-FedAvg",
+    FEDAVG: "FedAvg (no DP)",
+    CENTRALIZED_BASELINE: "Centralized (no DP)",
+    **{"knot": "KNOT", "knot/mixture/size": "KNOT", "kd": "KD", "lelp": "LELP"},
+    **{"feddf": "FedDF", "fedmd": "FedMD", "ds-fl": "DS-FL", "cross-entropy": "Cross-entropy"},
+}
+
+
+@dataclass(frozen=True)
+class _EpsilonAxis:
+    """Places budgets on a logarithmic scale from 0 to 1, and infinity to the right of them."""
+
+    budgets: Sequence[float]
+
+    def position(self, epsilon: float) -> float:
+        if math.isinf(epsilon):
+            return 1 + _GAP
+        low, high = self.budgets[0], self.budgets[-1]
+        return math.log(epsilon / low) / math.log(high / low) if high > low else 0.5
+
+
+def figure_size(curves: PrivacyCurves) -> tuple[float, float]:
+    """Return the width and height in inches of the panels and their legend."""
+    rows, columns = _grid(curves)
+    legend_rows = math.ceil(len(_styles(curves)) / (2 * columns))
+    return columns * _PANEL_SIZE[0], rows * _PANEL_SIZE[1] + legend_rows * _LEGEND_ROW_HEIGHT
+
+
+def make_figure(curves: PrivacyCurves) -> Figure:
+    """Draw the curves in the style of a paper."""
+    with mpl.rc_context(_PAPER_STYLE):  # type: ignore[arg-type]  # the stubs want literal keys
+        figure = Figure(figsize=figure_size(curves), layout="constrained")
+        draw_curves(figure, curves)
+    return figure
+
+
+def write_figures(curves: PrivacyCurves, folder: Path) -> None:
+    """Save the figure in each of :data:`FORMATS`, without a date, so that files are reproducible."""
+    figure = make_figure(curves)
+    undated: dict[str, Any] = {"pdf": {"CreationDate": None}, "svg": {"Date": None}}
+    with mpl.rc_context(_PAPER_STYLE):  # type: ignore[arg-type]
+        for kind in FORMATS:
+            figure.savefig(folder / f"{FIGURE_NAME}.{kind}", metadata=undated.get(kind))
+
+
+def draw_curves(figure: Figure, curves: PrivacyCurves) -> None:
+    """Draw one panel per setting on an empty figure, with a common legend."""
+    rows, columns = _grid(curves)
+    panels = figure.subplots(rows, columns, sharey=True, squeeze=False)
+    styles = _styles(curves)
+    for ax, (setting, guarantee) in zip(panels.flat, curves.guarantees.items(), strict=False):
+        _draw_panel(ax, curves.by_model(setting), styles)
+        ax.set_xlabel(f"Privacy budget ε ({guarantee})")
+        if len(curves.guarantees) > 1:
+            ax.set_title(shorten(setting or "defaults", 2 * _MAX_LABEL_LENGTH), loc="left")
+    for ax in panels.flat[len(curves.guarantees) :]:
+        ax.remove()
+    for ax in panels[:, 0]:
+        ax.set_ylabel(f"Test {curves.metric.noun or curves.metric.title}")
+    handles = [
+        Line2D([], [], label=shorten(_LABELS.get(model, model), _MAX_LABEL_LENGTH), **style)
+        for model, style in styles.items()
+    ]
+    figure.legend(handles=handles, loc="outside lower center", ncols=2 * columns, handlelength=2.8)
+
+
+def _grid(curves: PrivacyCurves) -> tuple[int, int]:
+    count = len(curves.guarantees)
+    return math.ceil(count / _MAX_COLUMNS), min(count, _MAX_COLUMNS)
+
+
+def _styles(curves: PrivacyCurves) -> dict[str, dict[str, Any]]:
+    """Return the line style of each model, which is the same in all panels."""
+    methods = dict.fromkeys(point.model for point in curves.points if point.kind == "method")
+    looks = zip(methods, cycle(_METHOD_COLORS), cycle(_METHOD_MARKERS))
+    styles: dict[str, dict[str, Any]] = {
+        model: {"color": color, "marker": marker, "ls": "-"} for model, color, marker in looks
+    }
+    models = {point.model for point in curves.points}
+    styles |= {model: style for model, style in _BASELINE_STYLES.items() if model in models}
+    return {model: {"lw": 1.1, "ms": 3.6, "mew": 0.9} | style for model, style in styles.items()}
+
+
+def _draw_panel(
+    ax: Axes, curves: Mapping[str, Sequence[CurvePoint]], styles: Mapping[str, dict[str, Any]]
+) -> None:
+    points = [point for curve in curves.values() for point in curve]
+    ticks = sorted({point.epsilon for point in points})
+    axis = _EpsilonAxis([epsilon for epsilon in ticks if math.isfinite(epsilon)])
+    shared = {point.epsilon for point in curves.get(STATISTICS_ALONE, ())}
+    # A method without teachers is the statistics alone, whose marker stands for all of them.
+    merged = [
+        p for p in points if p.kind == "method" and not p.has_teachers and p.epsilon in shared
+    ]
+    dodged = [model for model, curve in curves.items() if curve[0].kind == "method"]
+    for model, curve in curves.items():
+        style = styles[model]
+        if model == CENTRALIZED_BASELINE:
+            ax.axhline(_mean(curve[0]), **style)
+            continue
+        offset = 0.0
+        if model in dodged or model == FEDAVG:
+            rank = dodged.index(model) if model in dodged else len(dodged)
+            offset = _DODGE * (rank - (len(dodged) - 1) / 2)
+        xs = [_position(axis, point, 0 if point in merged else offset) for point in curve]
+        _draw_curve(ax, curve, xs, style, merged)
+    ax.set_xticks(list(map(axis.position, ticks)), list(map(format_epsilon, ticks)))
+    ax.set_xlim(-0.06, 1.06)
+    if math.isinf(ticks[-1]):
+        ax.axvline(1 + _GAP / 2 - 0.02, color=GRID_COLOR, lw=0.8, zorder=0)
+        ax.set_xlim(right=1 + _GAP + 0.13)
+    if merged:
+        _mark_statistics_only(ax, axis, {point.epsilon for point in merged})
+    ax.grid(axis="y", color=GRID_COLOR, lw=0.5)
+    ax.set_axisbelow(True)
+
+
+def _position(axis: _EpsilonAxis, point: CurvePoint, offset: float) -> float:
+    """Spread the markers without DP further, since no line shows which is which."""
+    return axis.position(point.epsilon) + offset * (2.5 if math.isinf(point.epsilon) else 1)
+
+
+def _draw_curve(
+    ax: Axes,
+    curve: Sequence[CurvePoint],
+    xs: Sequence[float],
+    style: dict[str, Any],
+    merged: Sequence[CurvePoint],
+) -> None:
+    """Connect the points with a budget, and mark those that are not ``merged``."""
+    line = style | {"marker": "none"}
+    for index in range(1, len(curve)):
+        start, end = curve[index - 1 : index + 1]
+        if math.isfinite(end.epsilon) and not (start in merged and end in merged):
+            ax.plot(xs[index - 1 : index + 1], [_mean(start), _mean(end)], **line)
+    for x, point in zip(xs, curve, strict=True):
+        if point not in merged:
+            interval = point.stats.interval
+            error = interval.half_width if interval else None
+            ax.errorbar(x, _mean(point), error, elinewidth=0.7, zorder=3, **style | {"ls": "none"})
+
+
+def _mark_statistics_only(ax: Axes, axis: _EpsilonAxis, budgets: set[float]) -> None:
+    """Shade the budgets at which no teacher was trained, up to halfway to their neighbors."""
+    positions = np.array([axis.position(epsilon) for epsilon in axis.budgets])
+    edges = [-0.06, *(positions[1:] + positions[:-1]) / 2, 1.06]
+    for index, epsilon in enumerate(axis.budgets):
+        if epsilon in budgets:
+            ax.axvspan(edges[index], edges[index + 1], color=GRID_COLOR, alpha=0.3, lw=0, zorder=0)
+    left = edges[axis.budgets.index(min(budgets))]
+    place = ax.get_xaxis_transform()
+    ax.text(left + 0.02, 1.01, "No teachers", transform=place, va="bottom", color=MUTED_COLOR)
+
+
+def _mean(point: CurvePoint) -> float:
+    assert point.stats.interval is not None, "points without a score are left out"
+    return point.stats.interval.mean
