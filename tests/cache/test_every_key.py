@@ -89,6 +89,7 @@ VALUES: dict[str, Any] = {
     "name": "other",
     "*.display_name": "other",
     "labels.geometry": "hybrid",
+    "metrics": ["nll"],
     "labels.min_frequency": 0.1,
     "rounds.count": 3,
     "faults.clients": ["client-0"],

@@ -51,7 +51,9 @@ def test_metrics_match_the_saved_student_on_held_out_texts(run):
         "agreement": np.mean(teacher.argmax(1) == student.argmax(1)),
         "kl": entropy(teacher, student, axis=1).mean(),
     }
-    assert dict(run.metrics.loc["cross-entropy"]) == pytest.approx(expected, abs=1e-3)
+    assert dict(run.metrics.loc["cross-entropy"].drop("epsilon")) == pytest.approx(
+        expected, abs=1e-3
+    )
     assert run.metrics["agreement"]["majority-class"] == np.mean(teacher.argmax(1) == 0)
 
 
@@ -112,7 +114,7 @@ def test_unlabeled_data_cannot_be_audited_or_deployed_without_class_names(run):
 def test_callable_teacher_is_distilled_on_a_dataframe(overrides):
     data = {"source": pd.DataFrame({"text": TEXTS}), "labeled": False}
     result = fedkd.run({"data": data, "teacher": teach}, overrides)
-    assert list(result.metrics) == ["agreement", "kl"]
+    assert list(result.metrics) == ["agreement", "kl", "epsilon"]
     assert list(result.student.class_names) == overrides.get("labels.keep", ["good", "bad"])
 
 
@@ -138,7 +140,7 @@ def test_zero_test_size_leaves_all_other_labeled_samples_to_the_clients():
     result = fedkd.run(
         {"data": data, "clients.count": 2, "teacher.hidden_size": 16, "method": ["knot", "lelp"]}
     )
-    assert list(result.metrics) == ["agreement", "kl"]
+    assert list(result.metrics) == ["agreement", "kl", "epsilon"]
     assert sum(read_result(result.seeds[0]).train_sizes.values()) == 60
 
 

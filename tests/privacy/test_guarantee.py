@@ -6,7 +6,7 @@ import pytest
 
 from fedkd._utils.files import append_jsonl, write_json
 from fedkd.app.report.results import load_results
-from fedkd.app.sweep.privacy import privacy_utility
+from fedkd.app.sweep.privacy import trial_privacy
 from fedkd.federation.privacy.guarantee import Guarantee, compose_guarantee, weakest_guarantee
 
 
@@ -110,10 +110,6 @@ def test_one_client_without_dp_voids_the_privacy_guarantee_of_a_sweep_trial(tmp_
         write_json(run_dir / "result.json", {"seed": seed, "methods": {"knot": {}}})
         (run_dir / "DONE").touch()
         append_jsonl(run_dir / "ledger.jsonl", release("record", 3.0))
-    point = privacy_utility(load_results(tmp_path))
-    assert point.unit == "record" and point.metrics["epsilon"].mean == 3.0
-    assert point.cells()[3] == "3"
+    assert trial_privacy(load_results(tmp_path)).guarantee == Guarantee("record", 1e-5, 3.0)
     append_jsonl(run_dir / "ledger.jsonl", release(None, None, client="b"))
-    point = privacy_utility(load_results(tmp_path))
-    assert point.unit is None and point.metrics["epsilon"] is None
-    assert point.cells()[3] == "none"
+    assert trial_privacy(load_results(tmp_path)).guarantee == NO_GUARANTEE

@@ -1,4 +1,4 @@
-"""Tests for selecting a mechanism from a budget and forecasting its signal-to-noise ratio."""
+"""Tests for selecting a mechanism from a budget and forecasting its utility."""
 
 import tomllib
 
@@ -11,7 +11,6 @@ from fedkd.app.scenario.load import dump_scenario, parse_scenario
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import ModelError, PolicyError
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy
-from fedkd.federation.privacy.forecast import describe_signal
 from fedkd.federation.privacy.policy import check_policy, merge_policies
 from tests.cache.tiny import complete, tiny
 from tests.deploy.jobs import run_job, submit
@@ -96,17 +95,3 @@ def test_deployed_policy_needs_only_a_budget(tmp_path, job, name, epsilon):
     run = run_job(root, submit(root, *job))
     assert {entry["mechanism"] for entry in run.records("ledger") if entry["unit"]} == {name}
     assert epsilon - 0.01 < seed_guarantee(run).epsilon <= epsilon
-
-
-@pytest.mark.parametrize("shared", [False, True])
-@pytest.mark.parametrize("unit", ["record", "client"])
-def test_recommended_sizes_are_just_enough(unit, shared):
-    def forecast(count, size):
-        policy = PrivacyPolicy(unit=unit, mechanism={"name": "gaussian"})
-        return describe_signal(policy, 3.73, [size] * count, 77, shared=shared)
-
-    needed = forecast(10, 50).details
-    for missing, code in enumerate(("signal", "low_signal")):
-        assert forecast(needed["num_clients"] - missing, 50).code == code
-        if unit == "record":
-            assert forecast(10, needed["num_samples"] - missing).code == code

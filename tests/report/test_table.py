@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import sys
 from io import StringIO
@@ -10,7 +11,7 @@ from pathlib import Path
 import pytest
 from rich.cells import cell_len
 
-from fedkd._utils.files import read_json, write_json
+from fedkd._utils.files import append_jsonl, read_json, write_json
 from fedkd.app.report.results import load_results
 from fedkd.app.report.summary import summarize
 from fedkd.app.report.summary_text import local_baseline, print_metrics, print_results
@@ -117,3 +118,27 @@ def test_results_state_the_test_set_confidence_interval(tmp_path: Path, capsys) 
     write_json(file, result)
     print_results(tmp_path)
     assert "± 0.030" in capsys.readouterr().out
+
+
+def test_rows_have_the_ledgers_epsilon_only_if_they_come_from_releases(tmp_path: Path) -> None:
+    write_fake_run(tmp_path, seeds=[0], clients=["a", "b"], rows=90)
+    assert math.isnan(summarize(load_results(tmp_path)).students[0].epsilon)
+    entry = {"kind": "probabilities", "row_range": [0, 9], "mechanism": "pate", "unit": "record"}
+    for client, epsilon in (("a", 1.0), ("b", 3.0)):
+        cost = {"client": client, "delta": 1e-5, "epsilon_spent": epsilon}
+        append_jsonl(tmp_path / "0" / "ledger.jsonl", entry | cost)
+    summary = summarize(load_results(tmp_path))
+    expected = {METHODS[1]: 3, "teacher/a": 1, "teachers-mean": 3, "centralized": math.inf}
+    assert {name: summary.row(name).epsilon for name in expected} == expected
+
+
+def test_scenario_metrics_choose_the_columns_the_ranking_and_add_controls(tmp_path, capsys) -> None:
+    write_fake_run(tmp_path, seeds=[0], rows=90)
+    (tmp_path / "0" / "scenario.toml").write_text('metrics = ["semantic_distance"]')
+    scores = read_json(tmp_path / "0" / "result.json")["methods"]
+    distances = {name: row["semantic_distance"] for name, row in scores.items()}
+    print_results(tmp_path)
+    _, *lines = capsys.readouterr().out.split("\n\n")[0].splitlines()
+    printed = {name: float(value) for name, value, _ in map(str.split, lines)}
+    assert {name: printed[name] for name in distances} == pytest.approx(distances, abs=1e-3)
+    assert summarize(load_results(tmp_path)).best.name == min(METHODS, key=distances.get)

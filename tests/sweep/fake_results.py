@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 
-from fedkd._utils.files import append_jsonl
-from fedkd.app.report.metrics import Metric
+import numpy as np
+
+from fedkd.app.report.metrics import Metric, aggregate_seeds
+from fedkd.app.report.summary import METRIC_SPECS
+from fedkd.app.sweep.curves import CurvePoint, PrivacyCurves
 from fedkd.app.sweep.evaluation import TrialResult
 from fedkd.app.sweep.page import write_sweep_page
 from fedkd.app.sweep.points import SweepFile, Trial
+from fedkd.app.sweep.privacy import write_curves
 from fedkd.app.sweep.results import EvaluatedTrial, SweepResults
 from tests.report.fake_audit import write_fake_audit
 from tests.report.fake_run import write_fake_run
@@ -52,29 +56,38 @@ def write_fake_page(folder: Path, scores: list[list[float]], costs: list[float])
     return write_sweep_page(results, SweepFile("small.toml"))
 
 
+def fake_curves(settings: Sequence[str] = ("",)) -> PrivacyCurves:
+    """Build curves whose two methods have teachers only from epsilon 4."""
+    rng = np.random.default_rng(0)
+    points = []
+    for setting in settings:
+        for epsilon in (1.0, 2.0, 4.0, 8.0, math.inf):
+            level = 0.7 - 0.25 / epsilon
+            alone = aggregate_seeds(rng.normal(level, 0.004, 3).tolist())
+            for model, gain in (("knot", 0.04), ("kd", 0.03)):
+                own = aggregate_seeds(rng.normal(level + gain, 0.004, 3).tolist())
+                stats = own if epsilon >= 4 else alone
+                points.append(CurvePoint(setting, model, "method", epsilon, epsilon >= 4, stats))
+            others = {
+                "statistics-alone": alone,
+                "dp-fedavg": aggregate_seeds([0.75 - 0.4 / epsilon]),
+            }
+            if math.isinf(epsilon):
+                others = {"centralized": aggregate_seeds([0.76])}
+            kind = "reference" if math.isinf(epsilon) else "baseline"
+            points += [CurvePoint(setting, n, kind, epsilon, False, s) for n, s in others.items()]
+    guarantees = dict.fromkeys(settings, "record-level DP, δ = 10⁻⁵")
+    return PrivacyCurves("accuracy", METRIC_SPECS["accuracy"], (0, 1, 2), guarantees, tuple(points))
+
+
 def write_fake_privacy_page(folder: Path, clients: Sequence[str]) -> Path:
-    """Write the page of an audited sweep with no, record-level and client-level privacy."""
-    results, trials = fake_results(folder, [[0.8, 0.9], [0.7, 0.8], [0.5, 0.6]], [1, 2, 3]), []
-    for index, (name, unit) in enumerate(
-        {"none": None, "dp-sgd": "record", "pate": "client"}.items()
-    ):
-        values = {"privacy": {"mechanism": {"name": name}}}
-        trial = Trial(values, small(folder, public=True, seeds=results.seeds, **values))
+    """Write the page of an audited sweep over epsilon."""
+    results = fake_results(folder, [[0.8, 0.9], [0.7, 0.8]], [1, 2])
+    for index, evaluated in enumerate(results.trials):
+        trial = evaluated.trial
         write_fake_run(
-            trial.scenario.folder(), seeds=results.seeds, clients=clients, rows=120 - 30 * index
+            trial.scenario.folder(), seeds=trial.scenario.seeds, clients=clients, rows=60
         )
-        epsilon = 10.0**index if unit else None
-        entry = {
-            "kind": "probabilities",
-            "row_range": [0, 9],
-            "metric_names": [],
-            "mechanism": name,
-        }
-        entry |= {"unit": unit, "delta": 1e-5, "epsilon_spent": epsilon}
         for seed in trial.folders:
             write_fake_audit(seed.root, clients, 0.8 - 0.1 * index)
-            for client in clients:
-                append_jsonl(seed.root / "ledger.jsonl", entry | {"client": client})
-        trials.append(replace(results.trials[index], trial=trial))
-    results = replace(results, keys=("privacy",), trials=tuple(trials))
-    return write_sweep_page(results, SweepFile("small.toml"))
+    return write_curves(results, fake_curves())

@@ -15,7 +15,7 @@ from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.results import load_results
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.sweep.plan import plan_sweep
-from fedkd.app.sweep.privacy import privacy_utility
+from fedkd.app.sweep.privacy import trial_privacy
 from fedkd.app.sweep.runner import run_sweep
 from fedkd.app.tasks.classification.communication import prediction_bytes
 from fedkd.app.tasks.task_type import make_plan
@@ -218,11 +218,15 @@ def test_privacy_sweep_reports_utility_epsilon_and_leakage(tmp_path):
     )
     grid = "privacy=[{}, {epsilon=3, mechanism={name='dp-sgd', steps=4}}]"
     plan = plan_sweep(write_scenario(tmp_path / "small.toml", scenario), grid=[grid])
-    page = run_sweep(plan).folder / "report.html"
-    plain, private = (privacy_utility(load_results(p.scenario.folder())) for p in plan.trials)
-    assert plain.unit is None and plain.metrics["epsilon"] is None
-    assert 2.9 < private.metrics["epsilon"].mean <= 3
-    panels = page.read_text().count("<svg")
+    results = run_sweep(plan)
+    page = results.report
+    costs = (trial_privacy(load_results(p.scenario.folder())).guarantee for p in plan.trials)
+    private, statistics, plain = costs
+    assert plain.unit is None and plain.epsilon is None
+    assert 2.9 < private.epsilon <= 3 and 2.9 < statistics.epsilon <= 3
+    teachers = results.table.query("epsilon == 3").set_index("model").has_teachers
+    assert teachers.iloc[0] and not teachers["statistics-alone"] and "dp-fedavg" in teachers
+    columns = page.read_text().count("<th")
     seeds = [seed for trial in plan.trials for seed in trial.folders]
     before = [seed.result.stat().st_mtime_ns for seed in seeds]
     baselines = {"uniform_tv": 0.5, "constant_tv": 0.5}
@@ -234,7 +238,7 @@ def test_privacy_sweep_reports_utility_epsilon_and_leakage(tmp_path):
         write_json(seed.root / "audit.json", audit)
     run_sweep(plan)
     assert [seed.result.stat().st_mtime_ns for seed in seeds] == before
-    assert page.read_text().count("<svg") == panels + 2
-    audited = privacy_utility(load_results(plan.trials[0].scenario.folder())).metrics
+    assert page.read_text().count("<th") == columns + 2
+    audited = trial_privacy(load_results(plan.trials[0].scenario.folder())).leakage
     assert audited["label_tv"].mean == pytest.approx((0.15 + 0.2) / 2)
     assert audited["member_auc"].mean == pytest.approx(0.6)

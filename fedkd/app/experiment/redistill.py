@@ -31,7 +31,7 @@ from fedkd.models import parse_model
 from fedkd.models.training.anchored import has_same_architecture
 
 _SERVER_SIDE = re.compile(
-    r"(name|seeds|plugins|student|method|aggregation|topics\.student"
+    r"(name|seeds|metrics|plugins|student|method|aggregation|topics\.student"
     r"|labels\.pos_label"
     r"|run(?!\.chunk_size)|labels\.(geometry|values|coordinates|matrix|encoder|power|normalize))\b"
 )

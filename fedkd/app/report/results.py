@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import tomllib
 import zipfile
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -15,7 +16,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd._utils.files import read_json_or_none, read_jsonl, write_json
+from fedkd._utils.files import read_json_or_none, read_jsonl, read_text_or_none, write_json
 from fedkd._utils.format_version import FORMAT_VERSION
 from fedkd.errors import DataError, Notice
 from fedkd.federation.privacy.guarantee import Guarantee, guarantees_by_client, weakest_guarantee
@@ -140,6 +141,15 @@ class SeedResult:
         hashes = dict(self.hashes)
         students = hashes.pop("student", {})
         return hashes | {f"student {name}": value for name, value in students.items()}
+
+    @cached_property
+    def table_metrics(self) -> tuple[str, ...]:
+        """The ``metrics`` that the scenario asks to show, if any."""
+        with suppress(tomllib.TOMLDecodeError):
+            return tuple(
+                tomllib.loads(read_text_or_none(self.folder.scenario) or "").get("metrics", ())
+            )
+        return ()
 
     @cached_property
     def audit(self) -> Mapping[str, Any]:

@@ -102,7 +102,8 @@ class Summary:
     metrics, and ``primary_metric`` is the one that ranks methods. With a natural partition,
     ``sites`` compares the first student with each site's own model. ``adversaries`` are the
     rows of teachers whose predictions a simulated attack has replaced. ``has_teachers`` is False if
-    the only student learned from a classifier fitted to the clients' statistics.
+    the only student learned from a classifier fitted to the clients' statistics. ``table_metrics``
+    are the columns that the scenario asks for, if any. The first is then the primary metric.
     """
 
     scenario: str
@@ -115,6 +116,7 @@ class Summary:
     sites: SiteSummary | None = None
     adversaries: frozenset[str] = frozenset()
     has_teachers: bool = True
+    table_metrics: tuple[str, ...] = ()
 
     def row(self, name: str) -> SummaryRow | None:
         """Return the method or baseline with this name, or None."""
@@ -160,7 +162,7 @@ class Summary:
         metric = self.primary_metric
         others = [row for row in self.baselines if not row.name.startswith(TEACHER_PREFIX)]
         if len(teachers) > max_teachers:
-            choose = min if metric in REGRESSION_SPECS else max
+            choose = max if self.titles[metric].higher_is_better else min
             teachers = [choose(teachers, key=lambda row: row.mean(metric) or 0.0)]
         return (*teachers, *others)
 
@@ -195,11 +197,13 @@ def summarize_metrics(
         results: Results of each seed of one configuration; at least one.
         titles: The metrics to aggregate, by their key in the results.
         baseline: Name of the method from which the paired differences are taken.
-        primary: Key of the metric that ranks the methods.
+        primary: Key of the metric that ranks the methods, unless the scenario lists its own.
     """
     methods = _group_by_name([result.methods for result in results])
     baselines = _group_by_name(align_teachers(results))
     baseline_metrics = _aggregate(methods.get(baseline) or [{}] * len(results), titles)
+    requested = (name for name in results[0].table_metrics if name in titles)
+    table_metrics = tuple(name for name in requested if baseline_metrics[name].interval)
     costs = PrivacyCosts(results)
 
     def row(name: str, seeds: Sequence[Mapping[str, Any]]) -> SummaryRow:
@@ -220,7 +224,7 @@ def summarize_metrics(
         seeds=tuple(result.seed for result in results),
         baseline=baseline,
         titles=titles,
-        primary_metric=primary,
+        primary_metric=table_metrics[0] if table_metrics else primary,
         methods=tuple(row(name, seeds) for name, seeds in methods.items()),
         baselines=tuple(row(name, seeds) for name, seeds in baselines.items()),
         sites=summarize_sites([result.sites for result in results], results[0].class_names),
@@ -231,6 +235,7 @@ def summarize_metrics(
             if client.get("adversary")
         ),
         has_teachers=results[0].has_teachers,
+        table_metrics=table_metrics,
     )
 
 

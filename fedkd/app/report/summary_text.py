@@ -36,6 +36,7 @@ from fedkd.app.report.summary import (
 from fedkd.app.report.terminal.table import print_notes, print_table
 from fedkd.data.server_config import GENERATOR_BASELINE, SERVER_MODEL
 from fedkd.errors import Notice
+from fedkd.metrics.sharpness import CONTROL_PREFIX
 
 _MAX_NAMES = 10
 ECE_WARNING_THRESHOLD = 0.1
@@ -55,6 +56,8 @@ _REFERENCES = (
 def headline(summary: Summary) -> tuple[str, ...]:
     """Describe the first student, which was chosen before any test result was known."""
     student = summary.students[0]
+    if summary.table_metrics:
+        return (_requested_sentence(summary, student),)
     if summary.primary_metric == "agreement":
         return _agreement_sentences(summary, student)
     if summary.sites:  # A local model's score on the other sites' samples would inflate the gain.
@@ -79,6 +82,19 @@ def headline(summary: Summary) -> tuple[str, ...]:
     ]
     context = [f"For comparison, {join_words(others)}."] if others else []
     return (Notice(f"{text}.", code="student_accuracy", gain=gain), *context, *_risks(summary))
+
+
+def _requested_sentence(summary: Summary, student: SummaryRow) -> str:
+    """State the scenario's own main metric, beside the student's entropy-matched control."""
+    metric = summary.titles[summary.primary_metric]
+
+    def score(row: SummaryRow) -> str:
+        return format_interval(row.metrics[summary.primary_metric].interval, metric.decimals)
+
+    text = f"The {student.name} student has a test {metric.noun} of {score(student)}"
+    if control := summary.row(CONTROL_PREFIX + student.name):
+        text += f", against {score(control)} for an equally confident cross-entropy student"
+    return Notice(f"{text}.", code="requested_metric", metric=summary.primary_metric)
 
 
 def _name_beside(row: SummaryRow, student: SummaryRow) -> str:
@@ -205,6 +221,8 @@ def overview_header(summary: Summary) -> tuple[str, ...]:
 
 def overview_metrics(summary: Summary) -> dict[str, str]:
     """Return the column titles of a run's main metrics, by name."""
+    if summary.table_metrics:
+        return {n: summary.titles[n].short_name or n for n in summary.table_metrics}
     if summary.primary_metric == "mae":
         return {"mae": "MAE", "rmse": "RMSE"}
     if summary.sites and "auroc" in summary.titles:
@@ -242,6 +260,9 @@ def print_results(config_folder: Path) -> None:
     notes = [*federated_headline(results), *headline(summary)]
     if results[0].num_held_out:
         print_metrics(summary)
+    elif summary.table_metrics:
+        _print_requested(summary)
+        notes += _caveats(summary)
     elif summary.sites:
         print_sites(summary.sites)
         print_table(("all sites", *overview_header(summary)[1:]), overview_rows(results, summary))
@@ -262,6 +283,28 @@ def print_metrics(summary: Summary) -> None:
         scores = (format_interval(row.metrics[n].interval, m.decimals) for n, m in shown)
         lines.append([row.name, *scores, format_epsilon(row.epsilon)])
     print_table(["", *(metric.short_name or metric.title for _, metric in shown), "ε"], lines)
+
+
+def _print_requested(summary: Summary) -> None:
+    """Print the scenario's own metrics for its methods and controls, and the first one by site."""
+    references = map(summary.row, ("teachers-mean", "student-transfer-labels", *_REFERENCES))
+    baselines = tuple(filter(None, (local_baseline(summary), *references)))
+    titles = {name: summary.titles[name] for name in summary.table_metrics}
+    print_metrics(replace(summary, titles=titles, baselines=baselines))
+    if not summary.sites:
+        return
+    name = summary.primary_metric
+    rows = [row for row in (*summary.methods_in_order, *baselines) if row.clients]
+    sites = list(summary.students[0].clients)
+    if not sites:
+        return
+    lines = []
+    for row in rows:
+        stats = (row.clients.get(site, {}).get(name) for site in sites)
+        scores = (format_interval(s.interval if s else None, titles[name].decimals) for s in stats)
+        lines.append([row.name, *scores, format_epsilon(row.epsilon)])
+    print()
+    print_table([f"{titles[name].short_name} by site", *sites, "ε"], lines)
 
 
 def _caveats(summary: Summary) -> Iterator[str]:

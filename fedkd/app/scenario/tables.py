@@ -6,7 +6,7 @@ The plan resolver and the compatibility rules read these classes. :mod:`.config`
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Self
 
@@ -29,7 +29,7 @@ from fedkd.data.clients_config import BaseClientsConfig, ClientsConfig
 from fedkd.data.config import BaseDataConfig, DataConfig, LabelsConfig
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.types import INPUT_TYPES
-from fedkd.errors import ScenarioError
+from fedkd.errors import ScenarioError, closest
 from fedkd.federation.adversaries import AdversaryConfig
 from fedkd.federation.faults import FaultsConfig
 from fedkd.federation.plan import BasePlan
@@ -75,6 +75,11 @@ class BaseScenario(BaseConfig):
     name: FolderName = Field(description="Name of the scenario and of its results directory.")
     seeds: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(min_length=1)] = Field(
         (0,), description="Random seeds. The scenario runs once per seed."
+    )
+    metrics: tuple[str, ...] = Field(
+        (),
+        description="Columns of the results table, such as a paper's metrics. The first one ranks "
+        "the methods, and the table then includes their controls.",
     )
     data: BaseDataConfig
     clients: BaseClientsConfig
@@ -160,6 +165,18 @@ class BaseScenario(BaseConfig):
         for key, client in self._overridden_clients():
             if isinstance(client, str) and client not in names:
                 raise unknown_client_error(key, client, names)
+
+    def check_metrics(self, known: Collection[str]) -> None:
+        """Raise :class:`ScenarioError` if ``metrics`` has a name that is not ``known``."""
+        for name in self.metrics:
+            if name not in known:
+                raise ScenarioError(
+                    "$key lists the unknown metric $value.",
+                    key="metrics",
+                    value=name,
+                    suggestion=closest(name, known),
+                    hint=f"Available metrics: {', '.join(known)}.",
+                )
 
     def _overrides(self) -> dict[str, Sequence[OverrideConfig]]:
         """Return the per-client overrides by key path."""

@@ -25,10 +25,10 @@ from fedkd.federation.privacy.guarantee import weakest_guarantee
 from fedkd.methods import parse_methods
 
 STATISTICS_ALONE = "statistics-alone"
-FEDAVG = "fedavg"
+REFERENCES = ("fedavg", CENTRALIZED_BASELINE)  # FedAvg only if the scenario lists it
 # What the statistics alone keep of [privacy]: the guarantee, and whom the clients must trust.
-_SHARED_PRIVACY = ("epsilon", "delta", "unit", "secure_aggregation", "max_colluding", "max_dropout")
-_SHARED_PRIVACY += ("min_clients", "spare_clients", "max_unmasked_epsilon")
+_GUARANTEE_KEYS = ("epsilon", "delta", "unit")
+_TRUST_KEYS = ("secure_aggregation", "max_colluding", "max_dropout", "min_clients", "spare_clients")
 PointKind = Literal["method", "baseline", "reference"]
 
 
@@ -41,7 +41,7 @@ class BudgetRuns:
         trial: The methods under DP, with DP-FedAvg if it can train the student.
         statistics: The same budget for the statistics alone, or None if they cannot replace the
             teachers. It is ``trial`` itself if that has no teachers.
-        reference: The methods without DP, with FedAvg.
+        reference: The methods without DP.
     """
 
     setting: str
@@ -121,7 +121,7 @@ def plan_budgets(trials: Sequence[Trial]) -> tuple[BudgetRuns, ...]:
         if privacy.epsilon is None:
             continue
         setting = format_params(_without_epsilon(trial.params))
-        own = _with_baseline(trial, DP_FEDAVG) or trial
+        own = _with_dp_fedavg(trial)
         statistics = None if scenario.plan.has_teachers else own
         reference = None
         if scenario.run.baselines:
@@ -137,18 +137,19 @@ def _without_epsilon(params: Mapping[str, Any]) -> dict[str, Any]:
     return others | {f"privacy.{key}": value for key, value in table.items() if key != "epsilon"}
 
 
-def _with_baseline(trial: Trial, name: str) -> Trial | None:
-    """Return a trial that also trains this baseline, or None if it cannot."""
+def _with_dp_fedavg(trial: Trial) -> Trial:
+    """Return a trial that also trains DP-FedAvg, if it can."""
     tables = _written(trial).get("baseline", ())
-    if any(table["name"] == name for table in tables) or not trial.scenario.run.baselines:
+    if any(table["name"] == DP_FEDAVG for table in tables) or not trial.scenario.run.baselines:
         return trial
-    return _derive(trial, trial.params, baseline=[*tables, {"name": name}])
+    return _derive(trial, trial.params, baseline=[*tables, {"name": DP_FEDAVG}]) or trial
 
 
 def _statistics_alone(trial: Trial) -> Trial | None:
     """Return a trial that spends the whole budget on statistics, or None if there are none."""
     written = _written(trial)
-    privacy = {key: value for key, value in written["privacy"].items() if key in _SHARED_PRIVACY}
+    kept = (*_GUARANTEE_KEYS, *_TRUST_KEYS)
+    privacy = {key: value for key, value in written["privacy"].items() if key in kept}
     privacy["statistics_only"] = True
     params = {**trial.params, "statistics_only": True}
     # The first method would train this student if the plan itself chose statistics.
@@ -162,8 +163,7 @@ def _statistics_alone(trial: Trial) -> Trial | None:
 def _without_dp(trial: Trial) -> Trial | None:
     params = {key: value for key, value in trial.params.items() if not key.startswith("privacy")}
     tables = [table for table in _written(trial).get("baseline", ()) if table["name"] != DP_FEDAVG]
-    derived = _derive(trial, params | {"privacy": "none"}, privacy=None, baseline=tables)
-    return derived and (_with_baseline(derived, FEDAVG) or derived)
+    return _derive(trial, params | {"privacy": {}}, privacy=None, baseline=tables)
 
 
 def _written(trial: Trial) -> dict[str, Any]:
@@ -216,7 +216,7 @@ def read_curves(
         guarantee = weakest_guarantee(map(seed_guarantee, budget.trial.folders))
         guarantees[budget.setting] = "not all clients have DP"
         if guarantee.unit:
-            guarantees[budget.setting] = f"{guarantee.unit}-level DP, δ = {guarantee.delta:g}"
+            guarantees[budget.setting] = f"{guarantee.unit}-level DP, δ = {_power(guarantee.delta)}"
         for model, kind, row, has_teachers in _models(budget, summaries):
             if name in row.metrics and row.metrics[name].interval:
                 epsilon = float(f"{row.epsilon:.3g}")  # Calibrated noise spends slightly less.
@@ -229,6 +229,15 @@ def read_curves(
         raise DataError(message, key="sweep.objective", value=f"test/{name}", hint=hint)
     ordered = tuple(sorted(points.values(), key=lambda point: point.epsilon))
     return PrivacyCurves(name, first.titles[name], first.seeds, guarantees, ordered)
+
+
+def _power(value: float | None) -> str:
+    """Format 1e-05 as 10⁻⁵."""
+    mantissa, _, exponent = f"{value:g}".partition("e")
+    if not exponent:
+        return mantissa
+    power = "10" + str(int(exponent)).translate(str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹"))
+    return power if mantissa == "1" else f"{mantissa} × {power}"
 
 
 def _summarize(trial: Trial) -> Summary:
@@ -254,5 +263,5 @@ def _models(
         yield DP_FEDAVG, "baseline", row, False
     if reference:
         yield from ((row.name, "method", row, reference.has_teachers) for row in reference.students)
-        for row in filter(None, map(reference.row, (FEDAVG, CENTRALIZED_BASELINE))):
+        for row in filter(None, map(reference.row, REFERENCES)):
             yield row.name, "reference", row, False

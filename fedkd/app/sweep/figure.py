@@ -11,13 +11,15 @@ from typing import Any
 
 import matplotlib as mpl
 import numpy as np
+from matplotlib.artist import Artist
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
+from matplotlib.patches import Patch
 
 from fedkd.app.report.charts.svg import BACKGROUND_COLOR, GRID_COLOR, MUTED_COLOR, TEXT_COLOR
 from fedkd.app.report.formatting import format_epsilon, shorten
-from fedkd.app.sweep.curves import FEDAVG, STATISTICS_ALONE, CurvePoint, PrivacyCurves
+from fedkd.app.sweep.curves import STATISTICS_ALONE, CurvePoint, PrivacyCurves
 from fedkd.app.tasks.classification.baselines import CENTRALIZED_BASELINE
 from fedkd.app.tasks.classification.dp_fedavg import DP_FEDAVG
 
@@ -28,7 +30,8 @@ _MAX_COLUMNS = 2
 _LEGEND_ROW_HEIGHT = 0.18
 _MAX_LABEL_LENGTH = 26
 _DODGE = 0.014  # of the axis, between the markers of methods at one epsilon
-_GAP = 0.22  # of the axis, from the largest epsilon to the runs without DP
+_MARGIN = 0.07
+_GAP = 0.19  # of the axis, from the largest epsilon to the runs without DP
 _PAPER_STYLE: dict[str, Any] = {
     **{"svg.fonttype": "none", "svg.hashsalt": "fedkd", "pdf.fonttype": 42, "savefig.dpi": 300},
     **{"text.parse_math": False, "font.size": 8, "axes.titlesize": 8, "axes.linewidth": 0.6},
@@ -38,17 +41,18 @@ _PAPER_STYLE: dict[str, Any] = {
 # Okabe and Ito's colors, with distinct markers and dashes for print in gray.
 _METHOD_COLORS = ("#0072b2", "#009e73", "#cc79a7", "#56b4e9", "#e69f00")
 _METHOD_MARKERS = ("o", "s", "D", "v", "P", "X")
+_SHADE: dict[str, Any] = {"color": GRID_COLOR, "alpha": 0.35, "lw": 0}
 _VERMILION = "#d55e00"
 _BASELINE_STYLES: dict[str, dict[str, Any]] = {
     STATISTICS_ALONE: {"color": TEXT_COLOR, "marker": "o", "ls": "--", "mfc": BACKGROUND_COLOR},
     DP_FEDAVG: {"color": _VERMILION, "marker": "^", "ls": "-."},
-    FEDAVG: {"color": _VERMILION, "marker": "^", "ls": "none", "mfc": BACKGROUND_COLOR},
+    "fedavg": {"color": _VERMILION, "marker": "^", "ls": "none", "mfc": BACKGROUND_COLOR},
     CENTRALIZED_BASELINE: {"color": MUTED_COLOR, "ls": ":"},
 }
 _LABELS = {
     STATISTICS_ALONE: "Statistics alone",
     DP_FEDAVG: "DP-FedAvg",
-    FEDAVG: "FedAvg (no DP)",
+    "fedavg": "FedAvg (no DP)",
     CENTRALIZED_BASELINE: "Centralized (no DP)",
     **{"knot": "KNOT", "knot/mixture/size": "KNOT", "kd": "KD", "lelp": "LELP"},
     **{"feddf": "FedDF", "fedmd": "FedMD", "ds-fl": "DS-FL", "cross-entropy": "Cross-entropy"},
@@ -71,7 +75,7 @@ class _EpsilonAxis:
 def figure_size(curves: PrivacyCurves) -> tuple[float, float]:
     """Return the width and height in inches of the panels and their legend."""
     rows, columns = _grid(curves)
-    legend_rows = math.ceil(len(_styles(curves)) / (2 * columns))
+    legend_rows = math.ceil((len(_styles(curves)) + 1) / (2 * columns))
     return columns * _PANEL_SIZE[0], rows * _PANEL_SIZE[1] + legend_rows * _LEGEND_ROW_HEIGHT
 
 
@@ -84,7 +88,7 @@ def make_figure(curves: PrivacyCurves) -> Figure:
 
 
 def write_figures(curves: PrivacyCurves, folder: Path) -> None:
-    """Save the figure in each of :data:`FORMATS`, without a date, so that files are reproducible."""
+    """Save the figure in each of :data:`FORMATS`, without a date that would change it."""
     figure = make_figure(curves)
     undated: dict[str, Any] = {"pdf": {"CreationDate": None}, "svg": {"Date": None}}
     with mpl.rc_context(_PAPER_STYLE):  # type: ignore[arg-type]
@@ -106,10 +110,12 @@ def draw_curves(figure: Figure, curves: PrivacyCurves) -> None:
         ax.remove()
     for ax in panels[:, 0]:
         ax.set_ylabel(f"Test {curves.metric.noun or curves.metric.title}")
-    handles = [
+    handles: list[Artist] = [
         Line2D([], [], label=shorten(_LABELS.get(model, model), _MAX_LABEL_LENGTH), **style)
         for model, style in styles.items()
     ]
+    if any(point.kind == "method" and not point.has_teachers for point in curves.points):
+        handles.append(Patch(label="No teachers trained", **_SHADE))
     figure.legend(handles=handles, loc="outside lower center", ncols=2 * columns, handlelength=2.8)
 
 
@@ -148,16 +154,17 @@ def _draw_panel(
             ax.axhline(_mean(curve[0]), **style)
             continue
         offset = 0.0
-        if model in dodged or model == FEDAVG:
+        if model in dodged or model == "fedavg":
             rank = dodged.index(model) if model in dodged else len(dodged)
             offset = _DODGE * (rank - (len(dodged) - 1) / 2)
         xs = [_position(axis, point, 0 if point in merged else offset) for point in curve]
         _draw_curve(ax, curve, xs, style, merged)
     ax.set_xticks(list(map(axis.position, ticks)), list(map(format_epsilon, ticks)))
-    ax.set_xlim(-0.06, 1.06)
+    ax.set_xlim(-_MARGIN, 1 + _MARGIN)
+    ax.margins(y=0.07)
     if math.isinf(ticks[-1]):
-        ax.axvline(1 + _GAP / 2 - 0.02, color=GRID_COLOR, lw=0.8, zorder=0)
-        ax.set_xlim(right=1 + _GAP + 0.13)
+        ax.axvline(1 + _MARGIN, color=MUTED_COLOR, lw=0.5, zorder=0)
+        ax.set_xlim(right=1 + 2 * _GAP - _MARGIN)
     if merged:
         _mark_statistics_only(ax, axis, {point.epsilon for point in merged})
     ax.grid(axis="y", color=GRID_COLOR, lw=0.5)
@@ -192,13 +199,10 @@ def _draw_curve(
 def _mark_statistics_only(ax: Axes, axis: _EpsilonAxis, budgets: set[float]) -> None:
     """Shade the budgets at which no teacher was trained, up to halfway to their neighbors."""
     positions = np.array([axis.position(epsilon) for epsilon in axis.budgets])
-    edges = [-0.06, *(positions[1:] + positions[:-1]) / 2, 1.06]
+    edges = [-_MARGIN, *(positions[1:] + positions[:-1]) / 2, 1 + _MARGIN]
     for index, epsilon in enumerate(axis.budgets):
         if epsilon in budgets:
-            ax.axvspan(edges[index], edges[index + 1], color=GRID_COLOR, alpha=0.3, lw=0, zorder=0)
-    left = edges[axis.budgets.index(min(budgets))]
-    place = ax.get_xaxis_transform()
-    ax.text(left + 0.02, 1.01, "No teachers", transform=place, va="bottom", color=MUTED_COLOR)
+            ax.axvspan(edges[index], edges[index + 1], zorder=0, **_SHADE)
 
 
 def _mean(point: CurvePoint) -> float:

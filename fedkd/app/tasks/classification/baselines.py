@@ -116,11 +116,12 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     cost, coordinates = _read_ground_cost(folder)
     annotations = folder.test_annotations()
     target = annotations.get("target")
-    methods = list(result.methods)
-    baseline = get_baseline_method(methods)
+    baseline = get_baseline_method(list(result.methods))
     reference = predictions[f"probs/{baseline}"].astype(np.float64)
     bootstrap = make_bootstrap(y_true, cost, coordinates, positive=result.positive, **annotations)
-    errors = compute_bootstrap_errors({baseline: reference, **baselines}, methods, bootstrap)
+    errors = compute_bootstrap_errors(
+        {baseline: reference, **baselines}, [*result.methods], bootstrap
+    )
     scores = dict(result.baselines)
     scores |= _score_mean_baseline(folder, list(result.clients), bootstrap, reference)
     per_class = dict(result.per_class)

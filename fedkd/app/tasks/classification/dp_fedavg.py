@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import Any, Self
 
 import numpy as np
+import scipy
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
@@ -107,6 +108,8 @@ class DPFedAvgTrainer(FedAvgTrainer):
         max_grad_norm: The clipping norm that :meth:`rounds` uses.
     """
 
+    first_rates = (0.3, 3.0)  # Clipped gradients are short.
+
     def __init__(
         self,
         model: Classifier,
@@ -124,10 +127,8 @@ class DPFedAvgTrainer(FedAvgTrainer):
         self.batches = [
             Batch.of(network.features(self.inputs, rows), self.labels[rows]) for rows in parts
         ]
-        self.weights = torch.ones(sum(len(batch.labels) for batch in self.batches))
-        if privacy.unit == "client":
-            self.weights = torch.ones(len(parts))
-        elif privacy.unit == "person":
+        self.weights = torch.ones(len(parts) if privacy.unit == "client" else len(parts[0]))
+        if privacy.unit == "person":
             people = [f"{data.domain[row]}/{data.group[row]}" for row in parts[0]]
             self.weights = torch.from_numpy(person_weights(people, len(people))).float()
         self.max_grad_norm = 1.0
@@ -189,28 +190,29 @@ class DPFedAvgTrainer(FedAvgTrainer):
 
 @dataclass(frozen=True)
 class Batch:
-    """Labeled features, with what every round would otherwise compute again.
+    """Labeled features.
 
     Attributes:
-        features: A dense or sparse matrix, shape (num_samples, num_features).
-        transposed: Its transpose.
+        features: A NumPy or SciPy sparse array, shape (num_samples, num_features). PyTorch's sparse
+            products are far slower.
         norms: The norms of its rows, shape (num_samples, 1).
         labels: Class indices, shape (num_samples,).
     """
 
-    features: Tensor
-    transposed: Tensor
+    features: Any
     norms: Tensor
     labels: Tensor
 
     @classmethod
     def of(cls, features: Tensor, labels: Int64Array) -> Self:
-        """Prepare features of shape (num_samples, num_features)."""
-        norms = ((features * features) @ torch.ones(features.shape[1], 1)).sqrt()
-        transposed = features.t()
+        """Convert a dense or sparse tensor of shape (num_samples, num_features)."""
         if features.is_sparse:
-            features, transposed = features.coalesce(), transposed.coalesce()
-        return cls(features, transposed, norms, torch.from_numpy(labels))
+            entries = features.coalesce().values().numpy(), features.coalesce().indices().numpy()
+            matrix = scipy.sparse.csr_array(entries, tuple(features.shape))
+        else:
+            matrix = features.numpy()
+        norms = np.sqrt((matrix * matrix).sum(axis=1))[:, None]
+        return cls(matrix, torch.from_numpy(norms), torch.from_numpy(labels))
 
 
 class SampleGradients:
@@ -224,8 +226,8 @@ class SampleGradients:
         self.batch = batch
         self.linear = [layer for layer in layers if isinstance(layer, nn.Linear)]
         first, *rest = layers
-        with torch.no_grad():
-            hidden = batch.features @ first.weight.T + first.bias
+        hidden = torch.from_numpy(batch.features @ first.weight.detach().numpy().T)
+        hidden += first.bias.detach()
         outputs = [hidden.requires_grad_()]
         self.activations = []
         for layer in rest:
@@ -251,9 +253,9 @@ class SampleGradients:
 
     def weighted_sum(self, weights: Tensor) -> list[Tensor]:
         """Sum the gradients of each parameter, with ``weights`` of shape (num_samples,) or (1,)."""
-        transposed = [self.batch.transposed, *(inputs.T for inputs in self.activations)]
+        arrays = [self.batch.features, *(inputs.numpy() for inputs in self.activations)]
         sums = []
-        for inputs, errors in zip(transposed, self.errors, strict=True):
+        for inputs, errors in zip(arrays, self.errors, strict=True):
             weighted = weights[:, None] * errors
-            sums += [(inputs @ weighted).T, weighted.sum(dim=0)]
+            sums += [torch.from_numpy(inputs.T @ weighted.numpy()).T, weighted.sum(dim=0)]
         return sums

@@ -30,15 +30,17 @@ from fedkd.models.training import minibatches, trainer
 from fedkd.models.training.optimizer import ProximalSGD
 
 LEARNING_RATES = (1e-5, 3e-5, 1e-4, 3e-4, 1e-3, 3e-3, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0)
+_FIRST_RATES = (0.01, 0.3)
 _DIVERGED = 2.0  # the worst possible Brier score
 
 
-def tune_learning_rate(score: Callable[[float], float]) -> float:
-    """Minimize ``score`` from 0.01 to 0.3, extending each edge that beats its neighbor."""
+def tune_learning_rate(
+    score: Callable[[float], float], first_rates: tuple[float, float] = _FIRST_RATES
+) -> float:
+    """Minimize ``score`` over a range of rates, extending each edge that beats its neighbor."""
     score = cache(score)
     rates = LEARNING_RATES
-    low = rates.index(0.01)
-    high = rates.index(0.3)
+    low, high = map(rates.index, first_rates)
     while low > 0 and score(rates[low]) <= score(rates[low + 1]):  # equal if both diverged
         low -= 1
     while high < len(rates) - 1 and score(rates[high]) < score(rates[high - 1]):
@@ -55,6 +57,8 @@ class FedAvgTrainer:
         data: Labeled samples of all clients.
         seed: Seed of the validation splits and of training.
     """
+
+    first_rates = _FIRST_RATES
 
     def __init__(
         self, model: Classifier, settings: TrainableModel, data: Samples, seed: int
@@ -118,7 +122,7 @@ class FedAvgTrainer:
             trials[rate] = best, probs, rounds
             return best
 
-        rate = config.learning_rate or tune_learning_rate(run)
+        rate = config.learning_rate or tune_learning_rate(run, self.first_rates)
         if (trials[rate][0] if trials else run(rate)) == _DIVERGED:
             message = f"{config.name} diverged with $key = $value. Lower it."
             raise ModelError(message, key="baseline.learning_rate", value=rate)

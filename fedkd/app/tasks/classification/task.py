@@ -12,7 +12,14 @@ from fedkd._utils.arrays import AnyArray
 from fedkd._utils.text import sanitize
 from fedkd.app.report.formatting import pad
 from fedkd.app.report.results import load_results, read_result
-from fedkd.app.report.summary import Summary, summarize
+from fedkd.app.report.summary import (
+    DECISION_SPECS,
+    METRIC_SPECS,
+    REGRESSION_SPECS,
+    RISK_SPECS,
+    Summary,
+    summarize,
+)
 from fedkd.app.report.summary_text import headline, print_results
 from fedkd.app.scenario.compatibility import check_conflicts
 from fedkd.app.scenario.config import Scenario
@@ -56,6 +63,7 @@ class ClassificationTask:
         check_conflicts(scenario, deployed=deployed)
         check_plugins(scenario)
         check_baselines(scenario)
+        scenario.check_metrics(METRIC_SPECS | RISK_SPECS | DECISION_SPECS | REGRESSION_SPECS)
         if deployed and not scenario.data.labeled:
             check_classes(scenario.labels.keep or ())
 

@@ -13,7 +13,12 @@ from fedkd.app.scenario.config import TopicScenario
 from fedkd.app.tasks.topics import baselines, deployment, selection, word_plan
 from fedkd.app.tasks.topics.dry_run import dry_run
 from fedkd.app.tasks.topics.prepare import input_hashes, prepare
-from fedkd.app.tasks.topics.report.summary import headline, print_topic_table, summarize_topics
+from fedkd.app.tasks.topics.report.summary import (
+    TOPIC_METRIC_SPECS,
+    headline,
+    print_topic_table,
+    summarize_topics,
+)
 from fedkd.topics.method import parse_topic_methods
 from fedkd.topics.model import predict
 
@@ -40,6 +45,7 @@ class TopicTask:
     def check(self, scenario: TopicScenario, *, deployed: bool = False) -> None:
         """Reject invalid methods and conflicting settings."""
         parse_topic_methods(scenario.method)
+        scenario.check_metrics(TOPIC_METRIC_SPECS)
         check_conflicts(scenario, deployed=deployed)
         if not scenario.plan.queries_transfer_set:
             word_plan.check_student(scenario)

@@ -99,6 +99,6 @@ def print_topic_table(folder: Path) -> None:
     """Print the main metrics of each topic model and the comparison with the no-teacher control."""
     results = load_results(folder)
     summary = summarize_topics(results)
-    titles = {name: summary.titles[name] for name in _PRINTED}
+    titles = {name: summary.titles[name] for name in summary.table_metrics or _PRINTED}
     print_metrics(replace(summary, titles=titles))
     print_notes("", *headline(summary), *describe_disclosed(results))

@@ -1,0 +1,97 @@
+"""Sweeps over epsilon: their baselines, numbers and figure."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+import pandas as pd
+import pytest
+from scipy import stats
+
+import fedkd
+from fedkd.app.experiment.listing import read_run
+from fedkd.app.report.results import read_result
+from fedkd.app.sweep.figure import make_figure
+from fedkd.app.sweep.plan import plan_sweep
+from tests.sweep.fake_results import fake_curves
+
+pytestmark = pytest.mark.usefixtures("blank_charts")
+
+
+@pytest.fixture
+def results(tmp_path):
+    """A sweep from Python over two budgets, which are too small for teachers."""
+    rng = np.random.default_rng(0)
+    labels = np.arange(300) % 2
+    frame = pd.DataFrame({"x": rng.normal(labels).clip(-4, 4), "label": labels})
+    schema = tmp_path / "schema.json"
+    limits = '"constraints": {"minimum": -4, "maximum": 4}'
+    schema.write_text(f'{{"fields": [{{"name": "x", "type": "number", {limits}}}]}}')
+    data = {"source": frame, "input_type": "table", "schema": schema}
+    scenario = {
+        "seeds": [0, 1],
+        "data": data | {"transfer": {"max_samples": 100}},
+        "clients": {"count": 2},
+        "student": {"hidden_sizes": [], "epochs": 2},
+        "method": ["cross-entropy", "feddf"],
+        "privacy": {"statistics_only": True},
+        "baseline": [{"name": "dp-fedavg", "num_rounds": 3, "learning_rate": 0.3}],
+        "rounds": {"protocol": "one-shot"},
+        "run": {"output_dir": tmp_path},
+    }
+    return fedkd.sweep(scenario, {"privacy.epsilon": np.array([0.5, 2.0])})
+
+
+@pytest.mark.slow
+def test_sweep_over_epsilon_tabulates_each_run_at_its_own_epsilon(results):
+    table = results.table.set_index(["model", "epsilon"])
+    pd.testing.assert_frame_equal(
+        pd.read_csv(results.folder / "privacy-utility.csv"), results.table
+    )
+    for epsilon, entry in zip((0.5, 2.0), results.trials, strict=False):
+        seeds = [read_result(folder) for folder in entry.trial.folders]
+        assert all(list(seed.methods) == ["cross-entropy"] for seed in seeds)
+        for model in ("cross-entropy", "feddf", "statistics-alone", "dp-fedavg"):
+            rows = [s.baselines.get(model, s.methods["cross-entropy"]) for s in seeds]
+            values = [row["accuracy"] for row in rows]
+            point = table.loc[model, epsilon]
+            assert point["mean"] == pytest.approx(np.mean(values)) and not point.has_teachers
+            error = stats.t.ppf(0.975, 1) * stats.sem(values)
+            assert point.high - point["mean"] == pytest.approx(error, abs=1e-9)
+        costs = fedkd.run(entry.trial.scenario).metrics.epsilon
+        assert costs[["cross-entropy", "dp-fedavg"]].tolist() == pytest.approx([epsilon] * 2, 1e-3)
+        assert costs["centralized"] == math.inf
+        assert read_run(entry.trial.scenario.folder()).best()[0] not in seeds[0].methods
+    assert table.loc["feddf", math.inf].has_teachers
+    assert ("centralized", math.inf) in table.index
+    assert all((results.folder / f"privacy-utility.{kind}").is_file() for kind in ("png", "pdf"))
+
+
+def test_statistics_alone_get_the_whole_budget_and_the_same_trust():
+    changes = ["privacy.mechanism.name=dp-sgd", "privacy.delta=1e-6", "privacy.epsilon=1"]
+    plan = plan_sweep("quickstart", changes, grid=["privacy.epsilon=[1, 8]"])
+    for epsilon, budget in zip((1, 8), plan.budgets, strict=True):
+        assert budget.trial.scenario.plan.has_teachers
+        alone = budget.statistics.scenario.plan
+        assert (alone.has_teachers, alone.privacy.epsilon, alone.privacy.delta) == (
+            False,
+            epsilon,
+            1e-6,
+        )
+        assert not budget.reference.scenario.plan.privacy.uses_dp
+    assert len(plan.trials) == 5, "both budgets share the run without DP"
+
+
+def test_objective_on_validation_data_ranks_budgets_instead():
+    changes = ["sweep.objective=transfer/agreement"]
+    assert not plan_sweep("quickstart", changes, grid=["privacy.epsilon=[1, 8]"]).budgets
+
+
+def test_figure_marks_every_score_once_in_one_panel_per_setting():
+    curves = fake_curves(("a", "b", "c"))
+    figure = make_figure(curves)
+    for ax, setting in zip(figure.axes, curves.guarantees, strict=True):
+        marked = sorted(bars.lines[0].get_ydata()[0] for bars in ax.containers)
+        points = [p for p in curves.points if p.setting == setting and p.kind != "reference"]
+        assert marked == sorted({point.stats.interval.mean for point in points})
