@@ -90,7 +90,11 @@ def reset_logging() -> Iterator[None]:
 @pytest.fixture
 def blank_charts(monkeypatch):
     """Build the figures of reports, but skip matplotlib's layout and rendering, which are slow."""
-    monkeypatch.setattr("matplotlib.figure.Figure.savefig", lambda _, file, **__: file.write(BLANK))
+
+    def save_blank(_, file, **__):
+        file.write_text(BLANK) if isinstance(file, Path) else file.write(BLANK)
+
+    monkeypatch.setattr("matplotlib.figure.Figure.savefig", save_blank)
 
 
 @pytest.fixture

@@ -143,6 +143,7 @@ class DPFedAvgTrainer(FedAvgTrainer):
             test: Inputs of the test set.
             y_test: Their labels, shape (num_samples,).
         """
+        self.model.module.load_state_dict(self.initial)
         typical = float(self.clipped_sum()[1].median()) or 1.0
         candidates = []
         for ratio in CLIPPING_RATIOS:
