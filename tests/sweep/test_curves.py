@@ -21,7 +21,7 @@ pytestmark = pytest.mark.usefixtures("blank_charts")
 
 @pytest.fixture
 def results(tmp_path):
-    """A sweep from Python over two budgets, which are too small for teachers."""
+    """A sweep from Python over two budgets, without teachers."""
     rng = np.random.default_rng(0)
     labels = np.arange(300) % 2
     frame = pd.DataFrame({"x": rng.normal(labels).clip(-4, 4), "label": labels})
@@ -80,7 +80,7 @@ def test_statistics_alone_get_the_whole_budget_and_the_same_trust():
             1e-6,
         )
         assert not budget.reference.scenario.plan.privacy.uses_dp
-    assert len(plan.trials) == 5, "both budgets share the run without DP"
+    assert len(plan.trials) == 3, "both budgets share the run without DP"
 
 
 def test_objective_on_validation_data_ranks_budgets_instead():

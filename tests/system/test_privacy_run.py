@@ -220,8 +220,8 @@ def test_privacy_sweep_reports_utility_epsilon_and_leakage(tmp_path):
     plan = plan_sweep(write_scenario(tmp_path / "small.toml", scenario), grid=[grid])
     results = run_sweep(plan)
     page = results.report
-    costs = (trial_privacy(load_results(p.scenario.folder())).guarantee for p in plan.trials)
-    private, statistics, plain = costs
+    folders = (entry.trial.scenario.folder() for entry in results.trials)
+    private, plain, statistics = (trial_privacy(load_results(f)).guarantee for f in folders)
     assert plain.unit is None and plain.epsilon is None
     assert 2.9 < private.epsilon <= 3 and 2.9 < statistics.epsilon <= 3
     teachers = results.table.query("epsilon == 3").set_index("model").has_teachers

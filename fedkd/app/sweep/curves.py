@@ -11,7 +11,7 @@ from typing import Any, Literal
 import pandas as pd
 
 from fedkd.app.report.metrics import Metric, MetricStats
-from fedkd.app.report.results import load_results, seed_guarantee
+from fedkd.app.report.results import read_result, seed_guarantee
 from fedkd.app.report.summary import Summary, SummaryRow, summarize
 from fedkd.app.report.summary_text import overview_metrics
 from fedkd.app.scenario.config import Scenario
@@ -40,7 +40,7 @@ class BudgetRuns:
         setting: The other swept parameters, as text. Each setting gets its own panel.
         trial: The methods under DP, with DP-FedAvg if it can train the student.
         statistics: The same budget for the statistics alone, or None if they cannot replace the
-            teachers. It is ``trial`` itself if that has no teachers.
+            teachers. It only runs if ``trial`` turns out to have teachers.
         reference: The methods without DP.
     """
 
@@ -121,13 +121,11 @@ def plan_budgets(trials: Sequence[Trial]) -> tuple[BudgetRuns, ...]:
         if privacy.epsilon is None:
             continue
         setting = format_params(_without_epsilon(trial.params))
-        own = _with_dp_fedavg(trial)
-        statistics = None if scenario.plan.has_teachers else own
-        reference = None
+        runs = BudgetRuns(setting, trial, None, None)
         if scenario.run.baselines:
-            statistics = statistics or _statistics_alone(trial)
-            reference = _without_dp(trial)
-        budgets.append(BudgetRuns(setting, own, statistics, reference))
+            own = _with_dp_fedavg(trial)
+            runs = BudgetRuns(setting, own, _statistics_alone(trial), _without_dp(trial))
+        budgets.append(runs)
     return tuple(budgets)
 
 
@@ -140,7 +138,7 @@ def _without_epsilon(params: Mapping[str, Any]) -> dict[str, Any]:
 def _with_dp_fedavg(trial: Trial) -> Trial:
     """Return a trial that also trains DP-FedAvg, if it can."""
     tables = _written(trial).get("baseline", ())
-    if any(table["name"] == DP_FEDAVG for table in tables) or not trial.scenario.run.baselines:
+    if any(table["name"] == DP_FEDAVG for table in tables):
         return trial
     return _derive(trial, trial.params, baseline=[*tables, {"name": DP_FEDAVG}]) or trial
 
@@ -183,13 +181,21 @@ def _derive(trial: Trial, params: Mapping[str, Any], **tables: Any) -> Trial | N
 
 
 def list_trials(budgets: Sequence[BudgetRuns]) -> tuple[Trial, ...]:
-    """Return the distinct trials that the curves need, with those of the grid first."""
-    listed = [budget.trial for budget in budgets]
-    listed += [trial for b in budgets for trial in (b.statistics, b.reference) if trial]
-    distinct: dict[str, Trial] = {}
-    for trial in listed:
-        distinct.setdefault(trial.scenario.config_hash, trial)
-    return tuple(distinct.values())
+    """Return the trials with a budget, and then their distinct references without DP."""
+    references = filter(None, (budget.reference for budget in budgets))
+    return _distinct([*(budget.trial for budget in budgets), *references])
+
+
+def list_statistics(budgets: Sequence[BudgetRuns], completed: Sequence[Trial]) -> tuple[Trial, ...]:
+    """Return the further trials for the statistics alone, at the budgets that trained teachers."""
+    done = {trial.scenario.config_hash: trial for trial in completed}
+    taught = {key for key, trial in done.items() if read_result(trial.folders[0]).has_teachers}
+    needed = (b.statistics for b in budgets if b.trial.scenario.config_hash in taught)
+    return _distinct([t for t in needed if t and t.scenario.config_hash not in done])
+
+
+def _distinct(trials: Sequence[Trial]) -> tuple[Trial, ...]:
+    return tuple({trial.scenario.config_hash: trial for trial in trials}.values())
 
 
 def read_curves(
@@ -242,7 +248,7 @@ def _power(value: float | None) -> str:
 
 def _summarize(trial: Trial) -> Summary:
     """Summarize the sweep's seeds, although the directory may have others."""
-    return summarize([load_results(folder.root)[0] for folder in trial.folders])
+    return summarize([read_result(folder) for folder in trial.folders])
 
 
 def _models(
@@ -257,6 +263,8 @@ def _models(
     for index, method in enumerate(parse_methods(budget.trial.scenario.method)):
         # Without teachers, the only student is what every method would have learned.
         yield method.key, "method", own.students[index if own.has_teachers else 0], own.has_teachers
+    if not own.has_teachers:
+        statistics = own
     if statistics:
         yield STATISTICS_ALONE, "baseline", statistics.students[0], False
     if row := own.row(DP_FEDAVG):

@@ -41,7 +41,7 @@ class SweepPlan:
         trials: The trials, in grid order.
         metrics: The objective followed by the candidate trade-off metrics, by name.
         budgets: The runs of each privacy budget, if the sweep draws curves over epsilon instead of
-            ranking its trials. ``trials`` then lists all of these runs.
+            ranking its trials. ``trials`` then also has the runs without DP.
     """
 
     source: SweepFile
@@ -59,10 +59,9 @@ class SweepPlan:
     @property
     def size(self) -> str:
         """A description of the number of trials, seeds and runs."""
-        num_seeds = len(self.scenario.seeds)
-        size = describe_size(self.settings.grid, num_seeds)
-        num_added = num_seeds * (len(self.trials) - count_trials(self.settings.grid))
-        return f"{size}, and {num_added} for baselines" if num_added > 0 else size
+        size = describe_size(self.settings.grid, len(self.scenario.seeds))
+        has_baselines = self.budgets and self.scenario.run.baselines
+        return f"{size}, and those of the baselines" if has_baselines else size
 
 
 def plan_sweep(

@@ -148,7 +148,7 @@ def _row(trial: Trial, privacy: TrialPrivacy) -> list[str]:
     guarantee = privacy.guarantee
     return [
         Markup('<a href="../{}/report.html">{}</a>').format(scenario.config_hash, trial.name),
-        "yes" if scenario.plan.has_teachers else "no",
+        "yes" if read_result(trial.folders[0]).has_teachers else "no",
         guarantee.unit or "none",
         format_epsilon(math.inf if guarantee.epsilon is None else guarantee.epsilon),
         *map(format_interval, privacy.leakage.values()),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 
 from fedkd._utils.files import write_json
@@ -9,27 +10,32 @@ from fedkd._utils.progress import LogFunction, Progress
 from fedkd.app.engines.tasks import coordinate
 from fedkd.app.experiment.reuse import describe_reuse
 from fedkd.app.experiment.runner import start_workers
-from fedkd.app.sweep.curves import read_curves
+from fedkd.app.sweep.curves import list_statistics, read_curves
 from fedkd.app.sweep.evaluation import run_trial
 from fedkd.app.sweep.page import write_sweep_page
 from fedkd.app.sweep.plan import SweepPlan
+from fedkd.app.sweep.points import Trial
 from fedkd.app.sweep.privacy import write_curves
 from fedkd.app.sweep.results import TEST_ACCURACY, EvaluatedTrial, SweepResults, size_metric
 from fedkd.errors import DataError
 from fedkd.federation.run_directory import lock_run_directory
 
 
-def _run_trials(plan: SweepPlan) -> list[EvaluatedTrial]:
+def _run_trials(plan: SweepPlan, trials: Sequence[Trial]) -> list[EvaluatedTrial]:
     """Run the trials in parallel and return their results in grid order."""
     names = (*plan.metrics, TEST_ACCURACY, size_metric(next(iter(plan.metrics))))
-    jobs = [(trial, names) for trial in plan.trials]
+    jobs = [(trial, names) for trial in trials]
     num_workers = min(plan.scenario.run.num_workers, len(jobs))
     evaluated = []
     with start_workers(plan.scenario, num_workers), Progress("Sweep", len(jobs)) as progress:
-        for trial, result in zip(plan.trials, coordinate(run_trial, jobs), strict=True):
+        for trial, result in zip(trials, coordinate(run_trial, jobs), strict=True):
             progress.advance(postfix=trial.name)
             evaluated.append(EvaluatedTrial(trial, result))
     return evaluated
+
+
+def _completed(evaluated: Sequence[EvaluatedTrial]) -> list[Trial]:
+    return [entry.trial for entry in evaluated if not entry.result.error]
 
 
 def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> SweepResults:
@@ -46,7 +52,9 @@ def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> Sweep
         done = sum(all(folder.done for folder in trial.folders) for trial in plan.trials)
         if done:
             log(f"         {done} of {len(plan.trials)} trials already completed")
-        evaluated = _run_trials(plan)
+        evaluated = _run_trials(plan, plan.trials)
+        if plan.budgets and (statistics := list_statistics(plan.budgets, _completed(evaluated))):
+            evaluated += _run_trials(plan, statistics)
         if reused := describe_reuse({f for item in evaluated for f in item.trial.folders}):
             log(f"reused   {reused}")
         results = SweepResults(
@@ -69,8 +77,7 @@ def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> Sweep
                 hint="Choose another objective.",
             )
         if plan.budgets:
-            completed = [entry.trial for entry in evaluated if not entry.result.error]
-            curves = read_curves(plan.budgets, completed, settings.objective)
+            curves = read_curves(plan.budgets, _completed(evaluated), settings.objective)
             results = replace(results, curves=curves)
             write_curves(results, curves)
         else:
