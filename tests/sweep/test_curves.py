@@ -20,8 +20,8 @@ pytestmark = pytest.mark.usefixtures("blank_charts")
 
 
 @pytest.fixture
-def results(tmp_path):
-    """A sweep from Python over two budgets, without teachers."""
+def scenario(tmp_path):
+    """A tiny table with two methods and a quick DP-FedAvg."""
     rng = np.random.default_rng(0)
     labels = np.arange(300) % 2
     frame = pd.DataFrame({"x": rng.normal(labels).clip(-4, 4), "label": labels})
@@ -29,22 +29,22 @@ def results(tmp_path):
     limits = '"constraints": {"minimum": -4, "maximum": 4}'
     schema.write_text(f'{{"fields": [{{"name": "x", "type": "number", {limits}}}]}}')
     data = {"source": frame, "input_type": "table", "schema": schema}
-    scenario = {
+    return {
         "seeds": [0, 1],
         "data": data | {"transfer": {"max_samples": 100}},
         "clients": {"count": 2},
         "student": {"hidden_sizes": [], "epochs": 2},
         "method": ["cross-entropy", "feddf"],
-        "privacy": {"statistics_only": True},
         "baseline": [{"name": "dp-fedavg", "num_rounds": 3, "learning_rate": 0.3}],
         "rounds": {"protocol": "one-shot"},
         "run": {"output_dir": tmp_path},
     }
-    return fedkd.sweep(scenario, {"privacy.epsilon": np.array([0.5, 2.0])})
 
 
 @pytest.mark.slow
-def test_sweep_over_epsilon_tabulates_each_run_at_its_own_epsilon(results):
+def test_sweep_over_epsilon_tabulates_each_run_at_its_own_epsilon(scenario):
+    grid = {"privacy.epsilon": np.array([0.5, 2.0])}
+    results = fedkd.sweep(scenario, grid, {"privacy.statistics_only": True})
     table = results.table.set_index(["model", "epsilon"])
     pd.testing.assert_frame_equal(
         pd.read_csv(results.folder / "privacy-utility.csv"), results.table
@@ -66,6 +66,18 @@ def test_sweep_over_epsilon_tabulates_each_run_at_its_own_epsilon(results):
     assert table.loc["feddf", math.inf].has_teachers
     assert ("centralized", math.inf) in table.index
     assert all((results.folder / f"privacy-utility.{kind}").is_file() for kind in ("png", "pdf"))
+
+
+@pytest.mark.slow
+def test_budgets_with_teachers_get_another_run_for_the_statistics_alone(scenario):
+    changes = {"seeds": [0], "data.transfer.from": "train", "teacher.hidden_sizes": []}
+    changes["privacy.mechanism"] = {"name": "dp-sgd", "steps": 2}
+    results = fedkd.sweep(scenario, {"privacy.epsilon": [1, 8]}, changes)
+    runs = [read_result(entry.trial.folders[0]) for entry in results.trials]
+    alone = [run.methods["cross-entropy"]["accuracy"] for run in runs if not run.has_teachers]
+    table = results.table.set_index(["model", "epsilon"])
+    assert table.loc["statistics-alone", "mean"].to_dict() == dict(zip((1, 8), alone, strict=True))
+    assert table.loc[("feddf", 8), "mean"] == runs[1].methods["feddf"]["accuracy"]
 
 
 def test_statistics_alone_get_the_whole_budget_and_the_same_trust():

@@ -217,15 +217,15 @@ def test_privacy_sweep_reports_utility_epsilon_and_leakage(tmp_path):
         tmp_path, public=True, seeds=[0, 1], teacher=QUICK, student=QUICK, method=ONE_METHOD
     )
     grid = "privacy=[{}, {epsilon=3, mechanism={name='dp-sgd', steps=4}}]"
-    plan = plan_sweep(write_scenario(tmp_path / "small.toml", scenario), grid=[grid])
+    plan = plan_sweep(
+        write_scenario(tmp_path / "small.toml", scenario), ["run.baselines=false"], grid=[grid]
+    )
     results = run_sweep(plan)
     page = results.report
     folders = (entry.trial.scenario.folder() for entry in results.trials)
-    private, plain, statistics = (trial_privacy(load_results(f)).guarantee for f in folders)
+    private, plain = (trial_privacy(load_results(f)).guarantee for f in folders)
     assert plain.unit is None and plain.epsilon is None
-    assert 2.9 < private.epsilon <= 3 and 2.9 < statistics.epsilon <= 3
-    teachers = results.table.query("epsilon == 3").set_index("model").has_teachers
-    assert teachers.iloc[0] and not teachers["statistics-alone"] and "dp-fedavg" in teachers
+    assert 2.9 < private.epsilon <= 3
     columns = page.read_text().count("<th")
     seeds = [seed for trial in plan.trials for seed in trial.folders]
     before = [seed.result.stat().st_mtime_ns for seed in seeds]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 import pandas as pd
@@ -14,7 +14,6 @@ from fedkd.app.report.metrics import Metric, MetricStats
 from fedkd.app.report.results import read_result, seed_guarantee
 from fedkd.app.report.summary import Summary, SummaryRow, summarize
 from fedkd.app.report.summary_text import overview_metrics
-from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.sweep.points import Trial, format_params
 from fedkd.app.tasks.classification.baselines import CENTRALIZED_BASELINE
@@ -109,22 +108,17 @@ class PrivacyCurves:
 
 
 def plan_budgets(trials: Sequence[Trial]) -> tuple[BudgetRuns, ...]:
-    """Add the baselines and references to each trial with a budget, unless `run.baselines` is off.
-
-    A trial of the grid that has no DP is usually the reference of the others anyway.
-    """
+    """Add the baselines and a reference to each trial with DP, unless ``run.baselines`` is off."""
+    private = [trial for trial in trials if trial.scenario.plan.privacy.uses_dp]
+    asks_for_reference = len(private) < len(trials)
     budgets = []
-    for trial in trials:
-        scenario = trial.scenario
-        assert isinstance(scenario, Scenario), "topic models have no epsilon"
-        privacy = scenario.plan.privacy
-        if privacy.epsilon is None:
-            continue
-        setting = format_params(_without_epsilon(trial.params))
-        runs = BudgetRuns(setting, trial, None, None)
-        if scenario.run.baselines:
-            own = _with_dp_fedavg(trial)
-            runs = BudgetRuns(setting, own, _statistics_alone(trial), _without_dp(trial))
+    for trial in private:
+        runs = BudgetRuns(format_params(_without_epsilon(trial.params)), trial, None, None)
+        has_baselines = trial.scenario.run.baselines
+        if has_baselines and trial.scenario.plan.privacy.epsilon is not None:
+            runs = replace(runs, trial=_with_dp_fedavg(trial), statistics=_statistics_alone(trial))
+        if has_baselines or asks_for_reference:
+            runs = replace(runs, reference=_without_dp(trial))
         budgets.append(runs)
     return tuple(budgets)
 
@@ -180,10 +174,11 @@ def _derive(trial: Trial, params: Mapping[str, Any], **tables: Any) -> Trial | N
     return None
 
 
-def list_trials(budgets: Sequence[BudgetRuns]) -> tuple[Trial, ...]:
-    """Return the trials with a budget, and then their distinct references without DP."""
+def list_trials(budgets: Sequence[BudgetRuns], grid: Sequence[Trial]) -> tuple[Trial, ...]:
+    """Return the trials with DP, and then the distinct ones without: references or in the grid."""
+    others = [trial for trial in grid if not trial.scenario.plan.privacy.uses_dp]
     references = filter(None, (budget.reference for budget in budgets))
-    return _distinct([*(budget.trial for budget in budgets), *references])
+    return _distinct([*(budget.trial for budget in budgets), *references, *others])
 
 
 def list_statistics(budgets: Sequence[BudgetRuns], completed: Sequence[Trial]) -> tuple[Trial, ...]:

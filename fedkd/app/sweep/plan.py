@@ -148,7 +148,7 @@ def check_sweep(
     on_test_set = settings.model_copy(update={"objective": settings.objective or TEST_ACCURACY})
     metrics = _select_metrics(scenarios, on_test_set)
     budgets = plan_budgets(trials)
-    return SweepPlan(source, scenario, settings, list_trials(budgets), metrics, budgets)
+    return SweepPlan(source, scenario, settings, list_trials(budgets, trials), metrics, budgets)
 
 
 def _draws_curves(scenarios: Sequence[AnyScenario], settings: SweepConfig) -> bool:
