@@ -16,7 +16,7 @@ from fedkd.app.tasks.classification.communication import (
     prediction_bytes,
 )
 from fedkd.app.tasks.classification.privacy_units import client_policy, public_sizes
-from fedkd.app.tasks.classification.synthetic import statistic_bytes
+from fedkd.app.tasks.classification.synthetic import forecast_split, statistic_bytes
 from fedkd.data.federation import Federation
 from fedkd.errors import Notice, PolicyError
 from fedkd.federation.privacy.accountant import (
@@ -25,6 +25,7 @@ from fedkd.federation.privacy.accountant import (
     compute_unmasked_epsilon,
 )
 from fedkd.federation.privacy.budget import check_unmasked_epsilon
+from fedkd.federation.privacy.budget_split import share_noise
 from fedkd.federation.privacy.config import (
     PrivacyConfig,
     PrivacyPolicy,
@@ -262,7 +263,8 @@ def forecast_signal(scenario: Scenario, data: Federation, resolved: ClientPolici
     sizes = public_sizes(scenario, data)
     if len(noises) < len(sizes) or not any(sizes):
         return []
-    noise = math.hypot(*noises) / math.sqrt(len(noises))
+    share = forecast_split(scenario, data).statistics_share
+    noise = share_noise(math.hypot(*noises) / math.sqrt(len(noises)), share)
     schema = Template.of(data.transfer.inputs).schema
     return [forecast_utility(scenario.plan, sizes, noise, len(data.class_names), schema)]
 
@@ -275,6 +277,8 @@ def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:
         optional = ()
     if scenario.plan.anchored:
         optional = (*optional, "anchor", "statistic")
+    if scenario.plan.private_rounds and policy.allow_anchored_rounds:
+        optional = (*optional, "private_round", "predict_private")
     if scenario.plan.clients.evaluate_student:
         optional = (*optional, "send_student", "evaluate")
         if EVALUATION in policy.served_statistics:
@@ -305,7 +309,7 @@ def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[Re
     if needs_bias(methods):
         kinds["bias"] = "weights = 'bias'"
     for method in methods:
-        if method.requirements.follow_ups:
+        if method.requirements.follow_ups and not scenario.plan.private_rounds:
             kinds |= {"send_consensus": repr(method.key), "follow_up": repr(method.key)}
     return kinds
 
