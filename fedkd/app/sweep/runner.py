@@ -79,8 +79,10 @@ def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> Sweep
         if plan.budgets:
             curves = read_curves(plan.budgets, _completed(evaluated), settings.objective)
             results = replace(results, curves=curves)
-            write_curves(results, curves)
+        shared = results.shareable()
+        write_json(plan.folder / "sweep.json", shared.to_dict())
+        if shared.curves:
+            write_curves(shared, shared.curves)
         else:
-            write_sweep_page(results, plan.source)
-        write_json(plan.folder / "sweep.json", results.to_dict())
+            write_sweep_page(shared, plan.source)
     return results

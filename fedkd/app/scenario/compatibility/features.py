@@ -306,6 +306,10 @@ LOCAL_STUDENT = Feature(
         *keys("student.model", given=_has_local_transformer)(settings),
     ),
 )
+OTHER_STUDENT = Feature(
+    "a student other than 'mlp', 'encoder' or 'bow'",
+    keys("student.model", where=lambda model: model not in ("mlp", "encoder", "bow")),
+)
 ESTIMATOR_STUDENT = Feature(
     "a scikit-learn student",
     keys("student.model", where=_is_estimator),
