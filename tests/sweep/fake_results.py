@@ -70,10 +70,10 @@ def fake_curves(settings: Sequence[str] = ("",)) -> PrivacyCurves:
                 points.append(CurvePoint(setting, model, "method", epsilon, epsilon >= 4, stats))
             others = {
                 "statistics-alone": alone,
-                "dp-fedavg": aggregate_seeds([0.75 - 0.4 / epsilon]),
+                "dp-fedavg": aggregate_seeds([0.75 - 0.4 / epsilon] * 3),
             }
             if math.isinf(epsilon):
-                others = {"centralized": aggregate_seeds([0.76])}
+                others = {"centralized": aggregate_seeds([0.76] * 3)}
             kind = "reference" if math.isinf(epsilon) else "baseline"
             points += [CurvePoint(setting, n, kind, epsilon, False, s) for n, s in others.items()]
     guarantees = dict.fromkeys(settings, "record-level DP, δ = 10⁻⁵")

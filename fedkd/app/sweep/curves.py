@@ -155,7 +155,7 @@ def _statistics_alone(trial: Trial) -> Trial | None:
 def _without_dp(trial: Trial) -> Trial | None:
     params = {key: value for key, value in trial.params.items() if not key.startswith("privacy")}
     tables = [table for table in _written(trial).get("baseline", ()) if table["name"] != DP_FEDAVG]
-    return _derive(trial, params | {"privacy": {}}, privacy=None, baseline=tables)
+    return _derive(trial, params | {"privacy": "none"}, privacy=None, baseline=tables)
 
 
 def _written(trial: Trial) -> dict[str, Any]:
