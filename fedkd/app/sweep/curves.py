@@ -266,5 +266,5 @@ def _models(
         yield DP_FEDAVG, "baseline", row, False
     if reference:
         yield from ((row.name, "method", row, reference.has_teachers) for row in reference.students)
-        for row in filter(None, map(reference.row, REFERENCES)):
-            yield row.name, "reference", row, False
+    for row in filter(None, map((reference or own).row, REFERENCES)):
+        yield row.name, "reference", row, False
