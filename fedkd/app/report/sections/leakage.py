@@ -50,6 +50,22 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
     )
 
 
+def describe_scope(results: Sequence[SeedResult]) -> Notice | None:
+    """Say that a simulation's report is computed from the raw data. None for a deployment."""
+    if not results or results[0].folder.deployment.is_file():
+        return None
+    sources = "Its scores, baselines, counts and warnings come from the raw data, without noise."
+    if not any(seed_guarantee(result.folder).unit for result in results):
+        text = f"This simulation has no privacy guarantee. {sources}"
+        return Notice(text, code="simulation_without_dp")
+    text = (
+        f"ε does not cover this report of a simulation. {sources} ε covers only what the clients "
+        "sent, and not the names of classes, columns and clients, a drafted schema, or choices "
+        "made by comparing runs."
+    )
+    return Notice(text, code="report_outside_epsilon")
+
+
 def describe_disclosed(results: Sequence[SeedResult]) -> tuple[str, ...]:
     """Say how many training samples became public. Empty if none did."""
     count = max(result.num_disclosed for result in results)
