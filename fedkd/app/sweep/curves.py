@@ -15,6 +15,7 @@ from fedkd.app.report.results import read_result, seed_guarantee
 from fedkd.app.report.summary import Summary, SummaryRow, summarize
 from fedkd.app.report.summary_text import overview_metrics
 from fedkd.app.scenario.load import parse_scenario
+from fedkd.app.scenario.sharing import PathMask
 from fedkd.app.sweep.points import Trial, format_params
 from fedkd.app.tasks.classification.baselines import CENTRALIZED_BASELINE
 from fedkd.app.tasks.classification.dp_fedavg import DP_FEDAVG
@@ -111,9 +112,11 @@ def plan_budgets(trials: Sequence[Trial]) -> tuple[BudgetRuns, ...]:
     """Add the baselines and a reference to each trial with DP, unless ``run.baselines`` is off."""
     private = [trial for trial in trials if trial.scenario.plan.privacy.uses_dp]
     asks_for_reference = len(private) < len(trials)
+    mask = PathMask(trials[0].scenario.run.input_dir)  # The plot is made to be shared.
     budgets = []
     for trial in private:
-        runs = BudgetRuns(format_params(_without_epsilon(trial.params)), trial, None, None)
+        setting = format_params(mask.apply(_without_epsilon(trial.params)))
+        runs = BudgetRuns(setting, trial, None, None)
         has_baselines = trial.scenario.run.baselines
         if has_baselines and trial.scenario.plan.privacy.epsilon is not None:
             runs = replace(runs, trial=_with_dp_fedavg(trial), statistics=_statistics_alone(trial))

@@ -62,4 +62,4 @@ def forecast_utility(
     if not is_shared:
         remedy += ", let the clients share the statistics' noise (`privacy.secure_aggregation`)"
     text = f"{verdict} {reason} Raise `privacy.epsilon`, {remedy} or merge classes."
-    return Notice(text, code="low_signal", required=required, rarest=rarest)
+    return Notice(text, code="low_signal", shareable=True, required=required, rarest=rarest)
