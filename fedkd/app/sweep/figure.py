@@ -140,7 +140,7 @@ def _draw_panel(
     ax: Axes, curves: Mapping[str, Sequence[CurvePoint]], styles: Mapping[str, dict[str, Any]]
 ) -> None:
     points = [point for curve in curves.values() for point in curve]
-    ticks = sorted({point.epsilon for point in points})
+    ticks = sorted({point.epsilon for point in points if point.model != CENTRALIZED_BASELINE})
     axis = _EpsilonAxis([epsilon for epsilon in ticks if math.isfinite(epsilon)])
     shared = {point.epsilon for point in curves.get(STATISTICS_ALONE, ())}
     # A method without teachers is the statistics alone, whose marker stands for all of them.
@@ -157,6 +157,8 @@ def _draw_panel(
         if model in dodged or model == "fedavg":
             rank = dodged.index(model) if model in dodged else len(dodged)
             offset = _DODGE * (rank - (len(dodged) - 1) / 2)
+        elif model == DP_FEDAVG:
+            offset = -_DODGE * (len(dodged) + 1) / 2
         xs = [_position(axis, point, 0 if point in merged else offset) for point in curve]
         _draw_curve(ax, curve, xs, style, merged)
     ax.set_xticks(list(map(axis.position, ticks)), list(map(format_epsilon, ticks)))
@@ -193,7 +195,8 @@ def _draw_curve(
         if point not in merged:
             interval = point.stats.interval
             error = interval.half_width if interval else None
-            ax.errorbar(x, _mean(point), error, elinewidth=0.7, zorder=3, **style | {"ls": "none"})
+            marker = style | {"ls": "none", "elinewidth": 0.7, "capsize": 1.5, "zorder": 3}
+            ax.errorbar(x, _mean(point), error, **marker)
 
 
 def _mark_statistics_only(ax: Axes, axis: _EpsilonAxis, budgets: set[float]) -> None:
