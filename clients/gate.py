@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -48,7 +49,9 @@ from fedkd.federation.requests import REQUESTS, RequestKind
 
 from .accounting import ClientAccountant, teacher_origin
 from .client import Client
+from .combination import claim_data
 from .declarations import check_arrays, check_release_kind, check_scalars
+from .evaluation import bind_test_set
 
 
 @dataclass(frozen=True)
@@ -75,6 +78,8 @@ class Gate:
         if self.client.config.deployed:  # An approval may be older than the need for consent.
             own = read_client_policy(self.client.root.parent)
             check_dp_consent(own, policy or PrivacyPolicy())
+            if own.approval.automatic:  # Otherwise, the operator has weighed all jobs together.
+                claim_data(self.client, self.budget.ledger.history)
         if policy is None:
             return
         if kind not in policy.effective_requests:
@@ -123,9 +128,26 @@ class Gate:
             data = encode_content(content)
             entry = metrics_entry(name, request, kind, get_metric_names(content), data)
             entry = self.budget.tag_entry(entry)
+            if self.budget.run:
+                entry = self._remember_scalars(kind, entry, fields)
         self._check_max_bytes(int(entry["wire_bytes"]))
         attach_receipt(content, self.budget.record(entry, self.client.sign_entry))
         return content
+
+    def _remember_scalars(
+        self, kind: RequestKind, entry: LedgerEntry, fields: Fields
+    ) -> LedgerEntry:
+        """Tie exact sizes and metrics to their samples, and note who is in a confirmed sum."""
+        is_exact = not (self.policy and self.policy.protected_unit)
+        if is_exact and kind in ("describe", "train", "codistill", "evaluate"):
+            self.budget.bind_dataset(self.client.folder / "private.jsonl")
+        if kind == "evaluate":
+            bind_test_set(self.client)
+        if kind != "secagg_shares" or "signature" not in entry["metric_names"]:
+            return entry
+        if "survivors" in fields:
+            return {**entry, "survivors": json.loads(str(fields["survivors"]))}
+        return {**entry, "participants": json.loads(str(fields["participants"]))}
 
     def _prepare_release(self, release: Release, request: str) -> tuple[RecordDict, LedgerEntry]:
         """Build the reply and ledger entry for outgoing arrays. Retries cost no extra budget."""

@@ -81,7 +81,7 @@ class AnchoredClient:
                 write_array(state.folder / _PROBS_FILE, self._teach(total).astype(np.float32))
 
             cached_anchored_teacher(client, state.folder, _PROBS_FILE, teach, digest, state.index)
-            write_json(file, {"digest": digest})
+            write_json(file, {"digest": digest, "total_samples": total})
         return {"num_samples": len(self._rows)}
 
     @property
@@ -92,6 +92,11 @@ class AnchoredClient:
             message = "The teacher of round $value has not been trained."
             raise ReleaseError(message, key="teacher", value=self.state.index)
         return str(read_json(file)["digest"])
+
+    @property
+    def total_samples(self) -> int:
+        """The total that set the trained teacher's share, or 0 if fedkd 0.3 trained it."""
+        return int(read_json(self.state.folder / _TEACHER_FILE).get("total_samples", 0))
 
     def release_predictions(self, fields: Fields) -> Release:
         """Release the teacher's probabilities for a chunk of the round's queries."""

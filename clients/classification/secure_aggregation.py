@@ -17,6 +17,7 @@ from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.config import get_mechanism, sends_only_statistics
 from fedkd.federation.privacy.secure_aggregation.fixed_point import (
     MIN_SIZE_WEIGHT,
+    SumWeighting,
     quantize,
     weighted_contribution,
 )
@@ -42,6 +43,8 @@ from .client import ClassifierClient
 from .codistillation import consensus_history
 from .open_set import fit_class_scales, has_open_set, weigh_locally
 
+_SIZE_SETTINGS = {"sizes", "server_size", "total_samples"}
+
 
 def release_masked(
     client: Client,
@@ -65,7 +68,7 @@ def release_masked(
     public_id = str(fields["transfer_id"])
     subject = str(fields["statistic"] if "statistic" in fields else fields["set"])
     is_anchored = client.config.anchored is not None and bool(fields.get(ROUND))
-    if is_anchored and subject in ("transfer", VALIDATION):
+    if is_anchored and subject == (VALIDATION if "statistic" in fields else "transfer"):
         index = RoundState.from_request(client, fields).index
     else:  # A client that has not co-distilled is still at an earlier round, and must not stand in.
         index = 0 if "statistic" in fields else client.round
@@ -90,13 +93,30 @@ def _mask_anchored(
     """Mask an anchored teacher's probabilities, if all peers agree on its student and queries."""
     chunk = teacher.release_predictions(fields)
     expected = {"consensus": teacher.digest, "transfer_id": chunk.transfer_id}
-    if session.terms.settings != expected:
+    settings = session.terms.settings
+    if {name: settings[name] for name in settings.keys() - _SIZE_SETTINGS} != expected:
         raise ReleaseError("This client has another $key than its peers.", key="student")
+    _check_share(session, teacher.total_samples)
     probs = np.asarray(chunk.arrays["probs"], np.float64)
     weighted = np.column_stack([probs, np.ones(len(probs))])
     values = quantize(weighted, len(session.terms.members), "uniform")
     name = get_mechanism(session.client.policy).name
     return session.mask(replace(chunk, kind=MaskedPredictions.kind, applied_mechanism=name), values)
+
+
+def _check_share(session: SecureAggregationClient, total_samples: int) -> None:
+    """Refuse a teacher unless it was trained for the members' total size, in every round alike.
+
+    A share is at most 1, so two low totals would weight the largest client differently from all
+    others, and the two sums could be solved for it. A huge total would round the others away.
+    """
+    client = session.client
+    if session.terms.settings.get("total_samples") != total_samples:
+        raise ReleaseError("This teacher was trained for another $key.", key="total_samples")
+    if client.config.deployed:  # A simulation has no roster.
+        _verified_size(client, session.terms, client.num_teacher_samples or 0, SumWeighting())
+    if not client.config.sum_weighting.allows_absentees:
+        session.pin("total_samples", total_samples, per_job=True)
 
 
 def _weighted_predictions(
@@ -170,7 +190,7 @@ def _parse_settings(
     if size is None:
         raise ReleaseError("Weighting by size requires $key.", key="teacher.num_train_samples")
     if client.config.deployed:  # A simulation has no roster.
-        size = _verified_size(client, terms, size)
+        size = _verified_size(client, terms, size, approved)
     smallest_total = max(size, 1) if approved.max_client_weight == 1 else 1
     if not total >= smallest_total:
         raise ReleaseError("$key is smaller than this client's dataset.", key="total_samples")
@@ -180,11 +200,11 @@ def _parse_settings(
     return scheme, strength, approved.size_weight(size, total)
 
 
-def _verified_size(client: Client, terms: Terms, size: int) -> int:
+def _verified_size(client: Client, terms: Terms, size: int, weighting: SumWeighting) -> int:
     """Check the sizes behind the total, and return this client's, capped by the roster."""
     roster = read_roster(client.root.parent)
     agreed = {name: member.num_samples for name, member in roster.active.items()}
-    sizes = verify_sizes(terms.settings, client.config.sum_weighting, terms.members, agreed)
+    sizes = verify_sizes(terms.settings, weighting, terms.members, agreed)
     name = client.config.name
     if sizes[name] != min(size, agreed[name]):
         raise ReleaseError("$key misstates this client's number of samples.", key="sizes")

@@ -16,11 +16,12 @@ from fedkd._utils.arrays import Float64Array, FloatArray
 from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
 from fedkd.calibration.validation import ValidationSums
 from fedkd.errors import Notice, PolicyError, QuorumError, ReleaseError
-from fedkd.federation.privacy.secure_aggregation.fixed_point import fixed_point_scale
+from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting, fixed_point_scale
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
+from fedkd.federation.privacy.secure_aggregation.sizes import size_settings
 from fedkd.federation.privacy.secure_aggregation.terms import anchor_digest, validation_digest
 from fedkd.federation.protocol.encoding import probability_dtype, round_trip
-from fedkd.federation.protocol.fields import Scalar
+from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.releases.statistic import Query
 from fedkd.federation.releases.validation import StudentValidation
 from fedkd.federation.run_directory import ROUNDS_DIR, RunDirectory
@@ -186,8 +187,9 @@ class RoundsCollector:
         title = f"round {dispatcher.folder.round}"
         trained = dispatcher.send(requests, accept_metrics, f"{title}: training teachers")
         if self._is_secure:
-            digest = anchor_digest(self._student_hash, total)
-            return self._sum_securely(store, self._members(trained), digest)
+            terms = size_settings(SumWeighting(), sizes)
+            terms["consensus"] = anchor_digest(self._student_hash, total)
+            return self._sum_securely(store, self._members(trained), terms)
         requests = [Request(name, "query.anchored", f"predict/transfer/{name}") for name in trained]
         collect_chunks(dispatcher, store, requests, f"{title}: predicting samples")
         delivered = [name for name in trained if not store.missing_chunks(name)]
@@ -196,9 +198,9 @@ class RoundsCollector:
             self.warn(Notice(text, code="missing_teachers", clients=absent))
         return delivered
 
-    def _sum_securely(self, store: PredictionStore, clients: list[str], digest: str) -> list[str]:
+    def _sum_securely(self, store: PredictionStore, clients: list[str], given: Fields) -> list[str]:
         context = self.context
-        terms = {"consensus": digest, "transfer_id": store.public.id}
+        terms = {**given, "transfer_id": store.public.id}
         server = SecureAggregationServer(
             context.dispatcher, store.public, clients, terms, context.plan.privacy, len(clients)
         )

@@ -229,6 +229,7 @@ def test_secure_client_answers_only_in_a_sum_over_the_same_student_total_and_rou
             settings={
                 "consensus": anchor_digest(student, total),
                 "transfer_id": server.transfer_id,
+                "total_samples": total,
             },
             masked=False,
         )

@@ -73,8 +73,9 @@ def test_standing_policy_approves_only_routine_jobs_and_respects_rejections(root
     client = deploy_reviews(root, "approval.automatic = true\nmin_clients = 3", list("abc"))
     plain = submit(root)
     first, second = (submit(root, "privacy.secure_aggregation=true") for _ in range(2))
-    approved = [receive_job(client, job.to_bytes()) for job in (plain, first, second)]
-    assert approved == [False, True, False]
+    assert [receive_job(client, job.to_bytes()) for job in (plain, first)] == [False, True]
+    ask(client, first.runs[0], "query.describe")
+    assert not receive_job(client, second.to_bytes())
     assert "refused" in codes(review_job(client, plain.id))
     run_cli("deploy", "reject", client, first.id)
     assert not receive_job(client, first.to_bytes())

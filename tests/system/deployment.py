@@ -16,9 +16,11 @@ import psutil
 from clients.client import load_client
 from fedkd.app.deploy import daemon
 from fedkd.app.deploy.approval.data_version import refresh_data
+from fedkd.app.deploy.approval.decisions import approve_job, pending_jobs
 from fedkd.app.deploy.demo import imitate_client
 from fedkd.app.deploy.submit import JobClient
 from fedkd.app.scenario.config import Scenario
+from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.run_directory import RunDirectory
 from tests.deploy.federation import set_policy, share_noise
 
@@ -35,7 +37,7 @@ class Deployment:
         return JobClient.from_directory(self.server)
 
     def imitate(self, scenario: Scenario, inline: RunDirectory) -> None:
-        """Switch the clients to the data and teachers of a simulation, and approve all jobs."""
+        """Switch the clients to the data and teachers of a simulation, and to automatic approval."""
         features = ["codistillation", "pretraining", "student_evaluation"]
         if not scenario.plan.queries_transfer_set:
             features.append("exact_statistics")
@@ -49,10 +51,22 @@ class Deployment:
             set_policy(folder, f"{consents}{rounds}[approval]\nautomatic = true\n")
             refresh_data(folder)
 
+    def approve_further(self, job: str) -> None:
+        """Approve a waiting job as each operator whose client has answered another one."""
+        for folder in self.clients:
+            others = open_budget(folder / "state", "").ledger.history.answered - {job}
+            if others and job in pending_jobs(folder):
+                approve_job(folder, job)
+
     def finish(self, job: str) -> RunDirectory:
-        """Wait for a job to complete and return its first run."""
+        """Wait for a job to complete, approving it if necessary, and return its first run."""
+
+        def is_closed() -> bool:
+            self.approve_further(job)
+            return not any(j.is_open for j in self.queue.jobs() if j.id == job)
+
         try:
-            wait_for(lambda: not any(j.is_open for j in self.queue.jobs() if j.id == job))
+            wait_for(is_closed)
             return RunDirectory(self.server / self.queue.wait(job, print).runs[0])
         finally:
             for folder in (self.server, *self.clients):

@@ -14,6 +14,7 @@ import httpx
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from clients.classification.client import ClassifierClient
 from fedkd._utils.files import read_json, read_jsonl
 from fedkd._utils.processes import wait_for_exit
 from fedkd.app.deploy import daemon
@@ -205,7 +206,11 @@ def kill_and_restart(folder):
 
 @pytest.mark.parametrize("seconds", [3, pytest.param(100, marks=pytest.mark.soak)])
 @pytest.mark.slow
-def test_job_survives_kills_and_a_link_cut_without_resubmission(deployment, tmp_path, seconds):
+def test_job_survives_kills_and_a_link_cut_without_resubmission(
+    deployment, tmp_path, monkeypatch, seconds
+):
+    # Approving the job imports the plugin here as well, so its patch has to be undone.
+    monkeypatch.setattr(ClassifierClient, "train", ClassifierClient.train)
     scenario = small(
         tmp_path, public=True, clients=CLIENTS, run={"output_dir": str(tmp_path), "max_retries": 0}
     )
@@ -216,7 +221,7 @@ def test_job_survives_kills_and_a_link_cut_without_resubmission(deployment, tmp_
     (client / "hold").touch()
     (client / "training").unlink(missing_ok=True)
     job = deployment.queue.submit(scenario).id
-    wait_for((client / "training").exists)
+    wait_for(lambda: deployment.approve_further(job) or (client / "training").exists())
     renew_certificates(server / "authority")
     (server / "server.crt").write_bytes((server / "authority" / "server.crt").read_bytes())
     kill_and_restart(server)

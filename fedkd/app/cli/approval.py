@@ -67,6 +67,7 @@ def refresh(folder: Folder) -> None:
     from fedkd.app.deploy.approval.data_version import refresh_data
 
     typer.echo(f"Started data version {refresh_data(folder)}. The next job trains a new teacher.")
+    typer.echo("Without DP, it could reveal the changed records together with an earlier job.")
 
 
 def _print(lines: Iterable[str]) -> None:

@@ -357,7 +357,8 @@ def start_new_budget(
         except LedgerError:  # Archive the corrupt ledger. Its readable entries were counted above.
             path.replace(path.with_name(f"ledger-until-{number}.jsonl"))
             ledger = open_ledger(path).refresh()
-        ledger.append(new_budget_entry(client, reason, totals, number))
+        entry = new_budget_entry(client, reason, totals, number)
+        ledger.append(entry if used_hashes else {**entry, "unverified": True})
         fsync(path)
         _write_spent(ledger)
         if carry_over:  # The new budget now covers all earlier samples.

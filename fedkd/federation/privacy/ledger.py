@@ -27,6 +27,7 @@ from fedkd.errors import LedgerError
 from fedkd.federation.privacy.accountant import PrivacyEvent, count_events
 from fedkd.federation.privacy.description import describe_entry
 from fedkd.federation.privacy.guarantee import PRIVACY_UNITS, get_privacy_unit
+from fedkd.federation.privacy.history import History, JobScope
 from fedkd.federation.protocol.receipts import RECEIPT, EntrySigner
 from fedkd.federation.protocol.release import PrivacyCost, Release, RowRange
 
@@ -66,6 +67,7 @@ class Decision(TypedDict):
         reason: The operator's comment, or why the policy refused.
         job_sha256: Hash of the whole job, which its ID abbreviates.
         policy_sha256: Hash of the ``policy.toml`` under which the job was approved.
+        scope: What an approval covers.
         message_type: Type of the refused request.
     """
 
@@ -76,6 +78,7 @@ class Decision(TypedDict):
     reason: str
     job_sha256: NotRequired[str]
     policy_sha256: NotRequired[str]
+    scope: NotRequired[JobScope]
     message_type: NotRequired[str]
 
 
@@ -97,7 +100,10 @@ class LedgerEntry(TypedDict):
         processing: Description of the transformations applied to the values.
         run: Configuration and seed. Set by deployed clients, whose runs share one ledger.
         origin: Identifier of the noise in the release or in the teacher that produced it.
+        participants: The clients with whom a deployed client agrees to mask a secure sum.
+        survivors: Those for whom it agrees to unmask the sum.
         opening_totals: Usage carried over. Present only in an entry that starts a new budget.
+        unverified: Whether that budget had no hashes of earlier samples to compare its own with.
         decision: Present only in a deployed client's entry for an approval or refusal.
         time: UTC time in ISO 8601. Omitted in simulations, whose ledgers are reproducible.
         receipt: A deployed client's signature. It covers ``hash`` and is not itself hashed.
@@ -123,7 +129,10 @@ class LedgerEntry(TypedDict):
     description: str
     run: NotRequired[str]
     origin: NotRequired[str]
+    participants: NotRequired[list[str]]
+    survivors: NotRequired[list[str]]
     opening_totals: NotRequired[Totals]
+    unverified: NotRequired[bool]
     decision: NotRequired[Decision]
     number: NotRequired[int]
     time: NotRequired[str]
@@ -222,7 +231,7 @@ def hash_release(release: Release) -> str:
 
 def comparable_fields(entry: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields of an entry that must match between the client and server ledgers."""
-    excluded = (*CHAIN_KEYS, "run", "origin", "description")
+    excluded = (*CHAIN_KEYS, "run", "origin", "participants", "survivors", "description")
     return {key: value for key, value in entry.items() if key not in excluded}
 
 
@@ -247,6 +256,7 @@ class Ledger:
         budget_start: Number of the entry that started the current budget.
         accounted: Pairs of privacy event (with ``count=1``) and noise origin already charged.
         decisions: The entries for approvals and refusals, oldest first.
+        history: The jobs that a deployed client has approved and answered.
     """
 
     path: Path
@@ -261,6 +271,7 @@ class Ledger:
     budget_start: int = 0
     accounted: set[tuple[PrivacyEvent, str | None]] = field(default_factory=set)
     decisions: list[LedgerEntry] = field(default_factory=list)
+    history: History = field(default_factory=History)
     _entries: dict[Hashable, LedgerEntry] = field(default_factory=dict)
     _releases: set[Hashable] = field(default_factory=set)
     _offset: int = 0
@@ -338,6 +349,7 @@ class Ledger:
                     file.truncate(self._offset + rest.rfind(b"\n") + 1)
 
     def _add(self, entry: LedgerEntry) -> None:
+        self.history.add(entry, follows_gap=entry["number"] > self.head[0] + 1)
         self._entries[_identity(entry)] = entry
         self.hashes[entry["number"]] = entry["hash"]
         if "decision" in entry:

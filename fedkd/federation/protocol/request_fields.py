@@ -54,7 +54,7 @@ REQUEST_FIELDS: Mapping[str, RequestField] = {
     "last": RequestField(int, "derived", "the end of that round's samples"),
     "probs": RequestField(str, "pinned", "one consensus per round; `allow_codistillation`"),
     # Anchored rounds. Their students arrive like the one for federated evaluation.
-    "total_samples": RequestField(int, "pinned", "one per round; the client's share is at most 1"),
+    "total_samples": RequestField(int, "pinned", "one per round; derived in a secure sum"),
     # Follow-up queries.
     "kind": RequestField(str, "derived", "a query of the job's methods"),
     "subclasses": RequestField(int, "derived", "as for kind"),

@@ -17,6 +17,7 @@ from fedkd._utils.files import (
     write_text,
 )
 from fedkd.app.deploy.approval.client_check import check_setup
+from fedkd.app.deploy.approval.combination import describe_combinations, job_scope
 from fedkd.app.deploy.approval.data_version import current_version, load_settings
 from fedkd.app.deploy.approval.leakage import check_leakage, describe_leakage, measure_leakage
 from fedkd.app.deploy.approval.ledger_entries import (
@@ -37,6 +38,7 @@ from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import DeployError, Notice, PolicyError, closest
 from fedkd.federation.client_settings import PrivateFile
 from fedkd.federation.privacy import budget
+from fedkd.federation.privacy.history import JobScope
 from fedkd.federation.privacy.ledger import Decision
 from fedkd.federation.privacy.policy import POLICY_FILE, read_client_policy
 from fedkd.federation.protocol.client_config import (
@@ -108,6 +110,7 @@ def review_job(folder: Path, job_id: str, *, attack: bool = True) -> list[str]:
     try:
         plan = JobPlan(folder, job)
         lines += describe_plan(plan)
+        lines += describe_combinations(plan)
         if attack:
             leakage = measure_leakage(plan)
             lines += describe_leakage(plan, leakage)
@@ -141,7 +144,7 @@ def approve_job(
     decision = Decision(outcome="approved", job=job_id, by=name, user=user, reason=reason)
     try:
         with file_lock(state / budget.LOCK_FILE):
-            plan = _prepare_job(folder, job, automatic=automatic)
+            plan, decision["scope"] = _prepare_job(folder, job, automatic=automatic)
             policy = plan.policy_text
             _record_policy_change(folder, policy)
             decision["policy_sha256"] = hashlib.sha256((policy or "").encode()).hexdigest()
@@ -153,7 +156,7 @@ def approve_job(
     except Exception as error:
         record_job_refusal(folder, job_id, error)
         raise
-    return [] if automatic else list(describe_plan(plan))
+    return [] if automatic else [*describe_plan(plan), *describe_combinations(plan)]
 
 
 def reject_job(folder: Path, job_id: str, *, by: str = "", reason: str = "") -> None:
@@ -237,7 +240,7 @@ def start_new_budget(folder: Path, reason: str) -> str:
     return Notice("Started a new privacy budget with nothing spent.", code="budget_started")
 
 
-def _prepare_job(folder: Path, job: Job, *, automatic: bool) -> JobPlan:
+def _prepare_job(folder: Path, job: Job, *, automatic: bool) -> tuple[JobPlan, JobScope]:
     """Check a job and write its directories, which are not served yet. Hold the client's lock."""
     # Waiting any later would not help: the server can poll the job, or time the lock.
     with coarse_approval_time(folder) if automatic else nullcontext():
@@ -245,12 +248,13 @@ def _prepare_job(folder: Path, job: Job, *, automatic: bool) -> JobPlan:
         if automatic and schema and not read_client_settings(folder).data.schema_:
             check_routine_schema(schema, folder / STATE_DIR)  # before it meets the private data
         plan = JobPlan(folder, job)
+        scope = job_scope(plan, automatic=automatic)
         if automatic:
             _check_routine(plan)
         if plan.own_policy.approval.max_membership_auc:
             check_leakage(plan, measure_leakage(plan), automatic=automatic)
         plan.write()
-    return plan
+    return plan, scope
 
 
 def _record_policy_change(folder: Path, policy: str | None) -> None:
@@ -279,10 +283,6 @@ def _check_routine(plan: JobPlan) -> None:
     if epochs > MAX_ROUTINE_EPOCHS or steps > MAX_ROUTINE_STEPS:
         message = f"{epochs:,} extra epochs and {steps:,} DP-SGD steps need explicit approval."
         raise PolicyError(message, code="expensive_job")
-    sums = {path.parent.name for path in plan.state.glob("*/secure")} - {plan.job.id}
-    if plan.seeds[0].config.secure_aggregation and sums:
-        message = "Secure aggregates can be subtracted, so a second one needs explicit approval."
-        raise PolicyError(message, code="repeated_sum")
 
 
 def _received(folder: Path) -> list[str]:

@@ -232,8 +232,6 @@ class JobPlan:
             update = {"mechanism": MechanismSpec(**read_json(file))}
             policies.write_policy(run_dir, self.policy.model_copy(update=update))
             config.write(run_dir)
-            if config.secure_aggregation:  # Marks the job for the standing policy.
-                (run_dir.parent / "secure").mkdir(exist_ok=True)
         if self.schema:
             accept_schema(self.schema, self.state)
         write_json(self.state / VERSION_FILE, self.version)
