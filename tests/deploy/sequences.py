@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fedkd.app.deploy.approval.decisions import receive_job
+from fedkd.data.types.storage import fingerprint
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.messages import ARRAYS, parse_description, read_refusal
 from fedkd.federation.protocol.sampling import Template
@@ -18,7 +19,8 @@ from tests.deploy.jobs import submit
 AUTOMATIC = "allow_exact_statistics = true\napproval.automatic = true\n"
 STRICT = f"{AUTOMATIC}approval.require_secure_aggregation = true\n"
 SECURE = "privacy.secure_aggregation=true"
-DP = "privacy.mechanism={name='gaussian', noise_multiplier=30}"
+NOISE = 30
+DP = f"privacy.mechanism={{name='gaussian', noise_multiplier={NOISE}}}"
 
 
 def statistics_job(root: Path, *overrides: str, clients: Sequence[str] = hospitals.NAMES) -> Job:
@@ -36,13 +38,25 @@ def deliver(root: Path, job: Job, names: Sequence[str] = hospitals.NAMES) -> str
 
 def statistic_fields(job: Job) -> dict:
     transfer_id = Template.of(job.public[0].transfer).id
-    plan = {"num_bins": 48, "moments": 2}
+    plan = {"num_bins": 12, "moments": 2}
     return {"statistic": "table_statistics", "transfer_id": transfer_id, **plan}
 
 
 def ask_statistic(root: Path, job: Job, name: str):
     """Request a hospital's statistics without masks."""
     return ask(root / "clients" / name, job.runs[0], "query.statistic", **statistic_fields(job))
+
+
+def upload_statistic(root: Path, job: Job, members: Sequence[str], noise: float = 0) -> Session:
+    """Have hospitals mask their statistics. Those that do are the result's ``active`` ones."""
+    fields = statistic_fields(job)
+    settings = {key: fingerprint([json.dumps(fields[key])]) for key in ("num_bins", "moments")}
+    name = f"table_statistics-{fields['transfer_id'][:12]}"
+    session = Session(
+        root, job, members, session=name, settings=settings | {"noise_multiplier": noise}
+    )
+    session.set_up().upload(**fields)
+    return session
 
 
 class Session:

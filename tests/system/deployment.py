@@ -37,7 +37,7 @@ class Deployment:
         return JobClient.from_directory(self.server)
 
     def imitate(self, scenario: Scenario, inline: RunDirectory) -> None:
-        """Switch the clients to the data and teachers of a simulation, and to automatic approval."""
+        """Give the clients the data and teachers of a simulation, and automatic approval."""
         features = ["codistillation", "pretraining", "student_evaluation"]
         if not scenario.plan.queries_transfer_set:
             features.append("exact_statistics")

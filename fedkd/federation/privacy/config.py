@@ -315,7 +315,11 @@ class PrivacyPolicy(BasePolicy):
 class ApprovalPolicy(BaseConfig):
     """The conditions under which a deployed client accepts a job."""
 
-    automatic: bool = Field(False, description="Approve jobs within the policy without a review.")
+    automatic: bool = Field(
+        False,
+        description="Approve jobs within the policy without a review. A further job on the same "
+        "data still needs one, unless both have DP.",
+    )
     max_job_epsilon: PositiveFloat | None = Field(
         None,
         description="The most that one job may spend of `epsilon`. By default, a job spends the ε "

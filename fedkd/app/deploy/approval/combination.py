@@ -45,8 +45,8 @@ def describe_combinations(plan: JobPlan) -> Iterator[str]:
         yield from _describe_peers(plan, job, record)
     if plan.seeds[0].config.secure_aggregation and not _has_dp(plan):
         text = (
-            "Without DP, the sum hides this client only while the others give no second job their "
-            "data. Their nodes refuse one, but their operators can approve it. Ask them."
+            "Without DP, the sum hides this client only if the others use their data in no other "
+            "job, before or after. Only their operators can approve one, so ask them."
         )
         yield Notice(text, code="relies_on_peers")
 
