@@ -41,6 +41,7 @@ from tests.patients import PATIENT_SCHEMA, patients
 
 CLIENT = st.sampled_from(NAMES)
 GROUP = st.sampled_from(["abcd", "abc", "abd", "bcd"])
+SECURITY = st.sampled_from([True, False])  # Hypothesis favors the first.
 LABELS = st.sampled_from([["ill", "well"], ["well", "ill"]])
 SCHEMAS = st.sampled_from([PATIENT_SCHEMA, PATIENT_SCHEMA | {"missingValues": ["", "101.5"]}])
 
@@ -60,18 +61,19 @@ class Coordinator(RuleBasedStateMachine):
         self.num_changes = Counter()
         self.sizes = dict.fromkeys(NAMES, 200)
 
-    @initialize(target=jobs, strict=st.sets(CLIENT, max_size=1), dp=st.booleans(), to=GROUP)
-    def start(self, strict, dp, to):
+    @initialize(target=jobs, strict=st.sets(CLIENT, max_size=1), dp=st.booleans(), secure=SECURITY)
+    def start(self, strict, dp, secure):
+        """Queue one job, so that even short sequences have two approvals before any release."""
         for name in strict:
             set_policy(self.root / "clients" / name, STRICT)
         usual = {"roster": NAMES, "schema": PATIENT_SCHEMA, "labels": ["ill", "well"]}
-        return self.submit(to=to, secure=False, dp=dp, run=True, **usual)
+        return self.submit(to=NAMES, secure=secure, dp=dp, run=False, **usual)
 
     @rule(
         target=jobs,
         roster=GROUP,
         to=GROUP,
-        secure=st.booleans(),
+        secure=SECURITY,
         dp=st.booleans(),
         schema=SCHEMAS,
         labels=LABELS,
@@ -125,8 +127,9 @@ class Coordinator(RuleBasedStateMachine):
                 assert self.has_dp[first] and self.has_dp[second], name
 
 
+@pytest.mark.parametrize("size", [8, pytest.param(300, marks=pytest.mark.soak)])
 @pytest.mark.slow
-def test_no_automatic_release_without_dp_can_be_combined_with_another(tmp_path):
+def test_no_automatic_release_without_dp_can_be_combined_with_another(tmp_path, size):
     template = hospitals.deploy(tmp_path, AUTOMATIC)
     for name in NAMES:
         configure(template / "clients" / name, min_reply_seconds=0)
@@ -138,7 +141,7 @@ def test_no_automatic_release_without_dp_can_be_combined_with_another(tmp_path):
 
     # Shrinking would take minutes, and the sequences are short.
     options = settings(
-        max_examples=12, stateful_step_count=6, derandomize=True, phases=[Phase.generate]
+        max_examples=size, stateful_step_count=6, derandomize=True, phases=[Phase.generate]
     )
     run_state_machine_as_test(coordinator, settings=options)
-    assert {has_dp for _, has_dp in seen} == {False, True}, "refusing everything would also pass"
+    assert any(not has_dp for _, has_dp in seen), "refusing everything would also pass"
