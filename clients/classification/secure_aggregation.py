@@ -94,7 +94,7 @@ def _mask_anchored(
     chunk = teacher.release_predictions(fields)
     expected = {"consensus": teacher.digest, "transfer_id": chunk.transfer_id}
     settings = session.terms.settings
-    if {name: settings[name] for name in settings.keys() - _SIZE_SETTINGS} != expected:
+    if {name: value for name, value in settings.items() if name not in _SIZE_SETTINGS} != expected:
         raise ReleaseError("This client has another $key than its peers.", key="student")
     _check_share(session, teacher.total_samples)
     probs = np.asarray(chunk.arrays["probs"], np.float64)
