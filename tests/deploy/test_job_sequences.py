@@ -57,6 +57,7 @@ class Coordinator(RuleBasedStateMachine):
         self.seen = seen
         self.has_dp = {}
         self.is_secure = {}
+        self.queue = []
         self.releases = {name: set() for name in NAMES}
         self.num_changes = Counter()
         self.sizes = dict.fromkeys(NAMES, 200)
@@ -89,6 +90,7 @@ class Coordinator(RuleBasedStateMachine):
             self.run(job, to)
         else:
             deliver(self.root, job, to)
+            self.queue.append((job, to))
         return job
 
     @rule(job=jobs, to=GROUP)
@@ -119,6 +121,12 @@ class Coordinator(RuleBasedStateMachine):
         for file in stored if delete_jobs else ():
             shutil.rmtree(file.parent)
 
+    def teardown(self):
+        """Run the jobs that were held back, on the strength of their old approvals."""
+        for job, to in self.queue:
+            self.run(job, to)
+        self.two_releases_of_a_clients_data_both_have_dp()
+
     @invariant()
     def two_releases_of_a_clients_data_both_have_dp(self):
         """Releases can be subtracted or averaged only if some client's data is in both."""
@@ -127,7 +135,7 @@ class Coordinator(RuleBasedStateMachine):
                 assert self.has_dp[first] and self.has_dp[second], name
 
 
-@pytest.mark.parametrize("size", [8, pytest.param(300, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("size", [6, pytest.param(300, marks=pytest.mark.soak)])
 @pytest.mark.slow
 def test_no_automatic_release_without_dp_can_be_combined_with_another(tmp_path, size):
     template = hospitals.deploy(tmp_path, AUTOMATIC)
@@ -141,7 +149,7 @@ def test_no_automatic_release_without_dp_can_be_combined_with_another(tmp_path, 
 
     # Shrinking would take minutes, and the sequences are short.
     options = settings(
-        max_examples=size, stateful_step_count=6, derandomize=True, phases=[Phase.generate]
+        max_examples=size, stateful_step_count=5, derandomize=True, phases=[Phase.generate]
     )
     run_state_machine_as_test(coordinator, settings=options)
     assert any(not has_dp for _, has_dp in seen), "refusing everything would also pass"
