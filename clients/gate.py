@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -43,12 +44,15 @@ from fedkd.federation.protocol.messages import (
 )
 from fedkd.federation.protocol.receipts import attach_receipt
 from fedkd.federation.protocol.release import PrivacyCost, Release, RowRange
-from fedkd.federation.releases.predictions import Probabilities
+from fedkd.federation.releases import NOISY_VALIDATION
+from fedkd.federation.releases.predictions import PrivateProbabilities, Probabilities
 from fedkd.federation.requests import REQUESTS, RequestKind
 
 from .accounting import ClientAccountant, teacher_origin
 from .client import Client
+from .combination import claim_data
 from .declarations import check_arrays, check_release_kind, check_scalars
+from .evaluation import bind_test_set
 
 
 @dataclass(frozen=True)
@@ -75,6 +79,8 @@ class Gate:
         if self.client.config.deployed:  # An approval may be older than the need for consent.
             own = read_client_policy(self.client.root.parent)
             check_dp_consent(own, policy or PrivacyPolicy())
+            if own.approval.automatic:  # Otherwise, the operator has weighed all jobs together.
+                claim_data(self.client, self.budget.ledger.history)
         if policy is None:
             return
         if kind not in policy.effective_requests:
@@ -123,9 +129,26 @@ class Gate:
             data = encode_content(content)
             entry = metrics_entry(name, request, kind, get_metric_names(content), data)
             entry = self.budget.tag_entry(entry)
+            if self.budget.run:
+                entry = self._remember_scalars(kind, entry, fields)
         self._check_max_bytes(int(entry["wire_bytes"]))
         attach_receipt(content, self.budget.record(entry, self.client.sign_entry))
         return content
+
+    def _remember_scalars(
+        self, kind: RequestKind, entry: LedgerEntry, fields: Fields
+    ) -> LedgerEntry:
+        """Tie exact sizes and metrics to their samples, and note who is in a confirmed sum."""
+        is_exact = not (self.policy and self.policy.protected_unit)
+        if is_exact and kind in ("describe", "train", "codistill", "evaluate"):
+            self.budget.bind_dataset(self.client.folder / "private.jsonl")
+        if kind == "evaluate":
+            bind_test_set(self.client)
+        if kind != "secagg_shares" or "signature" not in entry["metric_names"]:
+            return entry
+        if "survivors" in fields:
+            return {**entry, "survivors": json.loads(str(fields["survivors"]))}
+        return {**entry, "participants": json.loads(str(fields["participants"]))}
 
     def _prepare_release(self, release: Release, request: str) -> tuple[RecordDict, LedgerEntry]:
         """Build the reply and ledger entry for outgoing arrays. Retries cost no extra budget."""
@@ -201,14 +224,16 @@ class Gate:
             event = self.accountant.release_event(release, mechanism, repeated=False)
             if event and self.budget.run:
                 self.accountant.check_budget(event)  # Do not store what can never be sent.
-            if self.budget.run and (event or self.accountant.is_prepaid(mechanism)):
+            is_counted = release.kind != NOISY_VALIDATION  # It is a share of another statistic.
+            if self.budget.run and is_counted and (event or self.accountant.is_prepaid(mechanism)):
                 self.accountant.reserve(purpose, stop - start)
             return draw(stream)
 
         return self.client.release_once(purpose, mechanism.name, draw_within_budget)
 
     def _encode(self, release: Release) -> Release:
-        if release.kind != Probabilities.kind:
+        is_plain = release.kind in (Probabilities.kind, PrivateProbabilities.kind)
+        if not is_plain or "masked" in release.arrays:
             return release
         encoding = self.client.config.encoding
         top_k = self.client.config.top_k

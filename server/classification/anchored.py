@@ -16,11 +16,12 @@ from fedkd._utils.arrays import Float64Array, FloatArray
 from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
 from fedkd.calibration.validation import ValidationSums
 from fedkd.errors import Notice, PolicyError, QuorumError, ReleaseError
-from fedkd.federation.privacy.secure_aggregation.fixed_point import fixed_point_scale
+from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting, fixed_point_scale
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
+from fedkd.federation.privacy.secure_aggregation.sizes import size_settings
 from fedkd.federation.privacy.secure_aggregation.terms import anchor_digest, validation_digest
 from fedkd.federation.protocol.encoding import probability_dtype, round_trip
-from fedkd.federation.protocol.fields import Scalar
+from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.releases.statistic import Query
 from fedkd.federation.releases.validation import StudentValidation
 from fedkd.federation.run_directory import ROUNDS_DIR, RunDirectory
@@ -32,6 +33,7 @@ from ..protocol import accept_metrics, collect_chunks, discover_clients
 from ..requests import Request
 from ..secure_aggregation import SecureAggregationServer
 from ..statistics import collect
+from ..store import PublicSet
 from ..task import RunContext
 from .client_evaluation import optional_statistic_context, send_student
 from .protocol import ProtocolSettings
@@ -104,7 +106,7 @@ class RoundsCollector:
         context = self.context
         folder = context.folder.at_round(index)
         public = replace(self.settings.transfer, query_range=(rows.start, rows.stop))
-        store, _ = replace(self.settings, transfer=public).stores(folder)
+        store = self._store(folder, public)
         if not folder.checkpoint.is_file():
             clients: list[str] = []
             with self._requesting(folder, "anchored teachers", index):
@@ -121,6 +123,10 @@ class RoundsCollector:
     def warn(self, notice: Notice) -> None:
         """Record a warning in the run directory."""
         self.context.folder.warn(notice)
+
+    def _store(self, folder: RunDirectory, public: PublicSet) -> PredictionStore:
+        store, _ = replace(self.settings, transfer=public).stores(folder)
+        return store
 
     @property
     def _is_secure(self) -> bool:
@@ -186,19 +192,27 @@ class RoundsCollector:
         title = f"round {dispatcher.folder.round}"
         trained = dispatcher.send(requests, accept_metrics, f"{title}: training teachers")
         if self._is_secure:
-            digest = anchor_digest(self._student_hash, total)
-            return self._sum_securely(store, self._members(trained), digest)
+            terms = size_settings(SumWeighting(), sizes)
+            terms["consensus"] = anchor_digest(self._student_hash, total)
+            return self._sum_securely(store, self._members(trained), terms)
         requests = [Request(name, "query.anchored", f"predict/transfer/{name}") for name in trained]
         collect_chunks(dispatcher, store, requests, f"{title}: predicting samples")
+        return self._delivered(store, trained, sizes)
+
+    def _delivered(
+        self, store: PredictionStore, trained: Iterable[str], asked: Iterable[str]
+    ) -> list[str]:
+        """Return the clients whose predictions are complete, and warn about the others."""
         delivered = [name for name in trained if not store.missing_chunks(name)]
-        if absent := [name for name in sizes if name not in delivered]:
-            text = f"Round {dispatcher.folder.round} lacks the teachers of {', '.join(absent)}."
+        if absent := [name for name in asked if name not in delivered]:
+            index = self.context.dispatcher.folder.round
+            text = f"Round {index} lacks the teachers of {', '.join(absent)}."
             self.warn(Notice(text, code="missing_teachers", clients=absent))
         return delivered
 
-    def _sum_securely(self, store: PredictionStore, clients: list[str], digest: str) -> list[str]:
+    def _sum_securely(self, store: PredictionStore, clients: list[str], given: Fields) -> list[str]:
         context = self.context
-        terms = {"consensus": digest, "transfer_id": store.public.id}
+        terms = {**given, "transfer_id": store.public.id}
         server = SecureAggregationServer(
             context.dispatcher, store.public, clients, terms, context.plan.privacy, len(clients)
         )

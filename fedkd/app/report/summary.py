@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean
 from typing import Any
 
 from fedkd._utils.files import write_text
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY
+from fedkd.app.report.epsilon import PrivacyCosts
 from fedkd.app.report.metrics import Metric, MetricStats, aggregate_seeds, compare_rows
 from fedkd.app.report.results import SeedResult
 from fedkd.app.report.sites import SiteSummary, summarize_sites
@@ -72,6 +73,7 @@ class SummaryRow:
         metrics: Metrics on the pooled test set, including the distillation gap.
         clients: The same metrics on each client's local test set.
         paired: Paired differences from the baseline method. Empty for that method itself.
+        epsilon: The privacy cost for the clients: infinite without DP, and NaN if it is unknown.
     """
 
     name: str
@@ -79,6 +81,7 @@ class SummaryRow:
     metrics: Mapping[str, MetricStats]
     clients: Mapping[str, Mapping[str, MetricStats]]
     paired: Mapping[str, PairedDifference]
+    epsilon: float
 
     @property
     def is_control(self) -> bool:
@@ -99,7 +102,8 @@ class Summary:
     metrics, and ``primary_metric`` is the one that ranks methods. With a natural partition,
     ``sites`` compares the first student with each site's own model. ``adversaries`` are the
     rows of teachers whose predictions a simulated attack has replaced. ``has_teachers`` is False if
-    agreement is measured against a classifier fitted to the clients' statistics.
+    the only student learned from a classifier fitted to the clients' statistics. ``table_metrics``
+    are the columns that the scenario asks for, if any. The first is then the primary metric.
     """
 
     scenario: str
@@ -112,6 +116,7 @@ class Summary:
     sites: SiteSummary | None = None
     adversaries: frozenset[str] = frozenset()
     has_teachers: bool = True
+    table_metrics: tuple[str, ...] = ()
 
     def row(self, name: str) -> SummaryRow | None:
         """Return the method or baseline with this name, or None."""
@@ -157,7 +162,7 @@ class Summary:
         metric = self.primary_metric
         others = [row for row in self.baselines if not row.name.startswith(TEACHER_PREFIX)]
         if len(teachers) > max_teachers:
-            choose = min if metric in REGRESSION_SPECS else max
+            choose = max if self.titles[metric].higher_is_better else min
             teachers = [choose(teachers, key=lambda row: row.mean(metric) or 0.0)]
         return (*teachers, *others)
 
@@ -170,10 +175,8 @@ def summarize(results: Sequence[SeedResult]) -> Summary:
     """
     baseline = get_baseline_method([name for result in results for name in result.methods])
     if results[0].num_held_out:
-        has_teachers = results[0].has_teachers
-        specs = AGREEMENT_SPECS if has_teachers else _STATISTICS_AGREEMENT_SPECS
-        summary = summarize_metrics(results, specs, baseline, "agreement")
-        return replace(summary, has_teachers=has_teachers)
+        specs = AGREEMENT_SPECS if results[0].has_teachers else _STATISTICS_AGREEMENT_SPECS
+        return summarize_metrics(results, specs, baseline, "agreement")
     if any("mae" in scores for scores in results[0].methods.values()):
         return summarize_metrics(results, REGRESSION_SPECS | METRIC_SPECS, baseline, "mae")
     students = [scores for result in results for scores in result.methods.values()]
@@ -194,11 +197,14 @@ def summarize_metrics(
         results: Results of each seed of one configuration; at least one.
         titles: The metrics to aggregate, by their key in the results.
         baseline: Name of the method from which the paired differences are taken.
-        primary: Key of the metric that ranks the methods.
+        primary: Key of the metric that ranks the methods, unless the scenario lists its own.
     """
     methods = _group_by_name([result.methods for result in results])
     baselines = _group_by_name(align_teachers(results))
     baseline_metrics = _aggregate(methods.get(baseline) or [{}] * len(results), titles)
+    requested = (name for name in results[0].table_metrics if name in titles)
+    table_metrics = tuple(name for name in requested if baseline_metrics[name].interval)
+    costs = PrivacyCosts(results)
 
     def row(name: str, seeds: Sequence[Mapping[str, Any]]) -> SummaryRow:
         metrics = _aggregate(seeds, titles)
@@ -210,6 +216,7 @@ def summarize_metrics(
             metrics=metrics,
             clients={client: _aggregate(scores, titles) for client, scores in clients.items()},
             paired={} if name == baseline else compare_rows(metrics, baseline_metrics, errors),
+            epsilon=costs.epsilon(name),
         )
 
     return Summary(
@@ -217,7 +224,7 @@ def summarize_metrics(
         seeds=tuple(result.seed for result in results),
         baseline=baseline,
         titles=titles,
-        primary_metric=primary,
+        primary_metric=table_metrics[0] if table_metrics else primary,
         methods=tuple(row(name, seeds) for name, seeds in methods.items()),
         baselines=tuple(row(name, seeds) for name, seeds in baselines.items()),
         sites=summarize_sites([result.sites for result in results], results[0].class_names),
@@ -227,6 +234,8 @@ def summarize_metrics(
             for name, client in result.clients.items()
             if client.get("adversary")
         ),
+        has_teachers=results[0].has_teachers,
+        table_metrics=table_metrics,
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Iterator
 from contextlib import chdir
 
@@ -13,8 +14,14 @@ from fedkd.app.deploy.approval.schema import job_schema, schema_terms
 from fedkd.app.experiment.settings import flatten_keys
 from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.data.samples import format_truncated
-from fedkd.errors import Notice
+from fedkd.errors import FedkdError, Notice
 from fedkd.federation.privacy.budget import describe_budget, open_budget
+from fedkd.federation.privacy.budget_split import (
+    STATISTICS_SHARE,
+    TEACHERS_SHARE,
+    VALIDATION_SHARE,
+    share_noise,
+)
 from fedkd.federation.privacy.config import (
     PrivacyPolicy,
     get_mechanism,
@@ -28,8 +35,12 @@ from fedkd.federation.privacy.description import (
     describe_trust,
 )
 from fedkd.federation.privacy.forecast import EXHAUSTED_FRACTION
+from fedkd.federation.privacy.mechanisms.dp_sgd import DPSGD
+from fedkd.federation.privacy.utility import forecast_utility
 from fedkd.federation.protocol.job import Job
+from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.releases import EVALUATION, VALIDATION
+from fedkd.federation.releases.validation import NoisyValidation
 from fedkd.federation.requests import REQUESTS
 from fedkd.models import parse_teacher
 from fedkd.models.coverage import TextUse, check_coverage
@@ -57,6 +68,7 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         text += ", with noise that hides small counts but not which classes occur"
         yield Notice(text, code="release", kind="instance_weights")
     yield from _describe_anchored_rounds(plan)
+    yield from _describe_private_rounds(plan)
     opt_ins = {
         "allow_codistillation": config.rounds is not None and config.rounds.count > 1,
         "allow_pretraining": config.pretrain_teacher,
@@ -84,6 +96,7 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         text = f"  total epsilon after this job: {plan.epsilon:.4g}"
         yield Notice(text, code="forecast", epsilon=plan.epsilon)
     yield from _describe_job_budget(plan)
+    yield from _forecast_utility(plan)
     yield from describe_unit(policy, plan.state, plan.private.group)
     sizes = f"{len(plan.private)} training and {len(plan.test)} test samples"
     yield f"Data version {plan.version[0]}: {sizes}"
@@ -169,6 +182,25 @@ def _describe_demands(plan: JobPlan) -> Iterator[str]:
         yield Notice(text, code="new_classes", count=len(unknown))
 
 
+def _describe_private_rounds(plan: JobPlan) -> Iterator[str]:
+    """Say how teachers would share the DP budget of the statistics, or what they would need."""
+    rounds = plan.seeds[0].config.private_rounds
+    if rounds is None:
+        return
+    text = (
+        "  anchored rounds: declined, so the whole budget goes to the statistics. They need "
+        "allow_anchored_rounds = true in policy.toml and a trainable teacher, and cost no more"
+    )
+    if plan.teaches_privately:
+        text = (
+            f"  anchored rounds: allowed, at the same total epsilon. The server may give "
+            f"{TEACHERS_SHARE:.0%} of the statistics' budget to {rounds.count} teachers, which "
+            f"predict up to {MAX_ROUND_QUERIES} transfer samples each from one noisy gradient at "
+            f"its student, and {VALIDATION_SHARE:.0%} to {NoisyValidation.reveals}"
+        )
+    yield Notice(text, code="allow_anchored_rounds", allowed=plan.teaches_privately)
+
+
 def _sends_test_metrics(policy: PrivacyPolicy) -> bool:
     return "evaluate" in policy.effective_requests or EVALUATION in policy.released_statistics
 
@@ -180,6 +212,8 @@ def _describe_teachers(plan: JobPlan) -> Iterator[str]:
     for seed in plan.seeds:
         if plan.uses_teacher:
             text = f"{'reuses the' if seed.is_trained else 'uses a new'} {model} from client.toml"
+        elif plan.teaches_privately:
+            text = "sends statistics, and may train teachers from the student"
         else:
             text = "sends only statistics and trains no teacher"
         if seed.is_trained:
@@ -234,6 +268,31 @@ def _describe_job_budget(plan: JobPlan) -> Iterator[str]:
     if is_shared and not privacy.spare_clients:
         text = "  The job has no spare clients: any one can stop it after this budget is spent."
         yield Notice(text, code="no_spare_client")
+
+
+def _forecast_utility(plan: JobPlan) -> Iterator[str]:
+    """Say whether the budget is likely to be spent on a useful model, from declared facts alone."""
+    scenario = plan.scenario
+    mechanism = plan.mechanism
+    config = plan.seeds[0].config
+    if not (isinstance(scenario, Scenario) and plan.job_epsilon and config.declared_samples):
+        return
+    noise = mechanism.scale
+    if isinstance(mechanism, DPSGD):
+        noise /= math.sqrt(mechanism.steps)
+    elif mechanism.protection != "noisy-sums":
+        return
+    if scenario.plan.requires_teachers:  # Otherwise they get a share only if the signal is strong.
+        noise = share_noise(noise, STATISTICS_SHARE)
+    sizes = [config.declared_samples] * len(plan.job.clients)
+    schema = Template.of(plan.job.public[config.seed].transfer).schema
+    try:
+        notice = forecast_utility(scenario.plan, sizes, noise, len(config.class_names), schema)
+    except FedkdError as error:  # The job is untrusted, and its generator not yet planned.
+        yield Notice(f"  The forecast failed: {error}", code="forecast_failed")
+        return
+    assumption = f"If all {len(sizes)} clients have this one's declared size and noise"
+    yield Notice(f"  {assumption}: {notice}", code=notice.code, **notice.details)
 
 
 def _describe_coverage(plan: JobPlan) -> list[str]:

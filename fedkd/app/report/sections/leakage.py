@@ -13,6 +13,12 @@ from fedkd.federation.privacy.description import describe_collusion, describe_di
 from fedkd.federation.privacy.guarantee import max_unmasked_epsilon, weakest_guarantee
 from fedkd.federation.privacy.ledger import LEDGER_FILE
 
+NO_TEACHERS = Notice(
+    "No teacher was trained. The only student learned from the clients’ statistics, so this run "
+    "does not compare distillation methods.",
+    code="no_teachers",
+)
+
 
 def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
     """Summarize the bytes sent by clients, the weakest DP guarantee, its gaps and the audit."""
@@ -37,6 +43,7 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
     return (
         f"Clients sent {format_bytes(sent)}, including evaluation, with {privacy}.",
         *([describe_collusion(worst)] if worst and guarantee.unit else []),
+        *([] if results[0].has_teachers else [NO_TEACHERS]),
         *describe_disclosed(results),
         *(f"Chosen: {text}." for text in results[0].choices if text.startswith("privacy.")),
         *describe_audit(results),
@@ -79,7 +86,7 @@ def describe_audit(results: Sequence[SeedResult]) -> tuple[str, ...]:
         sentences.append(
             f"The strongest membership inference attack ({attack}) has AUC {auc:.2f} (chance 0.50)."
         )
-    if audits and any(result.has_anchored_rounds for result in results):
+    if audits and any(r.has_anchored_rounds and not r.has_private_rounds for r in results):
         sentences.append(
             "The audit covers at most one anchored round and no validation, so the run may reveal "
             "more."

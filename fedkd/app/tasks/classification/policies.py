@@ -8,7 +8,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from statistics import median
 
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.communication import (
@@ -17,7 +16,7 @@ from fedkd.app.tasks.classification.communication import (
     prediction_bytes,
 )
 from fedkd.app.tasks.classification.privacy_units import client_policy, public_sizes
-from fedkd.app.tasks.classification.synthetic import statistic_bytes
+from fedkd.app.tasks.classification.synthetic import forecast_split, statistic_bytes
 from fedkd.data.federation import Federation
 from fedkd.errors import Notice, PolicyError
 from fedkd.federation.privacy.accountant import (
@@ -26,6 +25,7 @@ from fedkd.federation.privacy.accountant import (
     compute_unmasked_epsilon,
 )
 from fedkd.federation.privacy.budget import check_unmasked_epsilon
+from fedkd.federation.privacy.budget_split import share_noise
 from fedkd.federation.privacy.config import (
     PrivacyConfig,
     PrivacyPolicy,
@@ -33,7 +33,6 @@ from fedkd.federation.privacy.config import (
     sends_only_statistics,
 )
 from fedkd.federation.privacy.forecast import (
-    describe_signal,
     expected_vote_accuracy,
 )
 from fedkd.federation.privacy.keystream import NoiseKey
@@ -48,10 +47,10 @@ from fedkd.federation.privacy.policy import (
     scenario_error_paths,
 )
 from fedkd.federation.privacy.secure_aggregation.terms import max_noise_shares
-from fedkd.federation.protocol.sampling import no_statistics_error
+from fedkd.federation.privacy.utility import forecast_utility
+from fedkd.federation.protocol.sampling import Template, no_statistics_error
 from fedkd.federation.releases import EVALUATION
 from fedkd.federation.requests import RequestKind
-from fedkd.generators.hashed_texts import NOISE_PENALTY, HashedTextKind
 from fedkd.methods import Method, needs_bias, parse_methods
 
 
@@ -253,21 +252,21 @@ def describe_privacy_cost(
 
 
 def forecast_signal(scenario: Scenario, data: Federation, resolved: ClientPolicies) -> list[Notice]:
-    """Forecast the signal-to-noise ratio if all clients use DP-SGD or class prototypes."""
-    noises = [
-        event.noise / math.sqrt(1 if not scenario.plan.has_teachers else event.count)
-        for name, event in resolved.events.items()
-        if event and get_mechanism(resolved.policies[name]).protection != "noisy-labels"
-    ]
-    privacy = scenario.plan.privacy
+    """Forecast the model's utility, if all clients add DP noise to statistics or gradients."""
+    noises = []
+    for name, event in resolved.events.items():
+        mechanism = get_mechanism(resolved.policies[name])
+        if event and mechanism.protection == "noisy-sums":
+            noises.append(mechanism.scale)
+        elif event and mechanism.protection == "dp-training":
+            noises.append(event.noise / math.sqrt(event.count))
     sizes = public_sizes(scenario, data)
     if len(noises) < len(sizes) or not any(sizes):
         return []
-    shared = privacy.secure_aggregation and sends_only_statistics(privacy)
-    noise = max(noises) if shared else median(noises)
-    if scenario.plan.generator is HashedTextKind:
-        noise *= NOISE_PENALTY
-    return [describe_signal(privacy, noise, sizes, len(data.class_names), shared=shared)]
+    share = forecast_split(scenario, data).statistics_share
+    noise = share_noise(math.hypot(*noises) / math.sqrt(len(noises)), share)
+    schema = Template.of(data.transfer.inputs).schema
+    return [forecast_utility(scenario.plan, sizes, noise, len(data.class_names), schema)]
 
 
 def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:
@@ -278,6 +277,8 @@ def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:
         optional = ()
     if scenario.plan.anchored:
         optional = (*optional, "anchor", "statistic")
+    if scenario.plan.private_rounds and policy.allow_anchored_rounds:
+        optional = (*optional, "private_round", "predict_private")
     if scenario.plan.clients.evaluate_student:
         optional = (*optional, "send_student", "evaluate")
         if EVALUATION in policy.served_statistics:
@@ -308,7 +309,7 @@ def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[Re
     if needs_bias(methods):
         kinds["bias"] = "weights = 'bias'"
     for method in methods:
-        if method.requirements.follow_ups:
+        if method.requirements.follow_ups and not scenario.plan.private_rounds:
             kinds |= {"send_consensus": repr(method.key), "follow_up": repr(method.key)}
     return kinds
 
