@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Iterator
 from contextlib import chdir
 
@@ -12,9 +13,15 @@ from fedkd.app.deploy.approval.privacy_unit import describe_unit
 from fedkd.app.deploy.approval.schema import job_schema, schema_terms
 from fedkd.app.experiment.settings import flatten_keys
 from fedkd.app.scenario.config import Scenario, TopicScenario
-from fedkd.errors import Notice
+from fedkd.data.samples import format_truncated
+from fedkd.errors import FedkdError, Notice
 from fedkd.federation.privacy.budget import describe_budget, open_budget
-from fedkd.federation.privacy.budget_split import TEACHERS_SHARE, VALIDATION_SHARE
+from fedkd.federation.privacy.budget_split import (
+    STATISTICS_SHARE,
+    TEACHERS_SHARE,
+    VALIDATION_SHARE,
+    share_noise,
+)
 from fedkd.federation.privacy.config import (
     PrivacyPolicy,
     get_mechanism,
@@ -28,7 +35,10 @@ from fedkd.federation.privacy.description import (
     describe_trust,
 )
 from fedkd.federation.privacy.forecast import EXHAUSTED_FRACTION
+from fedkd.federation.privacy.mechanisms.dp_sgd import DPSGD
+from fedkd.federation.privacy.utility import forecast_utility
 from fedkd.federation.protocol.job import Job
+from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.releases import EVALUATION, VALIDATION
 from fedkd.federation.releases.validation import NoisyValidation
 from fedkd.federation.requests import REQUESTS
@@ -73,6 +83,7 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         yield Notice(f"  {feature}: {state}", code=key, allowed=allowed)
     yield from _describe_sampling(plan)
     yield from (f"This client loads the model {name}" for name in plan.models)
+    yield from _describe_demands(plan)
     yield f"Secure aggregation: {'on' if config.secure_aggregation else 'off'}"
     if config.secure_aggregation:
         yield f"  {describe_trust(plan.requested)}"
@@ -85,6 +96,7 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         text = f"  total epsilon after this job: {plan.epsilon:.4g}"
         yield Notice(text, code="forecast", epsilon=plan.epsilon)
     yield from _describe_job_budget(plan)
+    yield from _forecast_utility(plan)
     yield from describe_unit(policy, plan.state, plan.private.group)
     sizes = f"{len(plan.private)} training and {len(plan.test)} test samples"
     yield f"Data version {plan.version[0]}: {sizes}"
@@ -151,9 +163,23 @@ def _describe_anchored_rounds(plan: JobPlan) -> Iterator[str]:
         f"{MAX_ROUND_QUERIES} transfer samples each. {ANCHORED_DISCLOSURE}"
     )
     yield Notice(text, code="allow_anchored_rounds", allowed=True)
-    if plan.own_policy.approval.max_membership_auc:
-        text = "  max_membership_auc covers at most one of these rounds, and no validation"
-        yield Notice(text, code="partly_measured", key="approval.max_membership_auc")
+
+
+def _describe_demands(plan: JobPlan) -> Iterator[str]:
+    """Give the job's estimated cost, and name the classes that are new to the client."""
+    cost = plan.cost
+    text = (
+        f"Rough cost, apart from the size of your teacher and of pretrained models: "
+        f"{cost.memory_gb:.2f} GB of memory and {60 * cost.cpu_hours:,.1f} CPU minutes"
+    )
+    yield Notice(text, code="cost", memory_gb=cost.memory_gb, cpu_hours=cost.cpu_hours)
+    if unknown := plan.unknown_classes:
+        text = (
+            f"{len(unknown):,} of the job's classes are new to this client: "
+            f"{format_truncated(unknown)}. Check that the federation agreed on them, since each "
+            "class lets a forged generator aim at another record."
+        )
+        yield Notice(text, code="new_classes", count=len(unknown))
 
 
 def _describe_private_rounds(plan: JobPlan) -> Iterator[str]:
@@ -242,6 +268,31 @@ def _describe_job_budget(plan: JobPlan) -> Iterator[str]:
     if is_shared and not privacy.spare_clients:
         text = "  The job has no spare clients: any one can stop it after this budget is spent."
         yield Notice(text, code="no_spare_client")
+
+
+def _forecast_utility(plan: JobPlan) -> Iterator[str]:
+    """Say whether the budget is likely to be spent on a useful model, from declared facts alone."""
+    scenario = plan.scenario
+    mechanism = plan.mechanism
+    config = plan.seeds[0].config
+    if not (isinstance(scenario, Scenario) and plan.job_epsilon and config.declared_samples):
+        return
+    noise = mechanism.scale
+    if isinstance(mechanism, DPSGD):
+        noise /= math.sqrt(mechanism.steps)
+    elif mechanism.protection != "noisy-sums":
+        return
+    if scenario.plan.requires_teachers:  # Otherwise they get a share only if the signal is strong.
+        noise = share_noise(noise, STATISTICS_SHARE)
+    sizes = [config.declared_samples] * len(plan.job.clients)
+    schema = Template.of(plan.job.public[config.seed].transfer).schema
+    try:
+        notice = forecast_utility(scenario.plan, sizes, noise, len(config.class_names), schema)
+    except FedkdError as error:  # The job is untrusted, and its generator not yet planned.
+        yield Notice(f"  The forecast failed: {error}", code="forecast_failed")
+        return
+    assumption = f"If all {len(sizes)} clients have this one's declared size and noise"
+    yield Notice(f"  {assumption}: {notice}", code=notice.code, **notice.details)
 
 
 def _describe_coverage(plan: JobPlan) -> list[str]:

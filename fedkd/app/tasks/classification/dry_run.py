@@ -57,6 +57,7 @@ from fedkd.methods import Method, needs_bias, parse_methods
 from fedkd.methods.knot import KNOT
 from fedkd.models import parse_teachers
 from fedkd.models.teachers.frozen import FrozenTeacher
+from fedkd.pipeline.settings import only_student
 
 SMALL_TRANSFER_SIZE = 1000
 SMALL_CLIENT_SIZE = 100  # a smaller client may get no training samples with another seed
@@ -154,7 +155,7 @@ def dry_run(scenario: Scenario) -> DryRun:
             *_describe_uploads(scenario, byte_counts, policies),
             *anchored.describe(scenario),
             *_describe_privacy(scenario, federation, resolved),
-            *(("", note) for note in signal if note.code != "low_signal"),
+            *(("forecast", note) for note in signal if note.code != "low_signal"),
             *(
                 ("not claimed", sentence)
                 for sentence in disclaimers(
@@ -165,7 +166,7 @@ def dry_run(scenario: Scenario) -> DryRun:
         ),
         students=tuple(
             (m.key, _describe_targets(m, secagg) if has_teachers else anchored.source(stand_in))
-            for m in methods
+            for m in (methods if has_teachers or anchored.num_anchored else only_student(methods))
         ),
         warnings=(
             *federation.warnings,
