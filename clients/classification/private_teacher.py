@@ -24,7 +24,7 @@ from fedkd.federation.protocol.release import PrivacyCost, Release
 from fedkd.federation.releases.predictions import PrivateProbabilities
 from fedkd.models import Classifier, parse_model
 from fedkd.models.classifier import load_classifier
-from fedkd.models.determinism import single_thread
+from fedkd.models.determinism import flush_denormals, single_thread
 from fedkd.pipeline.settings import query_range
 
 from ..gate import get_gate
@@ -136,6 +136,7 @@ class PrivateTeacher:
         return {}
 
     @single_thread()
+    @flush_denormals()  # The server chose the weights, so it could make them slow for one sample.
     def _teach(self, total_samples: int) -> None:
         state = self.state
         client = state.client
