@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import logging
 import traceback
+from contextlib import suppress
 
+from fedkd._utils.disk import disk_full_error, is_disk_error
 from fedkd._utils.files import append_jsonl, read_jsonl
 from fedkd.errors import FedkdError, PolicyError
 from fedkd.federation.protocol.client_config import REFUSALS_FILE
@@ -43,6 +45,9 @@ def check_refusals(client: Client) -> None:
 def refusal_message(client: Client | None, error: Exception) -> Failure:
     """Return the part of an error that is safe to send to the server, and log the rest locally."""
     deployed = client is not None and client.config.deployed
+    if deployed and is_disk_error(error):  # The server waits, and this does not pause the client.
+        logger.warning("A request failed because the disk is full: %r", error)
+        return Failure.from_error(disk_full_error())
     if isinstance(error, FedkdError) and (not deployed or isinstance(error, DISCLOSED_ERRORS)):
         return Failure.from_error(error)
     name = type(error).__name__
@@ -59,5 +64,5 @@ def refusal_message(client: Client | None, error: Exception) -> Failure:
 
 def log_error(client: Client, error: Exception) -> None:
     """Append a traceback to the client's local error log."""
-    with (client.folder / ERROR_LOG_FILE).open("a", encoding="utf-8") as log:
+    with suppress(OSError), (client.folder / ERROR_LOG_FILE).open("a", encoding="utf-8") as log:
         log.writelines(traceback.format_exception(error))

@@ -15,7 +15,7 @@ from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import QuorumError
 from fedkd.federation.run_directory import RunDirectory, lock_run_directory
 
-from .requests import failure_reasons
+from .outages import failure_reasons
 from .run import run_seed
 
 STOP_TIMEOUT = 30.0

@@ -42,7 +42,9 @@ def discover_clients(
         QuorumError: If fewer than ``quorum`` clients connect and send a valid description.
     """
     sizes: dict[str, int] = {}
-    nodes = {f"node-{n}": n for n in wait_for_nodes(dispatcher.grid, len(names), quorum)}
+    reports_outage = dispatcher.availability is not None and dispatcher.availability.minimum > 0
+    connected = wait_for_nodes(dispatcher.grid, len(names), 0 if reports_outage else quorum)
+    nodes = {f"node-{node}": node for node in connected}
     dispatcher.nodes.update(nodes)
 
     def accept(request: Request, content: RecordDict) -> None:

@@ -9,14 +9,13 @@ import traceback
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
-from itertools import islice
 
 from flwr.app import Message, RecordDict
 from flwr.serverapp import Grid
 
+from fedkd._utils.files import read_json
 from fedkd._utils.logs import printable
 from fedkd._utils.progress import Progress
-from fedkd.app.report.formatting import join_words
 from fedkd.errors import (
     BudgetError,
     LedgerError,
@@ -38,6 +37,7 @@ from fedkd.federation.privacy.ledger import (
 from fedkd.federation.protocol.fields import Scalar
 from fedkd.federation.protocol.messages import (
     METADATA,
+    PROCESS_DIED,
     ROUND,
     Failure,
     check_reply,
@@ -56,13 +56,12 @@ from fedkd.federation.protocol.release import RowRange, malformed
 from fedkd.federation.requests import REQUESTS, request_kind
 from fedkd.federation.run_directory import RunDirectory, run_name
 
+from .outages import Availability, Patience, is_transient
 from .store import ReleaseStore
 
 logger = logging.getLogger(__name__)
 
 NODE_WAIT_SECONDS = 120.0
-_MAX_REASONS = 3
-_MAX_REASON_LENGTH = 1000
 _TIMEOUT = Failure("no reply before the timeout", code="timeout")
 _OFFLINE = Failure("not connected", code="offline")
 ReplyHandler = Callable[["Request", RecordDict], Callable[[], None] | None]
@@ -111,6 +110,7 @@ class RequestDispatcher:
         nodes: Flower node IDs by client name.
         noise_multipliers: The DP noise that each client requires of a masked sum.
         registry: Public keys for verifying replies in a deployment, or None in a simulation.
+        availability: The clients that are away in a deployment, or None in a simulation.
         out_of_budget: Clients that have exhausted their privacy budget.
         without_statistics: Clients that decline the statistics of a synthetic transfer set.
         without_size: Clients that report no training set size, since their teacher is pretrained.
@@ -126,6 +126,7 @@ class RequestDispatcher:
     nodes: dict[str, int] = field(default_factory=dict)
     noise_multipliers: dict[str, float] = field(default_factory=dict, init=False)
     registry: ClientRegistry | None = field(init=False)
+    availability: Availability | None = field(default=None, init=False)
     out_of_budget: set[str] = field(default_factory=set)
     without_statistics: set[str] = field(default_factory=set, init=False)
     without_size: set[str] = field(default_factory=set, init=False)
@@ -133,6 +134,9 @@ class RequestDispatcher:
 
     def __post_init__(self) -> None:
         self.registry = read_client_registry(self.folder)
+        if self.registry is not None:
+            minimum = read_json(self.folder.deployment).get("min_available", 0)
+            self.availability = Availability(self.registry.keys, minimum)
 
     def send(
         self, requests: Sequence[Request], accept: ReplyHandler, title: str | None = None
@@ -143,14 +147,18 @@ class RequestDispatcher:
         exception in ``accept``. It is retried with the reason attached, unless the client's policy
         forbids it. A client whose privacy budget is exhausted gets no more requests that spend it.
         ``title`` labels the progress bar; None hides it.
+
+        Raises:
+            DeployError: If too few clients of a deployment are available; see ``Availability``.
         """
         succeeded: list[str] = []
         requests = [request.at_round(self.folder.round or 0) for request in requests]
         waiting = [request for request in requests if not self._would_overspend(request)]
+        reachable = self._reachable_clients()
         for request in waiting:
-            if request.client not in self.nodes:  # It took part before the server restarted.
+            if request.client not in reachable:
                 self._log_failure("unusable reply", request, _OFFLINE, attempt=0)
-        waiting = [request for request in waiting if request.client in self.nodes]
+        waiting = [request for request in waiting if request.client in reachable]
         failures: dict[str, Failure] = {}
         with Progress(title, len(requests)) as progress:
 
@@ -164,10 +172,15 @@ class RequestDispatcher:
                     break
                 if attempt:
                     time.sleep(self.backoff * 2 ** (attempt - 1))
-                failures = self._attempt(waiting, failures, attempt, accept_one)
+                failures = self._patient_attempt(waiting, failures, attempt, accept_one)
                 succeeded += [r.client for r in waiting if r.request_id not in failures]
                 failed = [r for r in waiting if r.request_id in failures]
                 waiting = [r for r in failed if not self._is_final(r, failures[r.request_id])]
+        if self.availability is not None:
+            unable = (r for r in waiting if _is_absence(failures[r.request_id]))
+            self.availability.away -= {self.nodes[client] for client in succeeded}
+            self.availability.away |= {self.nodes[request.client] for request in unable}
+            self.availability.require(self.nodes)
         return sorted(succeeded)
 
     def request_chunk(
@@ -205,6 +218,34 @@ class RequestDispatcher:
             self._log_failure("budget exhausted", request, failure)
             self.folder.warn(Notice(f"{request.client} {failure.reason}", code="budget_exhausted"))
         return failure.error in (BudgetError.__name__, PolicyError.__name__)
+
+    def _reachable_clients(self) -> set[str]:
+        """Return the discovered clients, except for those that went away and are still offline."""
+        away = self.availability.away if self.availability else set()
+        offline = away.difference(self.grid.get_node_ids()) if away else set()
+        return {client for client, node in self.nodes.items() if node not in offline}
+
+    def _patient_attempt(
+        self,
+        requests: Sequence[Request],
+        last: dict[str, Failure],
+        attempt: int,
+        accept: ReplyHandler,
+    ) -> dict[str, Failure]:
+        """Give a deployed client that cannot reply as much time to recover as a silent one."""
+        patience = Patience(self.timeout)
+        failures = self._attempt(requests, last, attempt, accept)
+        while self.availability is not None:
+            transient = {key for key, failure in failures.items() if is_transient(failure)}
+            away = self.availability.away
+            requests = [r for r in requests if r.request_id in transient]
+            requests = [r for r in requests if self.nodes[r.client] not in away]
+            if not (requests and patience.wait()):
+                break
+            for request in requests:
+                del failures[request.request_id]
+            failures |= self._attempt(requests, last, attempt, accept)
+        return failures
 
     def _attempt(
         self,
@@ -245,7 +286,8 @@ class RequestDispatcher:
         """
         if reply.has_error():
             reason = f"Flower error {reply.error.code}: {reply.error.reason}"
-            return Failure(reason, code="flower_error")
+            has_died = reply.error.code == PROCESS_DIED
+            return Failure(reason, code="process_died" if has_died else "flower_error")
         try:
             return self._accept(request, reply.content, accept)
         except ReleaseError as error:
@@ -354,6 +396,10 @@ def ledger_entry(request: Request, content: RecordDict) -> LedgerEntry:
     return metrics_entry(client, request.request_id, kind, names, encode_content(content))
 
 
+def _is_absence(failure: Failure) -> bool:
+    return failure.code == _TIMEOUT.code or is_transient(failure)
+
+
 def _sanitize(failure: Failure) -> Failure:
     """Make every field safe to log, since an untrusted client may have chosen it."""
     return Failure(**{name: text and printable(text) for name, text in asdict(failure).items()})
@@ -387,22 +433,3 @@ def require_quorum(stage: str, present: int, quorum: int) -> None:
             value=present,
             hint="See events.jsonl for the failures, or lower `clients.quorum`.",
         )
-
-
-def failure_reasons(folder: RunDirectory, since: int = 0) -> list[str]:
-    """Summarize the clients' failures for the most recent kind of request that failed.
-
-    The first ``since`` events are skipped, because they predate resuming the run.
-    """
-    events = islice(folder.records("events"), since, None)
-    failures = [event for event in events if event["event"] == "unusable reply"]
-    kinds = [str(event["request"]).partition("/")[0] for event in failures]
-    clients: dict[str, list[str]] = {}
-    for event, kind in zip(failures, kinds, strict=True):
-        if kind == kinds[-1]:
-            reason = " ".join(str(event["reason"]).split())
-            clients.setdefault(reason[:_MAX_REASON_LENGTH], []).append(event["client"])
-    return [
-        f"{join_words(dict.fromkeys(names))}: {reason}"
-        for reason, names in list(clients.items())[:_MAX_REASONS]
-    ]

@@ -12,23 +12,30 @@ import shutil
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
+from itertools import count
 from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.files import list_files, read_json_or_none, write_json
+from fedkd._utils.disk import is_disk_error
+from fedkd._utils.files import file_lock, list_files, read_json_or_none, write_json
+from fedkd._utils.runtime import use_runtime
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import FedkdError, PolicyError, ReleaseError
+from fedkd.federation.privacy.budget import LOCK_FILE
 from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import Metrics
+from fedkd.federation.protocol.request_fields import CheckedFields
+from fedkd.federation.protocol.sampling import GENERATOR_FIELD
 from fedkd.models import Classifier, TrainableModel, classifier, parse_model
 from fedkd.models.determinism import single_thread
 from fedkd.models.safe_load import check_architecture, load_untrusted_weights
 from fedkd.models.training import trainer
 
-from ..client import Client
+from ..client import Client, load_client
 from ..evaluation import STUDENT_METRICS_FILE, check_receives_student, save_predictions
+from ..public_sets import accept_generator
 from ..refusals import ERROR_LOG_FILE, log_error
 from .client import ClassifierClient, merge_classes, score_predictions
 
@@ -49,6 +56,43 @@ def store_student_chunk(client: Client, fields: Fields) -> Metrics:
     """
     model = _student_config(client)
     return receive_student(client, fields, client.folder, model, partial(_evaluate, client))
+
+
+def store_fetched_student(folder: Path, download: Callable[[int], Fields]) -> Path:
+    """Store the student that the operator asks for, and return its directory.
+
+    Args:
+        folder: The client's directory for one run of a job that it approved.
+        download: Returns the untrusted fields of a chunk by its index, as they would be in the
+            requests to :func:`store_student_chunk`.
+
+    Raises:
+        PolicyError: If the client already has another student or generator.
+        ReleaseError: If the job sends no student, or the data are not valid weights for it.
+    """
+    client = load_client(folder)
+    config = client.config
+    spec = config.student or (config.anchored.student if config.anchored else None)
+    if spec is None:
+        message = "This job sends no students to clients."
+        hint = "Ask the coordinator for a copy, or for a job with `clients.evaluate_student`."
+        raise ReleaseError(message, code="student_not_shared", hint=hint)
+    model = parse_model(spec, "student")
+    # Evaluating a teacher that the job never asked for would train it, at a cost under DP.
+    evaluate = partial(_evaluate, client, with_teacher=False)
+    received = 0
+    for index in count():
+        fields = CheckedFields(download(index))
+        if fields["start"] != received or not fields["block"]:  # or the download might never end
+            raise ReleaseError("The student's chunks are empty or out of order.", key="start")
+        _check_size(int(fields["size"]), model)
+        with file_lock(client.root / LOCK_FILE), use_runtime(config.runtime):
+            if GENERATOR_FIELD in fields:
+                accept_generator(folder, config, fields)
+            received = int(receive_student(client, fields, folder, model, evaluate)["bytes"])
+        if (folder / STUDENT_METRICS_FILE).is_file():
+            break
+    return folder / STUDENT_DIR
 
 
 def receive_student(
@@ -85,8 +129,11 @@ def receive_student(
             try:
                 _build_student(client, model, file, fields)
                 write_json(metrics_file, {"sha256": sha256, **evaluate()})
-            finally:  # Delete last, because only the final chunk is resent after a crash.
-                file.unlink()
+            except Exception as error:
+                if not is_disk_error(error):
+                    file.unlink()
+                raise
+            file.unlink()  # Only the final chunk is sent again after a crash or a full disk.
     elif existing["sha256"] != sha256:
         message = "This client accepts only one student per seed, configuration and round."
         raise PolicyError(message, key="student")
@@ -157,11 +204,11 @@ def _build_untrained(client: Client, model: TrainableModel) -> Classifier:
         ) from error
 
 
-def _evaluate(client: Client) -> dict[str, Metrics]:
+def _evaluate(client: Client, *, with_teacher: bool = True) -> dict[str, Metrics]:
     """Evaluate the student and the round 0 teacher on the local test set.
 
     Errors are only logged locally, and non-finite predictions are replaced by uniform ones, because
-    a visible failure could reveal the presence of a specific sample.
+    a visible failure could reveal the presence of a specific sample. A full disk is raised.
     """
     metrics: dict[str, Metrics] = {"student": {"num_samples": 0}, "local_only": {"num_samples": 0}}
     try:
@@ -174,9 +221,11 @@ def _evaluate(client: Client) -> dict[str, Metrics]:
             metrics["student"] = score_predictions(probs, test["label"], client.config.label_set)
             merged = merge_classes(probs, client.config.label_set)
             save_predictions(client, merged, test)
-            if not sends_only_statistics(client.policy):  # Such a client has no teacher.
+            if with_teacher and not sends_only_statistics(client.policy):  # Else it has none.
                 local_only = ClassifierClient(replace(client, round=0))
                 metrics["local_only"] = local_only.evaluate_round_teacher()
     except Exception as error:
+        if is_disk_error(error):  # Otherwise the client would report an empty test set for good.
+            raise
         log_error(client, error)
     return metrics

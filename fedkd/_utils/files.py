@@ -14,7 +14,7 @@ import os
 import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import lru_cache
 from itertools import islice
 from pathlib import Path
@@ -204,8 +204,9 @@ def file_lock(path: Path, *, wait: bool = True) -> Iterator[None]:
             if not _is_same_file(file, path):
                 continue  # the previous owner deleted the file while we were waiting
             file.truncate(0)
-            file.write(f"process {os.getpid()}: {' '.join(sys.argv)[:200]}\n")
-            file.flush()
+            owner = f"process {os.getpid()}: {' '.join(sys.argv)[:200]}\n"
+            with suppress(OSError):  # A full disk must not prevent locking.
+                os.write(file.fileno(), owner.encode(errors="replace"))
             try:
                 yield
             finally:
@@ -265,7 +266,7 @@ def read_jsonl(path: Path) -> Iterator[dict[str, Any]]:
     """Yield the records of a JSON Lines file, if it exists, skipping truncated lines."""
     if not path.is_file():
         return
-    with path.open(encoding="utf-8") as file:
+    with path.open(encoding="utf-8", errors="replace") as file:  # A line may end mid-character.
         for line in file:
             try:
                 yield json.loads(line)

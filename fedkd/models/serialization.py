@@ -12,7 +12,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from fedkd._utils.files import read_json, read_json_or_none, write_json
+from fedkd._utils.files import read_json, read_json_or_none, write_json, write_text
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY, check_version
 from fedkd.calibration import Calibration, DecisionRule
 from fedkd.errors import ModelError
@@ -113,7 +113,7 @@ def write_readme(
         task: The ``pipeline_tag`` in the front matter.
     """
     text = CARD["template"].format(title=title, about=description, code=code, task=task)
-    (folder / README_FILE).write_text(text, encoding="utf-8")
+    write_text(folder / README_FILE, text)
 
 
 def update_readme(
@@ -136,7 +136,7 @@ def update_readme(
     license = {title: present.pop(title) for title in ("License",) if title in present}
     merged = present | {title: f"\n{text.strip()}\n" for title, text in sections.items()} | license
     card.text = intro + "".join(f"\n## {title}\n{text}" for title, text in merged.items())
-    file.write_text(str(card), encoding="utf-8")
+    write_text(file, str(card))
 
 
 def save_calibration(

@@ -16,10 +16,10 @@ from fedkd.federation.protocol.messages import (
 )
 from fedkd.federation.protocol.release import PrivacyCost, Release
 from server.classification.store import PredictionStore
+from server.outages import failure_reasons
 from server.requests import (
     Request,
     RequestDispatcher,
-    failure_reasons,
     require_quorum,
     wait_for_nodes,
 )

@@ -169,7 +169,7 @@ def up(folder: Folder) -> None:
 
 @app.command()
 def status(folder: Folder, *, as_json: AsJson = False) -> None:
-    """Show the status. Exit with code 3 if the service is down or not connected."""
+    """Show the status. Exit with code 3 if the service is down, not connected or cannot write."""
     state = deploy.status.read_status(folder)
     if as_json:
         typer.echo(state.model_dump_json(indent=1))
@@ -210,6 +210,30 @@ def wait(folder: Server, job: Annotated[str, typer.Argument(help="Job ID.")]) ->
 def cancel(folder: Server, job: Annotated[str, typer.Argument(help="Job ID.")]) -> None:
     """Cancel a waiting or running job."""
     typer.echo(deploy.submit.JobClient.from_directory(folder).cancel(job))
+
+
+@app.command()
+def resume(
+    folder: Server,
+    job: Annotated[str, typer.Argument(help="Job ID.")],
+    *,
+    finish: Annotated[
+        bool,
+        typer.Option("--finish", help="Do not wait for a quorum. Keep the best student so far."),
+    ] = False,
+) -> None:
+    """Continue a failed, canceled or waiting job. No client is charged again."""
+    typer.echo(deploy.submit.JobClient.from_directory(folder).resume(job, finish=finish))
+
+
+@app.command()
+def fetch(folder: Client, job: Annotated[str, typer.Argument(help="Job ID.")]) -> None:
+    """Download and verify the student of a completed job that this client approved."""
+    os.environ.setdefault("HF_HUB_OFFLINE", "1")  # A job must not trigger downloads.
+    from fedkd.app.deploy.fetch import fetch_students
+
+    for student in fetch_students(folder, job):
+        typer.echo(student)
 
 
 @app.command("new-budget")

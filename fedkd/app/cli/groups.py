@@ -57,8 +57,8 @@ class DeployCommands(_GroupedCommands):
     PANELS: ClassVar = {
         "Try it on one machine": ("demo",),
         "Coordinator: server and clients": ("init", "invite", "admit", "remove", "renew"),
-        "Coordinator: jobs": ("submit", "jobs", "wait", "cancel"),
+        "Coordinator: jobs": ("submit", "jobs", "wait", "cancel", "resume"),
         "Client: keys and data": ("join", "trust", "rotate-key", "refresh", "new-budget"),
-        "Client: jobs": ("review", "approve", "reject"),
+        "Client: jobs": ("review", "approve", "reject", "fetch"),
         "Any machine": ("check", "up", "serve", "status", "down", "roster"),
     }

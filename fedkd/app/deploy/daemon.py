@@ -15,6 +15,7 @@ from pathlib import Path
 
 import psutil
 
+from fedkd._utils.disk import MIN_FREE_BYTES, disk_full_error, free_bytes
 from fedkd._utils.files import file_lock, read_json_or_none
 from fedkd._utils.logs import configure_logging
 from fedkd._utils.processes import is_alive, terminate_tree
@@ -75,6 +76,10 @@ def up(folder: Path, timeout: float = 180) -> bool:
     """
     if find_process(folder):
         return False
+    if free_bytes(folder) < MIN_FREE_BYTES:  # It could not report that it is ready.
+        error = disk_full_error()
+        error.hint = "Free some space and run the command again."
+        raise error
     log = folder / LOG_FILE
     log.parent.mkdir(exist_ok=True)
     (folder / STATUS_FILE).unlink(missing_ok=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -11,6 +12,7 @@ import httpx
 from flwr.app import Message
 from pydantic import BaseModel, Field
 
+from fedkd._utils.disk import DISK_FULL, is_disk_error
 from fedkd._utils.files import read_json_or_none, read_text_or_none, write_json
 from fedkd._utils.logs import printable
 from fedkd.app.deploy.probe import diagnose, raise_for_refusal
@@ -29,6 +31,7 @@ from fedkd.app.deploy.worker import ForkedCall, Worker, repeat
 from fedkd.errors import DeployError, FedkdError
 from fedkd.federation._flower.node import ClientConnection
 from fedkd.federation._flower.serde import content_bytes
+from fedkd.federation.client_settings import ClientSettings
 from fedkd.federation.protocol.client_config import is_approved
 from fedkd.federation.protocol.messages import Failure, read_refusal, refusal_content
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
@@ -46,9 +49,13 @@ JobId = Annotated[str, Field(pattern="^[0-9a-f]{16}$")]
 
 
 class Heartbeat(BaseModel):
-    """The status sent to the server. A job is ``APPROVED``, ``PENDING`` or has a refusal text."""
+    """The status sent to the server. A job is ``APPROVED``, ``PENDING`` or has a refusal text.
+
+    It never has the free space, which would tell the server the size of the client's files.
+    """
 
     busy: bool = False
+    can_write: bool = True
     jobs: dict[JobId, str] = Field({}, max_length=MAX_OPEN_JOBS)
 
 
@@ -58,6 +65,18 @@ class HeartbeatReply(BaseModel):
     node: int = 0
     roster: str = ""
     jobs: list[JobId] = Field([], max_length=MAX_OPEN_JOBS)
+
+
+def connect(folder: Path, settings: ClientSettings) -> ClientConnection:
+    """Return a connection to the server that authenticates as the client of a directory."""
+    split_address(settings.server)
+    return ClientConnection(
+        settings.server,
+        folder / "ca.crt",
+        lambda: read_private_key(folder / NODE_KEY_FILE),
+        {PROTOCOL_HEADER: str(PROTOCOL_VERSION)},
+        settings.max_message_mb * 10**6,
+    )
 
 
 class ClientService:
@@ -71,13 +90,7 @@ class ClientService:
             hint = "Compare its fingerprint with the other clients and run `fedkd deploy trust`."
             raise DeployError("This client has no roster yet.", code="no_roster", hint=hint)
         self.monitor = Monitor(folder, self.settings)
-        self.connection = ClientConnection(
-            self.settings.server,
-            folder / "ca.crt",
-            lambda: read_private_key(folder / NODE_KEY_FILE),
-            {PROTOCOL_HEADER: str(PROTOCOL_VERSION)},
-            self.settings.max_message_mb * 10**6,
-        )
+        self.connection = connect(folder, self.settings)
         self.worker = Worker(folder / STATE_DIR)
         self._state = Heartbeat()
         self._server = HeartbeatReply()
@@ -95,6 +108,7 @@ class ClientService:
     def send_heartbeat(self) -> None:
         """Report to the server and publish the outcome in the status file."""
         status = self.monitor.status
+        self._state.can_write = status.can_write
         body = self._state.model_dump()
         try:
             status.roster = read_roster(self.folder).fingerprint
@@ -118,7 +132,8 @@ class ClientService:
     def update_jobs(self) -> None:
         """Download new jobs for review, and look up the operator's decisions."""
         inputs = [read_text_or_none(self.folder / name) for name in _APPROVAL_INPUTS]
-        inputs.append(str(self.monitor.is_full))  # Retry refused jobs once there is space.
+        has_space = self.monitor.status.can_write and not self.monitor.is_full
+        inputs.append(str(has_space))  # Retry refused jobs once there is space.
         known = self._state.jobs if inputs == self._inputs else {}
         jobs = {job: known.get(job) or self._download(job) for job in self._server.jobs}
         for job, text in jobs.items():
@@ -127,7 +142,8 @@ class ClientService:
             if jobs[job] != self._state.jobs.get(job):
                 logger.info("job %s: %s", job, jobs[job])
         if self.monitor.status.ready and read_json_or_none(self.folder / OPEN_JOBS_FILE) != [*jobs]:
-            write_json(self.folder / OPEN_JOBS_FILE, [*jobs])
+            with suppress(OSError):  # The next call tries again.
+                write_json(self.folder / OPEN_JOBS_FILE, [*jobs])
         self._state.jobs = jobs
         self._inputs = inputs
 
@@ -141,6 +157,8 @@ class ClientService:
             ForkedCall("clients", _receive_job, self.folder, data).result()
         except FedkdError as error:  # It may concern private data, so it stays on the client.
             logger.warning("job %s: %s", job, printable(str(error)))
+            if is_disk_error(error):
+                self.monitor.report_failed_write()
         return PENDING
 
     def handle_request(self) -> None:
@@ -169,7 +187,11 @@ class ClientService:
             self.monitor.reserve(content_bytes(message.content))
         except DeployError as reason:
             return Message(refusal_content(Failure.from_error(reason)), reply_to=message)
-        return self.worker.handle(message, self.connection.node.node_id, config)
+        reply = self.worker.handle(message, self.connection.node.node_id, config)
+        refusal = read_refusal(reply.content) if reply.has_content() else None
+        if refusal and refusal.code == DISK_FULL:
+            self.monitor.report_failed_write()
+        return reply
 
 
 def _receive_job(folder: Path, data: bytes) -> None:

@@ -1,96 +1,203 @@
-"""The server's durable job queue. It runs one job at a time and resumes it after an outage."""
+"""The server's durable job queue. It runs one job at a time and resumes it after any fault.
+
+Once a client may have released anything for a job, that job ends only by completing or by being
+canceled: submitting it again would cost another privacy budget.
+"""
 
 from __future__ import annotations
 
 import logging
 import tomllib
-from collections.abc import Callable, Mapping
-from datetime import UTC, datetime
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from itertools import count
 from pathlib import Path
 
 from flwr.app import Context, RecordDict
 
-from fedkd._utils.files import read_json, write_text
+from fedkd._utils.disk import DISK_FULL, disk_full_error, is_disk_error
+from fedkd._utils.files import read_json, write_json, write_text
 from fedkd._utils.logs import printable
 from fedkd.app.deploy.node import APPROVED, PENDING, Heartbeat
-from fedkd.app.deploy.settings import PROTOCOL_VERSION, STATE_DIR, WORK_DIR, read_server_settings
+from fedkd.app.deploy.settings import (
+    MAX_OUTAGE_HOURS,
+    PROTOCOL_VERSION,
+    STATE_DIR,
+    WORK_DIR,
+    read_server_settings,
+)
 from fedkd.app.deploy.status import JobState, JobStatus
 from fedkd.app.deploy.worker import ForkedCall
 from fedkd.app.engines.apps import server_app
 from fedkd.app.scenario.load import parse_scenario, resolve_plugins
 from fedkd.app.scenario.paths import resolve_paths
-from fedkd.errors import DeployError, FedkdError, QuorumError, closest
+from fedkd.errors import BudgetError, DeployError, FedkdError, PolicyError, QuorumError, closest
 from fedkd.federation._flower.executor import open_run
 from fedkd.federation._flower.node import RunConfig
 from fedkd.federation.protocol.messages import max_reply_bytes
 from fedkd.federation.protocol.roster import read_roster
+from fedkd.federation.requests import REQUESTS
 from fedkd.federation.run_directory import RunDirectory
 
 logger = logging.getLogger(__name__)
 
-MAX_CRASHES = 3
+MAX_CRASHES = 3  # of a job that has released nothing
+MIN_RETRY_SECONDS = 2
+MAX_RETRY_SECONDS = 300
+# Asking for these again in a new job costs the clients nothing.
+_FREE_MESSAGES = {
+    message_type
+    for kind in ("describe", "secagg_keys", "secagg_shares")
+    for message_type in REQUESTS[kind].message_types
+}
+_BUSY = "busy"
+Heartbeats = Mapping[str, Heartbeat | None]
 
 
 class Scheduler:
-    """The jobs of a server directory. ``stop_runs`` discards the messages of a job that ended."""
+    """The jobs of a server directory.
 
-    def __init__(self, folder: Path, stop_runs: Callable[[], None]) -> None:
+    Args:
+        folder: The server directory.
+        stop_runs: Discards the messages of a job that stopped.
+        max_outage_hours: How long a job waits for a quorum before it tries to finish without one.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        stop_runs: Callable[[], None],
+        max_outage_hours: float = MAX_OUTAGE_HOURS,
+    ) -> None:
         self.folder = folder
         self._stop_runs = stop_runs
+        self._max_outage = timedelta(hours=max_outage_hours)
         self._queue = folder / STATE_DIR / "queue"
-        self._started = datetime.now(UTC)
+        self._started = _now()
         jobs = (JobStatus(**read_json(file)) for file in self._queue.glob("*.json"))
         self.jobs = {job.id: job for job in sorted(jobs, key=lambda job: job.submitted)}
-        self._running: tuple[JobStatus, ForkedCall[None], set[str]] | None = None
+        self._saved = {job.id: job.model_dump_json() for job in self.jobs.values()}
+        self._running: tuple[JobStatus, ForkedCall[None]] | None = None
 
     def find(self, job: str) -> JobStatus:
         """Return a job by its ID, or raise :class:`DeployError`."""
         if job not in self.jobs:
-            similar = closest(job, self.jobs)
-            raise DeployError("There is no job $value.", key="JOB", value=job, suggestion=similar)
+            raise DeployError(
+                "There is no job $value.",
+                key="JOB",
+                value=job,
+                suggestion=closest(job, self.jobs),
+                hint="`fedkd deploy jobs` lists them on the server.",
+            )
         return self.jobs[job]
 
     def update(self, job: JobStatus, state: JobState, detail: str = "") -> JobStatus:
-        """Record the state of a job, and stop its process unless it is still to run."""
-        if state != "running" and self._running and self._running[0] is job:
-            self._running[1].kill()
-            self._running = None
-            self._stop_runs()
+        """Set the state of a job, and stop its process unless it is still to run.
+
+        If the disk is full, the state holds in memory until a later :meth:`step` can save it.
+        """
+        if state != "running":
+            self._stop(job)
         if job.id not in self.jobs or (job.state, job.detail) != (state, detail):
             job.state = state
             job.detail = detail
             self.jobs[job.id] = job
             logger.info("job %s %s  %s", job.id, state, detail)
-            write_text(self._queue / f"{job.id}.json", job.model_dump_json())
+        self._save(job)
         return job
 
-    def step(self, clients: Mapping[str, Heartbeat | None]) -> None:
-        """Advance all jobs, given each roster member's heartbeat, or None if it is offline."""
-        for job in [job for job in self.jobs.values() if job.is_open]:
-            if removed := sorted(set(job.clients) - set(clients)):
-                self.update(job, "canceled", f"{', '.join(removed)} left the federation.")
-            elif self._running is None:
-                self._start_if_ready(job, clients)
-            elif self._running[0] is job:
-                self._watch(*self._running, {name for name in clients if clients[name]})
-            else:
-                self.update(job, "waiting", f"Job {self._running[0].id} is running.")
+    def is_saved(self, job: JobStatus) -> bool:
+        """Return whether a job's state would survive a restart."""
+        return self._saved.get(job.id) == job.model_dump_json()
 
-    def _start_if_ready(self, job: JobStatus, clients: Mapping[str, Heartbeat | None]) -> None:
+    def resume(
+        self, job: JobStatus, members: Collection[str], *, finish: bool = False
+    ) -> JobStatus:
+        """Queue a failed or canceled job again, or end the pause of a waiting one.
+
+        Args:
+            job: The job, which keeps all replies that it has stored.
+            members: The names in the roster. The job goes on without clients that have left it.
+            finish: Whether to stop waiting for a quorum, and keep the best student so far.
+
+        Raises:
+            DeployError: If the job is running or complete, or its directory was deleted.
+        """
+        if job.state in ("running", "completed"):
+            message = f"Job $value is {job.state}, so there is nothing to resume."
+            hint = "`fedkd deploy jobs` shows its progress or results."
+            raise DeployError(message, key="JOB", value=job.id, code="not_resumable", hint=hint)
+        for run in job.runs:
+            if not RunDirectory(self.folder / run).manifest.is_file():
+                message = "The job's directory $value is missing."
+                hint = "Restore it from a backup, or submit a new job."
+                raise DeployError(message, key="JOB", value=run, code="missing_run", hint=hint)
+        job.clients = [name for name in job.clients if name in members]
+        job.crashes = 0
+        job.failures = 0
+        job.error = ""
+        job.finish = finish
+        return self.update(job, "waiting")
+
+    def step(self, clients: Heartbeats, *, can_write: bool = True) -> None:
+        """Advance all jobs.
+
+        Args:
+            clients: Each roster member's heartbeat, or None if it is offline.
+            can_write: Whether the server's disk has space. No job starts without it.
+        """
+        for job in list(self.jobs.values()):
+            if not job.is_open:
+                self._save(job)
+            elif removed := sorted(set(job.clients) - set(clients)):
+                text = "left the federation. To go on without them, run `fedkd deploy resume`."
+                self.update(job, "canceled", f"{', '.join(removed)} {text}")
+            elif self._running and self._running[0] is job:
+                self._watch(*self._running, clients)
+            elif self._running:
+                self.update(job, "waiting", f"Job {self._running[0].id} is running.")
+            elif can_write:
+                self._start_if_ready(job, clients)
+            else:
+                self.update(job, "waiting", f"server: {disk_full_error()}")
+
+    def _stop(self, job: JobStatus) -> None:
+        if self._running and self._running[0] is job:
+            self._running[1].kill()
+            self._running = None
+            self._stop_runs()
+            job.stopped = _now()
+
+    def _save(self, job: JobStatus) -> None:
+        if not self.is_saved(job):
+            with suppress(OSError):
+                text = job.model_dump_json()
+                write_text(self._queue / f"{job.id}.json", text)
+                self._saved[job.id] = text
+
+    def _start_if_ready(self, job: JobStatus, clients: Heartbeats) -> None:
         states = {name: _readiness(job.id, clients[name]) for name in job.clients}
-        ready = {name for name, state in states.items() if state == APPROVED}
-        waited = (datetime.now(UTC) - max(job.submitted, self._started)).total_seconds()
-        if len(ready) >= (job.quorum if waited > job.timeout else len(states)):
+        ready = [name for name, state in states.items() if state == APPROVED]
+        waited = _now() - max(job.stopped or job.submitted, self._started)
+        # A job that has run before does not wait again for the clients that it started without.
+        has_all = set(ready) >= set(job.participants or states).intersection(states)
+        has_quorum = len(ready) >= job.quorum and (has_all or waited.total_seconds() > job.timeout)
+        is_outage = sum(state in (APPROVED, _BUSY) for state in states.values()) < job.quorum
+        is_abandoned = bool(job.participants) and is_outage and waited > self._max_outage
+        finish = job.finish or is_abandoned
+        if (has_quorum or finish) and _now() >= _retry_time(job):
+            job.participants = sorted({*job.participants, *ready})
+            job.finish = finish
+            quorum = 0 if finish else job.quorum
+            self._running = job, ForkedCall("server", run_job, self.folder, job.runs, quorum)
             self.update(job, "running")
-            self._running = job, ForkedCall("server", run_job, self.folder, job.runs), ready
         else:
             reasons = (f"{name}: {state}" for name, state in states.items() if name not in ready)
-            self.update(job, "waiting", "; ".join(reasons))
+            self.update(job, "waiting", _describe_wait(job, "; ".join(reasons)))
 
-    def _watch(
-        self, job: JobStatus, task: ForkedCall[None], started: set[str], online: set[str]
-    ) -> None:
+    def _watch(self, job: JobStatus, task: ForkedCall[None], clients: Heartbeats) -> None:
         if not task.done():
             runs = (RunDirectory(self.folder / run) for run in job.runs)
             if run := next((run for run in runs if not run.done), None):
@@ -101,18 +208,79 @@ class Scheduler:
             task.result()
         except FedkdError as error:
             job.crashes += error.code == "process_died"
-            is_outage = isinstance(error, QuorumError) and not started <= online
-            resume = is_outage or (error.code == "process_died" and job.crashes < MAX_CRASHES)
-            self.update(job, "waiting" if resume else "failed", str(error))
+            job.failures += 1
+            job.error = str(error)
+            job.finish = False
+            self._stop(job)
+            if self._can_retry(job, error, clients):
+                self.update(job, "waiting", _describe_wait(job, ""))
+            else:
+                self.update(job, "failed", job.error)
         else:
+            job.error = ""
             self.update(job, "completed")
+
+    def _can_retry(self, job: JobStatus, error: FedkdError, clients: Heartbeats) -> bool:
+        """Return whether a failure may pass, or else the job is too valuable to give up."""
+        heartbeats = [clients[name] for name in job.participants if name in clients]
+        is_anyone_away = not all(beat and beat.can_write for beat in heartbeats)
+        return (
+            error.code in (DISK_FULL, "outage")
+            or (isinstance(error, QuorumError) and is_anyone_away)
+            or (error.code == "process_died" and job.crashes < MAX_CRASHES)
+            or any(may_have_releases(RunDirectory(self.folder / run)) for run in job.runs)
+        )
+
+
+def may_have_releases(run: RunDirectory) -> bool:
+    """Return whether any client may have spent privacy budget on a run, or released anything.
+
+    The server's ledger cannot tell, since it lacks lost replies and the cost of DP training. Every
+    request is logged before it is sent, so each counts unless a policy is known to have refused it.
+    """
+    sent = Counter(
+        record["request"]
+        for record in run.records("wire")
+        if record.get("direction") == "down" and record["kind"] not in _FREE_MESSAGES
+    )
+    refused = Counter(
+        event["request"]
+        for event in run.records("events")
+        if event["event"] == "unusable reply"
+        and event.get("error") in (PolicyError.__name__, BudgetError.__name__)
+    )
+    return bool(sent - refused)
+
+
+def _now() -> datetime:
+    return datetime.now(UTC)
+
+
+def _retry_time(job: JobStatus) -> datetime:
+    """Return when a job may start again. The pause doubles with each failure."""
+    if not (job.failures and job.stopped):
+        return job.submitted
+    seconds = min(MIN_RETRY_SECONDS * 2 ** (job.failures - 1), MAX_RETRY_SECONDS)
+    return job.stopped + timedelta(seconds=seconds)
+
+
+def _describe_wait(job: JobStatus, missing_clients: str) -> str:
+    if not job.error:
+        return missing_clients
+    retry = (
+        f"The job keeps its replies and is retried from {_retry_time(job):%F %T} UTC. "
+        "See `fedkd deploy resume --help`, or cancel it."
+    )
+    return "\n".join(filter(None, (job.error, retry, missing_clients)))
 
 
 def _readiness(job: str, heartbeat: Heartbeat | None) -> str:
     if heartbeat is None:
         return "offline"
+    if not heartbeat.can_write:
+        return "its disk is full"
     # A client may still be training for a request from before the server restarted.
-    return "busy" if heartbeat.busy else printable(heartbeat.jobs.get(job, PENDING), 200)
+    return _BUSY if heartbeat.busy else printable(heartbeat.jobs.get(job, PENDING), 200)
 
 
 def prepare_job(folder: Path, text: str) -> JobStatus:
@@ -140,10 +308,15 @@ def prepare_job(folder: Path, text: str) -> JobStatus:
     )
 
 
-def run_job(folder: Path, runs: list[str]) -> None:
+def run_job(folder: Path, runs: list[str], quorum: int) -> None:
     """Run the installed ServerApp in each of a job's unfinished run directories.
 
     The students' model cards then get their results and privacy guarantees.
+
+    Args:
+        folder: The server directory.
+        runs: The run directories, relative to it.
+        quorum: With fewer available clients, a run stops even at a stage that it could skip.
     """
     settings = read_server_settings(folder)
     for name in runs:
@@ -151,6 +324,7 @@ def run_job(folder: Path, runs: list[str]) -> None:
         if run.done:
             continue
         read_roster(folder).write_keys(run.root / "nodes")
+        write_json(run.deployment, read_json(run.deployment) | {"min_available": quorum})
         seed = int(run.root.name)
         config: RunConfig = {"seed": seed, "run-folder": name, "protocol": PROTOCOL_VERSION}
         with open_run(settings.local_address, folder, config, max_reply_bytes) as grid:
@@ -161,7 +335,7 @@ def run_job(folder: Path, runs: list[str]) -> None:
 
 
 def _complete_model_cards(results: Path) -> None:
-    """Write the model cards of a finished job. Its budget is spent, so this must not fail it."""
+    """Write the model cards of a finished job. An error in them must not hold it up."""
     from fedkd.app.report.export.model_cards import write_model_cards  # noqa: PLC0415  # slow
     from fedkd.app.report.results import load_results  # noqa: PLC0415
     from fedkd.app.tasks.task_type import task_from_results  # noqa: PLC0415
@@ -169,4 +343,6 @@ def _complete_model_cards(results: Path) -> None:
     try:
         write_model_cards(load_results(results), task_from_results(results).load_metrics(results))
     except Exception as error:
+        if is_disk_error(error):  # The retry only writes the cards.
+            raise
         logger.warning("The model cards are incomplete until `fedkd report` runs: %r", error)

@@ -11,6 +11,7 @@ import uvicorn
 from fastapi import Body, FastAPI, Request
 from starlette.responses import FileResponse
 
+from fedkd._utils.disk import DISK_FULL
 from fedkd.app.deploy.access import AccessControl, LongPolling
 from fedkd.app.deploy.certificates import to_pem
 from fedkd.app.deploy.node import MAX_OPEN_JOBS, Heartbeat, HeartbeatReply
@@ -21,6 +22,7 @@ from fedkd.app.deploy.status import JobStatus, Monitor
 from fedkd.app.deploy.worker import ForkedCall, forkserver_context, repeat
 from fedkd.errors import DeployError
 from fedkd.federation._flower.superlink import SuperLink
+from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.protocol.job import JOB_FILE
 from fedkd.federation.protocol.roster import read_roster
 
@@ -36,8 +38,9 @@ class ServerService:
         self.link = SuperLink(folder)
         self.link.self_test()
         self.monitor = Monitor(folder, self.settings)
-        self.scheduler = Scheduler(folder, self.link.stop_runs)
+        self.scheduler = Scheduler(folder, self.link.stop_runs, self.settings.max_outage_hours)
         self._lock = threading.RLock()
+        self._fetch_lock = threading.Lock()  # Clients cannot start more than one process.
         self._names: dict[bytes, str] = {}
         self._nodes: dict[str, int] = {}
         self._heartbeats: dict[str, Heartbeat] = {}
@@ -45,10 +48,12 @@ class ServerService:
         api = FastAPI(openapi_url=None, routes=[*self.monitor.routes])
         api.post(MEMBER_PATH)(self._heartbeat)
         api.get(MEMBER_PATH + "/{job}")(self._download)
+        api.get(MEMBER_PATH + "/{job}/{seed}/student/{index}")(self._student_chunk)
         api.post(JOBS_PATH)(self._submit)
         api.get(JOBS_PATH)(self._list)
         api.get(JOBS_PATH + "/{job}")(self.scheduler.find)
         api.delete(JOBS_PATH + "/{job}")(self._cancel)
+        api.post(JOBS_PATH + "/{job}/resume")(self._resume)
         api.mount("", LongPolling(self.link.app))
         token = (folder / TOKEN_FILE).read_text("ascii").strip()
         max_bytes = self.settings.max_message_mb * 10**6
@@ -86,12 +91,11 @@ class ServerService:
             self._load_roster()
             online = self.link.online()
             status.clients = {name: node in online for name, node in self._nodes.items()}
-            self.scheduler.step(
-                {
-                    name: self._heartbeats.get(name) if up else None
-                    for name, up in status.clients.items()
-                }
-            )
+            heartbeats = {
+                name: self._heartbeats.get(name) if up else None
+                for name, up in status.clients.items()
+            }
+            self.scheduler.step(heartbeats, can_write=status.can_write)
         status.jobs = self._list()
         status.ready = True
         self.monitor.publish()
@@ -123,11 +127,27 @@ class ServerService:
             raise DeployError("This client has no open job $value.", key="JOB", value=job)
         return FileResponse((self.folder / self.scheduler.find(job).runs[0]).with_name(JOB_FILE))
 
+    def _student_chunk(
+        self, request: Request, job: str, seed: int, index: int
+    ) -> dict[str, Scalar]:
+        status = self.scheduler.jobs.get(job)
+        runs = {Path(run).name: run for run in status.runs} if status else {}
+        if status is None or request.user not in status.clients or str(seed) not in runs:
+            hint = "Ask the coordinator for the job's ID."
+            raise DeployError("This client is not in job $value.", key="JOB", value=job, hint=hint)
+        if status.state != "completed":
+            message = f"Job $value is {status.state}, so it has no student."
+            hint = "Try again once the coordinator has completed it."
+            raise DeployError(message, key="JOB", value=job, code="unfinished", hint=hint)
+        with self._fetch_lock:
+            run = self.folder / runs[str(seed)]
+            return dict(ForkedCall("server", _read_student_chunk, run, index).result())
+
     def _submit(self, scenario: Annotated[str, Body()]) -> JobStatus:
         self.monitor.reserve(len(scenario))
         job = ForkedCall("server", prepare_job, self.folder, scenario).result()
         with self._lock:
-            return self.scheduler.update(job, "waiting")
+            return self._saved(self.scheduler.update(job, "waiting"))
 
     def _list(self) -> list[JobStatus]:
         return list(self.scheduler.jobs.values())
@@ -135,4 +155,25 @@ class ServerService:
     def _cancel(self, job: str) -> JobStatus:
         with self._lock:
             status = self.scheduler.find(job)
-            return self.scheduler.update(status, "canceled") if status.is_open else status
+            if status.is_open:
+                self.scheduler.update(status, "canceled")
+            return self._saved(status)
+
+    def _resume(self, job: str, *, finish: bool = False) -> JobStatus:
+        with self._lock:
+            status = self.scheduler.find(job)
+            return self._saved(self.scheduler.resume(status, self._nodes, finish=finish))
+
+    def _saved(self, job: JobStatus) -> JobStatus:
+        """Return a job, or raise if the operator's command would not survive a restart."""
+        if not self.scheduler.is_saved(job):
+            message = f"Job $value is now {job.state}, but the server's disk is full."
+            hint = "Free some space before restarting the server, or it will forget this."
+            raise DeployError(message, key="JOB", value=job.id, code=DISK_FULL, hint=hint)
+        return job
+
+
+def _read_student_chunk(run: Path, index: int) -> Fields:
+    from fedkd.app.deploy.fetch import read_student_chunk  # noqa: PLC0415  # imports PyTorch
+
+    return read_student_chunk(run, index)

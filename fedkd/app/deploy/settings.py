@@ -26,6 +26,7 @@ STATE_DIR = "state"  # Jobs, teachers and ledgers.
 WORK_DIR = "work"  # The server's results.
 OPEN_JOBS_FILE = f"{STATE_DIR}/open-jobs.json"  # What a client last heard from the server.
 TOKEN_FILE = "control.token"  # Authorizes submitting and canceling jobs.
+MAX_OUTAGE_HOURS = 24.0
 SettingsT = TypeVar("SettingsT", bound=BaseConfig)
 
 
@@ -36,6 +37,11 @@ class ServerSettings(ServiceSettings):
     port: Port = Field(8443, description="TCP port that the server listens on.")
     max_training_hours: PositiveFloat = Field(
         72, description="Time limit for training a teacher on a client that stays online."
+    )
+    max_outage_hours: PositiveFloat = Field(
+        MAX_OUTAGE_HOURS,
+        description="How long an interrupted job waits for a quorum, before it tries to finish "
+        "with its best student so far.",
     )
 
     @property

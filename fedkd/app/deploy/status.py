@@ -25,6 +25,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route, Router
 
+from fedkd._utils.disk import DISK_FULL, MIN_FREE_BYTES, disk_full_error, free_bytes
 from fedkd._utils.files import read_json_or_none, write_text
 from fedkd.app.deploy.certificates import check_expiry, days_until_expiry, read_certificate
 from fedkd.app.deploy.daemon import LOG_FILE, STATUS_FILE, find_process, rotate_log
@@ -42,6 +43,8 @@ from fedkd.federation.client_settings import ServiceSettings
 JobState = Literal["waiting", "running", "completed", "failed", "canceled"]
 _STALE_SECONDS = 90
 _HOUSEKEEPING_SECONDS = 30
+_FAILED_WRITE_SECONDS = 10
+_BLOCK_BYTES = 512  # the unit of `st_blocks`
 
 
 class JobStatus(BaseModel):
@@ -51,6 +54,11 @@ class JobStatus(BaseModel):
         detail: Whom the job waits for, its current stage, or why it failed.
         runs: Each seed's run directory, relative to the server directory.
         quorum: Number of clients with which it starts after waiting ``timeout`` seconds for all.
+        participants: The clients that were ready for any of its attempts.
+        failures: Number of failed attempts, of which ``crashes`` ended with a dead process.
+        error: Why the last attempt failed.
+        stopped: When the last attempt ended.
+        finish: Whether the next attempt does without a quorum.
     """
 
     id: str
@@ -63,6 +71,11 @@ class JobStatus(BaseModel):
     crashes: int = 0
     quorum: int = 1
     timeout: float = 0
+    participants: list[str] = []
+    failures: int = 0
+    error: str = ""
+    stopped: datetime | None = None
+    finish: bool = False
 
     @property
     def is_open(self) -> bool:
@@ -79,12 +92,15 @@ class Status(BaseModel):
     """The state of a server or client.
 
     Attributes:
-        ready: Whether the server accepts clients, or the client is connected.
+        ready: Whether the server accepts clients, or the client is connected, and it can write.
         error: Why it is not ready.
         updated: Unix time of this snapshot.
         roster: Fingerprint of the installed roster.
         clients: On the server, whether each client is online.
         requests: Number of requests since startup, by outcome.
+        disk_bytes: Size of the state and results.
+        free_bytes: Space left on the directory's file system.
+        can_write: Whether the disk has space and accepts writes.
     """
 
     pid: int | None = None
@@ -99,6 +115,8 @@ class Status(BaseModel):
     jobs: list[JobStatus] = []
     requests: dict[str, int] = {"served": 0, "refused": 0}
     disk_bytes: int = 0
+    free_bytes: int = 0
+    can_write: bool = True
     certificate_days: float = 0
     notes: list[str] = []
 
@@ -112,6 +130,7 @@ class Monitor:
         self.status = Status(pid=os.getpid(), command=psutil.Process().cmdline())
         self.routes = [Route("/health", self._health), Route("/metrics", self._metrics)]
         self._measured = 0.0
+        self._failed_write = 0.0
         self.publish()
         if settings.monitor:
             host, port = split_address(settings.monitor)
@@ -129,7 +148,19 @@ class Monitor:
                 rotate_log(self.folder / LOG_FILE)
                 certificates = map(read_certificate, self.folder.glob("*.crt"))
                 self.status.certificate_days = min(map(days_until_expiry, certificates), default=0)
+        self.status.free_bytes = free_bytes(self.folder)
+        has_failed = self.status.updated - self._failed_write < _FAILED_WRITE_SECONDS
+        self.status.can_write = self.status.free_bytes >= MIN_FREE_BYTES and not has_failed
+        try:
             write_text(self.folder / STATUS_FILE, self.status.model_dump_json())
+        except OSError:
+            self.status.can_write = False
+            _overwrite(self.folder / STATUS_FILE, self.status.model_dump_json().encode())
+
+    def report_failed_write(self) -> None:
+        """Count the disk as full for a while: it may have space, but too little for the work."""
+        self._failed_write = time.time()
+        self.status.can_write = False
 
     @property
     def is_full(self) -> bool:
@@ -137,7 +168,9 @@ class Monitor:
         return self.status.disk_bytes > self._settings.max_disk_mb * 10**6
 
     def reserve(self, num_bytes: int) -> None:
-        """Count incoming bytes until the next measurement; raise if the disk quota is used up."""
+        """Count incoming bytes until the next measurement; raise if there is no space for them."""
+        if not self.status.can_write:
+            raise disk_full_error()
         # The size of this request is left out, or a server could measure the disk use by bisection.
         if self.is_full:
             hint = "Its operator can delete finished jobs or raise the limit."
@@ -152,7 +185,8 @@ class Monitor:
 
     def _health(self, request: Request) -> Response:
         ready = _is_healthy(self.status)
-        return JSONResponse({"ready": ready}, 200 if ready else 503)
+        disk = self.status.model_dump(include={"can_write", "free_bytes"})
+        return JSONResponse({"ready": ready, **disk}, 200 if ready else 503)
 
     def _metrics(self, request: Request) -> Response:
         status = self.status
@@ -160,6 +194,7 @@ class Monitor:
         for name, text, value in (
             ("ready", "Whether the service is healthy.", _is_healthy(status)),
             ("disk_bytes", "Size of the state and results.", status.disk_bytes),
+            ("disk_free_bytes", "Space left on the file system.", status.free_bytes),
             ("disk_quota_bytes", "Disk quota.", self._settings.max_disk_mb * 10**6),
             ("certificate_days", "Days until a certificate expires.", status.certificate_days),
         ):
@@ -176,8 +211,16 @@ class Monitor:
         return Response(generate_latest(registry), media_type=CONTENT_TYPE_PLAIN_0_0_4)
 
 
+def _overwrite(file: Path, data: bytes) -> None:
+    """Update a file within the blocks that it has, which even a full disk allows."""
+    with suppress(OSError), file.open("r+b") as stream:
+        if len(data) <= file.stat().st_blocks * _BLOCK_BYTES:
+            stream.write(data)
+            stream.truncate()
+
+
 def _is_healthy(status: Status) -> bool:
-    return status.ready and time.time() - status.updated < _STALE_SECONDS
+    return status.ready and status.can_write and time.time() - status.updated < _STALE_SECONDS
 
 
 def read_status(folder: Path) -> Status:
@@ -187,6 +230,12 @@ def read_status(folder: Path) -> Status:
     if find_process(folder) is None:
         status.pid = None
         status.clients = {}
+        status.can_write = True
+    status.free_bytes = free_bytes(folder)  # On a full disk, the file may be outdated.
+    status.can_write &= status.free_bytes >= MIN_FREE_BYTES
+    if not status.can_write:
+        status.error = str(disk_full_error())
+        status.error_code = DISK_FULL
     status.ready = status.pid is not None and _is_healthy(status)
     try:
         status.notes += [*check_expiry(folder), *_student_metrics(folder)]
@@ -200,6 +249,7 @@ def describe_status(status: Status) -> Iterator[str]:
     state = "ready" if status.ready else "not ready"
     yield f"{state} (process {status.pid})" if status.pid else "not running"
     yield from filter(None, (status.error, status.roster and f"roster {status.roster}"))
+    yield f"disk: {status.free_bytes / 10**6:,.0f} MB free"
     for name, online in status.clients.items():
         yield f"  {name}: {'online' if online else 'offline'}"
     yield from map(str, [*status.jobs[-5:], *status.notes])

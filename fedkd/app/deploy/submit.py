@@ -1,4 +1,4 @@
-"""Submit, list, follow and cancel the jobs of a deployed server."""
+"""Submit, list, follow, cancel and resume the jobs of a deployed server."""
 
 from __future__ import annotations
 
@@ -61,6 +61,13 @@ class JobClient:
         """Stop a job. A job that has already ended is left unchanged."""
         return JobStatus(**self._call("DELETE", f"/{job}"))
 
+    def resume(self, job: str, *, finish: bool = False) -> JobStatus:
+        """Continue a failed, canceled or waiting job from its stored replies.
+
+        With ``finish``, it does not wait for a quorum, and keeps its best student so far.
+        """
+        return JobStatus(**self._call("POST", f"/{job}/resume?finish={finish}"))
+
     def wait(self, job: str, log: LogFunction) -> JobStatus:
         """Log a job's progress, across server restarts, until it ends; raise if it fails."""
         shown = ""
@@ -82,7 +89,7 @@ class JobClient:
             time.sleep(POLL_SECONDS)
         if status.state != "completed":
             message = f"Job $value ended as {status.state}. {status.detail}"
-            hint = "If you submit it again, clients reuse their teachers and predictions."
+            hint = "`fedkd deploy resume` continues it without charging any client again."
             raise DeployError(message, code="run_failed", value=job, hint=hint)
         return status
 

@@ -18,19 +18,21 @@ from typing import Generic, TypeVar, cast
 import psutil
 from flwr.app import Context, Error, Message, RecordDict
 
+from fedkd._utils.disk import disk_full_error, is_disk_error
 from fedkd._utils.logs import configure_logging
 from fedkd._utils.progress import STAGE_LISTENERS
 from fedkd.app.deploy.daemon import LOG_TIME_FORMAT
 from fedkd.app.engines.apps import app_module_name, client_app
 from fedkd.errors import DeployError, FedkdError
 from fedkd.federation._flower.node import RunConfig
+from fedkd.federation.protocol.messages import PROCESS_DIED
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 MAX_LIFETIME_SECONDS = 3600.0
 MAX_MEMORY_GROWTH = 0.25  # Fraction of system memory, measured from the first reply.
-_RAISED, _CRASHED = 2, 8  # Flower's error codes.
+_RAISED = 2  # Flower's error code.
 
 
 def forkserver_context(app: str) -> multiprocessing.context.ForkServerContext:
@@ -89,7 +91,7 @@ class Worker:
         except (EOFError, OSError):
             self.stop()  # Restart now, since a dead process briefly still appears to be alive.
             self._start()
-            return Message(Error(_CRASHED, "the client's process died"), reply_to=message)
+            return Message(Error(PROCESS_DIED, "the client's process died"), reply_to=message)
         if self._base_memory is None:
             self._base_memory = self._memory_fraction()
         return reply
@@ -177,8 +179,13 @@ def _call(pipe: Connection, function: Callable[..., object], arguments: tuple[ob
     STAGE_LISTENERS.append(lambda label: pipe.send([label]))
     try:
         pipe.send(["done", function(*arguments)])
-    except FedkdError as error:
-        pipe.send(["failed", error])
+    except Exception as error:
+        if is_disk_error(error):
+            pipe.send(["failed", disk_full_error()])
+        elif isinstance(error, FedkdError):
+            pipe.send(["failed", error])
+        else:
+            raise
 
 
 def repeat(step: Callable[[], None], seconds: float) -> threading.Thread:

@@ -30,6 +30,7 @@ REQUEST = "request"
 REFUSAL = "refusal"
 # Errors of these types never describe private data, so their text may leave a client.
 DISCLOSED_ERRORS = (PolicyError, ReleaseError, LedgerError, DeployError)
+PROCESS_DIED = 8  # Flower's error code for a ClientApp that crashed
 METRICS = "metrics"
 ROUND = "round_number"  # request field, omitted in the first round
 DESCRIPTION = "description"

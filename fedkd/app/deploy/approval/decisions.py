@@ -8,6 +8,7 @@ from contextlib import nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
 
+from fedkd._utils.disk import is_disk_error
 from fedkd._utils.files import (
     append_jsonl,
     file_lock,
@@ -27,15 +28,13 @@ from fedkd.app.deploy.approval.ledger_entries import (
     record_job_refusal,
     record_revocation,
 )
-from fedkd.app.deploy.approval.plan import JobPlan, parse_old_job
+from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.app.deploy.approval.review import describe_changes, describe_plan
-from fedkd.app.deploy.approval.schema import check_routine_schema, drop_bad_rows, job_schema
+from fedkd.app.deploy.approval.sample_keys import read_sample_keys
+from fedkd.app.deploy.approval.schema import check_routine_schema, job_schema
 from fedkd.app.deploy.reply_times import coarse_approval_time
 from fedkd.app.deploy.settings import OPEN_JOBS_FILE, STATE_DIR, read_client_settings
-from fedkd.app.scenario.config import Scenario
-from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import DeployError, Notice, PolicyError, closest
-from fedkd.federation.client_settings import PrivateFile
 from fedkd.federation.privacy import budget
 from fedkd.federation.privacy.ledger import Decision
 from fedkd.federation.privacy.policy import POLICY_FILE, read_client_policy
@@ -82,6 +81,8 @@ def receive_job(folder: Path, data: bytes) -> bool:
         if is_open and read_client_policy(folder).approval.automatic:
             approve_job(folder, job.id, automatic=True)
     except Exception as error:  # A crafted job must not stop the node.
+        if is_disk_error(error):  # The node tries again once there is space.
+            raise
         logger.warning("Job %s is not approved: %r", job.id, error)
     return is_approved(state, job.id)
 
@@ -93,6 +94,11 @@ def pending_jobs(folder: Path) -> list[str]:
     listed = read_json_or_none(folder / OPEN_JOBS_FILE)
     jobs = (job for job in _received(folder) if listed is None or job in listed)
     return [j for j in jobs if decided.get(j, True) and not is_approved(folder / STATE_DIR, j)]
+
+
+def approved_jobs(folder: Path) -> list[str]:
+    """Return the IDs of the jobs that were approved and not rejected since, under any policy."""
+    return [job for job, approved in _decisions(folder).items() if approved]
 
 
 def review_job(folder: Path, job_id: str, *, attack: bool = True) -> list[str]:
@@ -201,26 +207,10 @@ def start_new_budget(folder: Path, reason: str) -> str:
     """Start a new privacy budget for the client's current data and describe the outcome.
 
     Raises:
-        DeployError: If the client has not received a job yet.
+        DataError: If the client's data cannot be read.
     """
     settings = load_settings(folder)
-    texts = tuple[str, ...]()
-    groups = tuple[str, ...]()
-    approved = [job_id for job_id, yes in _decisions(folder).items() if yes]
-    if settings.data.path:
-        jobs = approved or _received(folder)
-        if not jobs:
-            raise DeployError("This client has not received a job yet.", code="no_jobs")
-        job = _read_job(folder, jobs[-1])
-        scenario = parse_old_job(job, folder)
-        if isinstance(scenario, Scenario):
-            settings = drop_bad_rows(settings)  # as a job with DP does
-        setup = get_task(scenario).client_setup(scenario, settings, job.public[scenario.seeds[0]])
-        for key, path in (("data.path", settings.data.path), ("data.test", settings.data.test)):
-            if path is not None:
-                samples, _ = setup.read_private(PrivateFile.find(folder, key, path))
-                texts += tuple(samples.inputs.content_keys())
-                groups += samples.group
+    texts, groups = read_sample_keys(folder, settings)
     is_lost = budget.is_ledger_lost(folder / STATE_DIR)
     if not budget.start_new_budget(folder / STATE_DIR, settings.name, reason, texts, groups):
         return Notice(

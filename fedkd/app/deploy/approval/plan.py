@@ -14,7 +14,6 @@ from contextlib import chdir
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
@@ -51,7 +50,7 @@ from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import fingerprint, write_dataset
 from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import Texts
-from fedkd.errors import DataError, DeployError, Notice, PolicyError, ScenarioError
+from fedkd.errors import DataError, DeployError, Notice, PolicyError
 from fedkd.federation.client_settings import PrivateFile
 from fedkd.federation.privacy import policy as policies
 from fedkd.federation.privacy.budget import check_coordinator_epsilon, open_budget
@@ -428,29 +427,3 @@ def parse_job(job: Job, folder: Path) -> AnyScenario:
             num_original = len(public.transfer) - public.num_augmented
             check_transfer_size(sampling.num_samples if sampling else num_original)
     return parse_scenario(resolve_paths(deepcopy(job.scenario), folder, strict=False), "job")
-
-
-def parse_old_job(job: Job, folder: Path) -> AnyScenario:
-    """Parse a stored job without the settings that were removed since, only to read its data."""
-    values = deepcopy(job.scenario)
-    if isinstance(values.get("method"), list):
-        del values["method"][1:]  # Two methods may differ only in a removed setting.
-    while True:
-        try:
-            return parse_job(job.model_copy(update={"scenario": values}), folder)
-        except ScenarioError as error:
-            codes = ("removed", "classification_only")  # Topic jobs once ignored the latter.
-            removed = [str(part.key) for part in error.flatten() if part.code in codes]
-            # The other settings of a mechanism or a stopping rule go with its name.
-            keys = [key.removesuffix(".name").removesuffix(".metric") for key in removed]
-            if not keys or not _delete_key(values, keys[0]):
-                raise
-
-
-def _delete_key(values: dict[str, Any], key: str) -> bool:
-    """Delete a dotted key such as "method.0.weights", and return whether it was there."""
-    *parents, name = key.split(".")
-    table: Any = values
-    for parent in parents:
-        table = table[int(parent)] if isinstance(table, list) else table.get(parent, {})
-    return table.pop(name, None) is not None

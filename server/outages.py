@@ -1,0 +1,89 @@
+"""Wait a limited time for deployed clients that cannot reply, and explain clients' failures."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from itertools import islice
+
+from fedkd._utils.disk import DISK_FULL
+from fedkd.app.report.formatting import join_words
+from fedkd.errors import DeployError
+from fedkd.federation.protocol.messages import Failure
+from fedkd.federation.run_directory import RunDirectory
+
+MAX_PAUSE_SECONDS = 15.0
+_MAX_REASONS = 3
+_MAX_REASON_LENGTH = 1000
+
+
+def is_transient(failure: Failure) -> bool:
+    """Return whether a client answered that it is out of space, or that its process died."""
+    return failure.code in (DISK_FULL, "process_died") or failure.key == "max_disk_mb"
+
+
+class Patience:
+    """The pauses between the repetitions of one attempt, which double and add up to ``seconds``."""
+
+    def __init__(self, seconds: float) -> None:
+        self._deadline = time.monotonic() + seconds
+        self._pause = 0.5
+
+    def wait(self) -> bool:
+        """Sleep until the next repetition, or return False if the time is up."""
+        remaining = self._deadline - time.monotonic()
+        if remaining <= 0:
+            return False
+        self._pause = min(2 * self._pause, MAX_PAUSE_SECONDS)
+        time.sleep(min(self._pause, remaining))
+        return True
+
+
+@dataclass
+class Availability:
+    """Tracks the clients of a deployed run that stayed silent or unable to reply.
+
+    Attributes:
+        clients: Names of the run's clients.
+        minimum: With fewer available clients the run stops, to be resumed when they return. This
+            includes stages that it could skip, such as a round, since skipping them is final.
+        away: The Flower nodes that are not waited for again until they have replied.
+    """
+
+    clients: Collection[str]
+    minimum: int
+    away: set[int] = field(default_factory=set)
+
+    def require(self, nodes: Mapping[str, int]) -> None:
+        """Raise ``DeployError`` if an outage leaves too few of these nodes, by name or alias."""
+        present = {name: node for name, node in nodes.items() if node not in self.away}
+        missing = [name for name in self.clients if name not in present]
+        # A connected node without a name has refused the job, which is no outage.
+        is_outage = len(set(present.values())) < len(self.clients)
+        if is_outage and len(self.clients) - len(missing) < self.minimum:
+            raise DeployError(
+                f"The job needs {self.minimum} clients, but $value are offline or cannot write.",
+                value=missing,
+                code="outage",
+                hint="It continues when they return.",
+            )
+
+
+def failure_reasons(folder: RunDirectory, since: int = 0) -> list[str]:
+    """Summarize the clients' failures for the most recent kind of request that failed.
+
+    The first ``since`` events are skipped, because they predate resuming the run.
+    """
+    events = islice(folder.records("events"), since, None)
+    failures = [event for event in events if event["event"] == "unusable reply"]
+    kinds = [str(event["request"]).partition("/")[0] for event in failures]
+    clients: dict[str, list[str]] = {}
+    for event, kind in zip(failures, kinds, strict=True):
+        if kind == kinds[-1]:
+            reason = " ".join(str(event["reason"]).split())
+            clients.setdefault(reason[:_MAX_REASON_LENGTH], []).append(event["client"])
+    return [
+        f"{join_words(dict.fromkeys(names))}: {reason}"
+        for reason, names in list(clients.items())[:_MAX_REASONS]
+    ]
