@@ -103,3 +103,10 @@ def test_suggest_path_returns_the_closest_existing_path(tmp_path):
     assert suggest_path(tmp_path / "reslts") == str(tmp_path / "results")
     assert suggest_path(tmp_path / "quite-another") is None
     assert suggest_path(tmp_path / "nowhere" / "results") is None
+
+
+def test_log_that_ends_inside_a_character_stays_readable(tmp_path):
+    file = tmp_path / "log.jsonl"
+    file.write_bytes('{"text": "é'.encode()[:-1])
+    append_jsonl(file, {"text": "é"})
+    assert list(read_jsonl(file)) == [{"text": "é"}]

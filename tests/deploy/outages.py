@@ -1,4 +1,4 @@
-"""The real scheduler, ServerApp and client handlers in one process, with faults and a fake clock."""
+"""The real scheduler, ServerApp and clients in one process, with faults and a fake clock."""
 
 from __future__ import annotations
 
@@ -24,8 +24,18 @@ from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.messages import PROCESS_DIED, parse_request
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import serialization
+from tests.deploy import hospitals
 from tests.deploy.jobs import approve, deployed_client_app
+from tests.deploy.reviews import configure
 
+CONSENT = f"{hospitals.CONSENT}allow_anchored_rounds = true\n"
+BUDGET = "epsilon = 1\nmax_unmasked_epsilon = 14\nallow_student_evaluation = true\n"
+SMALL = "data.transfer.max_samples=100", "student.epochs=3", "student.hidden_sizes=[8]"
+JOBS = {
+    "plain": (CONSENT, "rounds.count=2"),
+    "secure": (CONSENT, "rounds.count=2", "privacy.secure_aggregation=true"),
+    "dp": (BUDGET, "privacy={epsilon=1, secure_aggregation=true}", "rounds.protocol='one-shot'"),
+}
 Fault = Callable[[str, str], str | None]
 """Maps a party and the file that it is about to write to "full", "kill" or None."""
 
@@ -35,17 +45,21 @@ class Killed(BaseException):
 
 
 class Federation:
-    """One approved job of a deployment directory.
+    """Four hospitals that have approved one of the ``JOBS``.
 
     Attributes:
         fault: Decides about each write.
         on_request: Called with a client's name and each request's ID, before it is delivered.
         offline: The clients that are not connected.
-        stage: The kind and round of the latest request.
+        stage: The kind and round of the latest request, such as "masked/transfer-1".
     """
 
-    def __init__(self, root: Path, monkeypatch, *overrides: str) -> None:
-        self.root = root
+    def __init__(self, folder: Path, monkeypatch, kind: str, timeout: float = 600) -> None:
+        policy, *settings = JOBS[kind]
+        overrides = [*SMALL, *settings, f"run.timeout={timeout}"]
+        self.root = root = hospitals.deploy(folder, policy)
+        for client in (root / "clients").iterdir():
+            configure(client, teacher={"model": "mlp", "hidden_sizes": [8], "max_steps": 5})
         self.fault: Fault = lambda party, file: None
         self.on_request: Callable[[str, str], None] = lambda name, request: None
         self.offline: set[str] = set()
@@ -89,6 +103,16 @@ class Federation:
             self.sleep(scheduler.MAX_RETRY_SECONDS)
         return self.job.state
 
+    def at_stage(self, stage: str, action: Callable[[], object]) -> None:
+        """Call ``action`` once, before the first request of a stage."""
+        pending = [action]
+
+        def on_request(name: str, request: str) -> None:
+            if self.stage == stage and pending:
+                pending.pop()()
+
+        self.on_request = on_request
+
     def sleep(self, seconds: float) -> None:
         self.seconds += seconds
 
@@ -100,6 +124,7 @@ class Federation:
         monkeypatch.setattr("server.requests.time", clock)
         monkeypatch.setattr(scheduler, "ForkedCall", InlineCall)
         monkeypatch.setattr(worker, "STAGE_LISTENERS", [])
+        monkeypatch.setattr("fedkd.federation.privacy.metric_noise.NUM_NOISE_DRAWS", 1)  # slow
 
         @contextmanager
         def open_run(address, folder, config, limit):
@@ -182,7 +207,8 @@ class _Grid(InlineGrid):
         for message in messages:
             name = self.names[message.metadata.dst_node_id]
             request = str(parse_request(message.content)["request_id"])
-            federation.stage = request.partition("/")[0] + request.partition("/round")[2]
+            subject = "".join(re.findall("(/[a-z_]+)-[0-9a-f]{12}", request))  # of a secure sum
+            federation.stage = request.partition("/")[0] + subject + request.partition("/round")[2]
             federation.on_request(name, request)
             if name in federation.offline:
                 continue

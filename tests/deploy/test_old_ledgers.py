@@ -12,10 +12,11 @@ import pytest
 
 from fedkd.app.deploy.approval.decisions import receive_job, start_new_budget
 from fedkd.errors import BudgetError
+from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.guarantee import compose_guarantee
 from fedkd.federation.privacy.ledger import read_ledger
 from tests.deploy.jobs import approve, run_job, submit
-from tests.deploy.reviews import configure, deploy_reviews
+from tests.deploy.reviews import configure, deploy_reviews, reviews, write_csv
 from tests.errors import raises
 
 JOB = "teacher.num_features=64", "privacy.mechanism.name='gaussian'"
@@ -75,3 +76,19 @@ def test_new_budget_reads_the_data_of_a_job_with_removed_settings(tmp_path):
     old_job = job.model_copy(update={"scenario": job.scenario | removed})
     assert not receive_job(client, old_job.to_bytes())
     assert start_new_budget(client, "new records")
+
+
+@pytest.mark.parametrize("stored_job", ["{}", "not JSON", None])
+def test_new_budget_recognizes_samples_whatever_became_of_the_job(tmp_path, stored_job):
+    client = deploy_reviews(root := tmp_path / "d", "epsilon = 3")
+    configure(client, teacher={"num_features": 64})
+    approve(client, job := submit(root, *JOB))
+    directory = client / "state" / job.id
+    open_budget(client / "state", "").bind_dataset(directory / "0/private.jsonl")
+    if stored_job is None:
+        shutil.rmtree(directory)
+    else:
+        (directory / "job.json").write_text(stored_job)
+    assert start_new_budget(client, "the same records").code == "budget_carried_over"
+    write_csv(client / "private.csv", reviews(50, "unseen"))
+    assert start_new_budget(client, "other records").code == "budget_started"

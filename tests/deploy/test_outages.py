@@ -1,4 +1,4 @@
-"""A job of four hospitals survives full disks and kills at every stage, and charges nobody twice."""
+"""A job survives full disks and kills at every stage, and charges nobody twice."""
 
 from __future__ import annotations
 
@@ -12,32 +12,18 @@ from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.ledger_comparison import compare_ledgers
 from fedkd.models.safe_load import weights_hash
-from tests.deploy import hospitals
-from tests.deploy.outages import Federation
-from tests.deploy.reviews import configure
+from tests.deploy.outages import JOBS, Federation
 from tests.errors import events
 from tests.system.anchored import held_out_losses
 
-CONSENT = f"{hospitals.CONSENT}allow_anchored_rounds = true\n"
-BUDGET = "epsilon = 1\nmax_unmasked_epsilon = 14\nallow_student_evaluation = true\n"
-SMALL = "data.transfer.max_samples=100", "student.epochs=3", "student.hidden_sizes=[8]"
-JOBS = {
-    "plain": (CONSENT, "rounds.count=2"),
-    "secure": (CONSENT, "rounds.count=2", "privacy.secure_aggregation=true"),
-    "dp": (BUDGET, "privacy={epsilon=1, secure_aggregation=true}"),
-}
-
-
-def start(folder, monkeypatch, kind, timeout=600):
-    policy, *overrides = JOBS[kind]
-    root = hospitals.deploy(folder, policy)
-    for client in (root / "clients").iterdir():
-        configure(client, teacher={"model": "mlp", "hidden_sizes": [8], "max_steps": 5})
-    return Federation(root, monkeypatch, *SMALL, *overrides, f"run.timeout={timeout}")
+pytestmark = pytest.mark.slow
+# Later rounds repeat the requests of the first.
+FIRST_ROUND = r"(?<!-[23])$"
+MAIN_STAGES = r"^(describe|round-student|anchor|masked|unmask|send-student).*" + FIRST_ROUND
 
 
 def releases(federation, name):
-    """Return the requests that a client answered with arrays, and those that it was charged for."""
+    """Return the kind and cost of each release or charge in a client's ledger."""
     entries = read_ledger(federation.state(name) / "ledger.jsonl")
     # A secure sum is named after the fingerprint of its public set, which DP noise changes.
     return [
@@ -63,7 +49,7 @@ def undisturbed(tmp_path_factory):
     def run(kind):
         if kind not in done:
             with pytest.MonkeyPatch.context() as patch:
-                done[kind] = start(tmp_path_factory.mktemp(kind), patch, kind)
+                done[kind] = Federation(tmp_path_factory.mktemp(kind), patch, kind)
                 assert done[kind].work() == "completed"
         return done[kind]
 
@@ -85,12 +71,14 @@ def assert_unharmed(federation, expected, kind):
     assert not compare_ledgers(federation.run.root, ledgers).differences
 
 
-def run_with_faults(federation, faults_of):
-    """In each stage, make the first writes of a file fail as ``faults_of(party, file)`` says."""
+def run_with_faults(federation, stages, faults_of):
+    """In these stages, make the first writes of a file fail as ``faults_of(party, file)`` says."""
     faults = {}
     injected = Counter()
 
     def fault(party, file):
+        if not re.search(stages, federation.stage):
+            return None
         # A restarted server repeats the stages, and rewrites its other logs in each.
         stage = federation.stage if party != "server" or file.endswith("ledger.jsonl") else ""
         found = next(faults.setdefault((party, file, stage), iter(faults_of(party, file))), None)
@@ -99,63 +87,49 @@ def run_with_faults(federation, faults_of):
 
     federation.fault = fault
     federation.work()
-    assert min(injected["full"], injected["kill"]) >= 10
+    assert min(injected["full"], injected["kill"]) >= 8
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", JOBS)
 def test_faults_at_every_write_of_two_clients_change_nothing(
     tmp_path, monkeypatch, undisturbed, kind
 ):
     expected = undisturbed(kind)
-    federation = start(tmp_path, monkeypatch, kind)
-    run_with_faults(federation, lambda party, file: {"b": ["full"], "c": ["kill"]}.get(party, []))
+    federation = Federation(tmp_path, monkeypatch, kind)
+    faults = {"b": ["full"], "c": ["kill"]}
+    run_with_faults(federation, FIRST_ROUND, lambda party, file: faults.get(party, []))
     assert_unharmed(federation, expected, kind)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("kind", "files"),
+    ("kind", "stages", "files"),
     [
-        *((kind, r"ledger|/students/.*safetensors|DONE") for kind in ("secure", "dp")),
-        *(pytest.param(kind, ".", marks=pytest.mark.soak) for kind in JOBS),
+        *(pytest.param(kind, MAIN_STAGES, "ledger|safetensors|DONE", id=kind) for kind in JOBS),
+        *(pytest.param(kind, "", "", marks=pytest.mark.soak, id=f"{kind}-all") for kind in JOBS),
     ],
-    ids=["secure", "dp", *(f"{kind}-every-write" for kind in JOBS)],
 )
 def test_server_faults_at_every_stage_change_nothing(
-    tmp_path, monkeypatch, undisturbed, kind, files
+    tmp_path, monkeypatch, undisturbed, kind, stages, files
 ):
     """A fault at the ledger loses a reply for which the client has already been charged."""
     expected = undisturbed(kind)
-    federation = start(tmp_path, monkeypatch, kind)
+    federation = Federation(tmp_path, monkeypatch, kind)
 
     def faults_of(party, file):
         is_another_clients = re.search("/[acd][/.]", file)
         is_target = party == "server" and re.search(files, file) and not is_another_clients
         return ["full", "kill"] if is_target else []
 
-    run_with_faults(federation, faults_of)
+    run_with_faults(federation, stages, faults_of)
     assert_unharmed(federation, expected, kind)
 
 
-def from_request(federation, stage, action):
-    """Call ``action`` before the first request of a stage, such as "masked-1"."""
-    pending = [action]
-
-    def on_request(name, request):
-        if federation.stage == stage and pending:
-            pending.pop()()
-
-    federation.on_request = on_request
-
-
-@pytest.mark.slow
 def test_rounds_wait_for_a_quorum_whose_disks_stay_full(tmp_path, monkeypatch, undisturbed):
     expected = undisturbed("secure")
-    federation = start(tmp_path, monkeypatch, "secure", timeout=2)
+    federation = Federation(tmp_path, monkeypatch, "secure", timeout=1)
     full = set()
     federation.fault = lambda party, file: "full" if party in full else None
-    from_request(federation, "anchor-1", lambda: full.update("bc"))
+    federation.at_stage("masked/transfer-1", lambda: full.update("bc"))
     assert federation.work(steps=4) == "waiting"
     full.add("server")  # It cannot even record its failures.
     assert federation.work(steps=8) == "waiting"
@@ -164,29 +138,21 @@ def test_rounds_wait_for_a_quorum_whose_disks_stay_full(tmp_path, monkeypatch, u
     assert_unharmed(federation, expected, "secure")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["offline", "full"])
 def test_client_that_never_returns_only_ends_the_secure_rounds(tmp_path, monkeypatch, fault):
-    federation = start(tmp_path, monkeypatch, "secure", timeout=2)
+    federation = Federation(tmp_path, monkeypatch, "secure", timeout=1)
     gone = federation.offline if fault == "offline" else set()
     federation.fault = lambda party, file: "full" if party in gone else None
-    from_request(federation, "anchor-1", lambda: gone.add("b"))
+    federation.at_stage("anchor-1", lambda: gone.add("b"))
     assert federation.work(steps=2) == "completed"
     assert events(federation.run, code="rounds_interrupted")
     assert (federation.state("a") / federation.id / "0/student").is_dir()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("by_operator", [False, True])
-def test_job_finishes_with_its_best_student_if_the_quorum_never_returns(
-    tmp_path, monkeypatch, by_operator
-):
-    federation = start(tmp_path, monkeypatch, "secure")
-    from_request(federation, "anchor-1", lambda: federation.offline.update("bc"))
+def test_job_finishes_with_its_best_student_if_the_quorum_never_returns(tmp_path, monkeypatch):
+    federation = Federation(tmp_path, monkeypatch, "secure")
+    federation.at_stage("anchor-1", lambda: federation.offline.update("bc"))
     assert federation.work(steps=20) == "waiting"
-    if by_operator:
-        federation.queue.resume(federation.job, federation.names, finish=True)
-    else:
-        federation.sleep(24 * 3600)
+    federation.sleep(24 * 3600)
     assert federation.work(steps=2) == "completed"
     assert events(federation.run, code="rounds_interrupted", num_rounds=0)

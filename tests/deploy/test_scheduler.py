@@ -2,27 +2,59 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+import json
+from datetime import UTC, datetime, timedelta
+from itertools import pairwise
 from unittest.mock import Mock
 
 import pytest
 
+from fedkd._utils.disk import disk_full_error
+from fedkd._utils.files import write_text
 from fedkd.app.deploy import scheduler
 from fedkd.app.deploy.node import APPROVED, Heartbeat
 from fedkd.app.deploy.status import JobStatus
-from fedkd.errors import DeployError, QuorumError
+from fedkd.errors import DataError, DeployError, QuorumError
+from fedkd.federation.run_directory import RunDirectory
 from tests.errors import raises
 
 FIRST, SECOND = "1" * 16, "2" * 16
 READY = Heartbeat(jobs={FIRST: APPROVED, SECOND: APPROVED})
+FULL = Heartbeat(can_write=False, jobs=READY.jobs)
 ALL = {"a": READY, "b": READY}
 
 
 @pytest.fixture
 def task(monkeypatch):
     task = Mock(**{"done.return_value": False})
-    monkeypatch.setattr(scheduler, "ForkedCall", lambda *_: task)
+    monkeypatch.setattr(scheduler, "ForkedCall", Mock(return_value=task))
     return task
+
+
+@pytest.fixture
+def sleep(monkeypatch):
+    now = [datetime.now(UTC) + timedelta(seconds=1)]
+    monkeypatch.setattr(scheduler, "_now", lambda: now[-1])
+    return lambda seconds: now.append(now[-1] + timedelta(seconds=seconds))
+
+
+@pytest.fixture
+def run(queue):
+    """The run directory of the first job, which is the only open one."""
+    queue.update(queue.find(SECOND), "canceled")
+    queue.find(FIRST).runs = ["work/0"]
+    run = RunDirectory(queue.folder / "work/0")
+    write_text(run.manifest, "{}")
+    return run
+
+
+def log_request(run, kind):
+    run.log("wire", {"direction": "down", "kind": kind, "request": kind})
+
+
+def fail(task, error):
+    task.done.return_value = True
+    task.result.side_effect = error
 
 
 @pytest.fixture
@@ -39,7 +71,7 @@ def step(queue, clients):
     return [job.state for job in queue.jobs.values()]
 
 
-@pytest.mark.parametrize("absent", [None, Heartbeat(), Heartbeat(busy=True, jobs=READY.jobs)])
+@pytest.mark.parametrize("absent", [None, Heartbeat(), Heartbeat(busy=True, jobs=READY.jobs), FULL])
 def test_job_waits_for_all_clients_until_the_timeout_and_then_for_a_quorum(queue, absent):
     assert step(queue, {"a": READY, "b": absent}) == ["waiting", "waiting"]
     queue.find(FIRST).timeout = 0
@@ -63,18 +95,92 @@ def test_restarted_server_resumes_only_open_jobs(queue, task):
         restarted.find("111")
 
 
-@pytest.mark.parametrize(("client", "state"), [(None, "waiting"), (READY, "failed")])
-def test_lost_quorum_is_final_unless_a_client_went_offline(queue, task, client, state):
+@pytest.mark.parametrize(
+    ("client", "state"), [(None, "waiting"), (FULL, "waiting"), (READY, "failed")]
+)
+def test_lost_quorum_before_any_release_is_final_unless_a_client_is_away(
+    queue, task, client, state
+):
     queue.step(ALL)
     task.done.return_value, task.result.side_effect = True, QuorumError()
     assert step(queue, ALL | {"b": client})[0] == state
 
 
-def test_crashing_job_is_given_up(queue, task):
-    queue.update(queue.find(SECOND), "canceled")
-    task.done.return_value, task.result.side_effect = True, DeployError(code="process_died")
-    states = [step(queue, ALL)[0] for _ in range(10)]
+def test_crashing_job_that_released_nothing_is_given_up(queue, task, run, sleep):
+    log_request(run, "query.describe")
+    fail(task, DeployError(code="process_died"))
+    states = [sleep(60) or step(queue, ALL)[0] for _ in range(10)]
     assert states.count("running") == scheduler.MAX_CRASHES and states[-1] == "failed"
+
+
+@pytest.mark.parametrize("error", [DeployError(code="process_died"), QuorumError(), DataError()])
+def test_job_with_releases_is_retried_forever_with_growing_pauses(queue, task, run, sleep, error):
+    log_request(run, "query.statistic")
+    fail(task, error)
+    states = [sleep(2) or step(queue, ALL)[0] for _ in range(700)]
+    starts = [2 * index for index, state in enumerate(states) if state == "running"]
+    pauses = [later - earlier for earlier, later in pairwise(starts)]
+    assert set(states) == {"running", "waiting"} and len(starts) > 10
+    assert pauses == sorted(pauses) and pauses[0] < 10 and 200 < pauses[-1] < 400
+    queue.resume(queue.find(FIRST), ALL)
+    assert step(queue, ALL)[0] == "running"
+
+
+@pytest.mark.parametrize(("attempts", "state"), [(1, "failed"), (2, "waiting")])
+def test_only_requests_that_a_policy_refused_released_nothing(queue, task, run, attempts, state):
+    for _ in range(attempts):
+        log_request(run, "train.teacher")
+    refusal = {"event": "unusable reply", "request": "train.teacher", "error": "BudgetError"}
+    run.log("events", refusal)
+    fail(task, QuorumError())
+    queue.step(ALL)
+    assert step(queue, ALL)[0] == state
+
+
+def test_server_with_a_full_disk_keeps_its_jobs_and_saves_them_later(
+    queue, task, sleep, monkeypatch
+):
+    queue.step(ALL)
+    fail(task, disk_full_error())
+    with monkeypatch.context() as full:
+        full.setattr(scheduler, "write_text", Mock(side_effect=OSError))
+        assert not queue.is_saved(queue.update(queue.find(SECOND), "canceled"))
+        for _ in range(5):
+            sleep(600)
+            queue.step(ALL, can_write=False)
+            assert queue.find(FIRST).state == "waiting"
+    assert step(queue, ALL) == ["running", "canceled"]
+    assert scheduler.Scheduler(queue.folder, lambda: None).jobs == queue.jobs
+
+
+def test_job_that_an_earlier_version_gave_up_can_be_resumed(queue, task, run):
+    old = {"id": FIRST, "name": "x", "submitted": "2020-01-01T00:00:00Z", "state": "failed"}
+    old |= {"detail": "The worker process died.", "runs": ["work/0"], "clients": [*ALL]}
+    write_text(queue.folder / f"state/queue/{FIRST}.json", json.dumps(old | {"crashes": 3}))
+    queue = scheduler.Scheduler(queue.folder, lambda: None)
+    job = queue.find(FIRST)
+    assert step(queue, ALL)[0] == "failed"
+    queue.resume(job, ALL)
+    assert step(queue, ALL)[0] == "running"
+    with raises(DeployError, code="not_resumable"):
+        queue.resume(job, ALL)
+    queue.update(job, "canceled")
+    run.manifest.unlink()
+    with raises(DeployError, code="missing_run"):
+        queue.resume(job, ALL)
+
+
+def test_operator_can_finish_a_job_without_a_removed_client_or_a_quorum(queue, task, run):
+    job = queue.find(FIRST)
+    job.quorum = 2
+    queue.step(ALL)
+    assert scheduler.ForkedCall.call_args.args[-1] == 2
+    assert step(queue, {"a": READY})[0] == "canceled"
+    queue.resume(job, ["a"])
+    assert step(queue, {"a": READY})[0] == "waiting"
+    queue.resume(job, ["a"], finish=True)
+    assert step(queue, {"a": READY})[0] == "running"
+    assert scheduler.ForkedCall.call_args.args[-1] == 0
 
 
 def test_removing_a_client_cancels_its_jobs(queue):

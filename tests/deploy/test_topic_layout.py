@@ -11,12 +11,14 @@ import numpy as np
 import pytest
 
 from fedkd._utils.files import read_json, read_rows
+from fedkd.app.deploy.approval.decisions import start_new_budget
 from fedkd.app.deploy.settings import read_client_settings
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.tasks.topics.prepare import baseline_warnings
 from fedkd.app.tasks.topics.report.page import write_topic_report
 from fedkd.errors import FedkdError
+from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.topics.client_config import read_topic_client_config
 from tests.deploy.conftest import notice_counts
@@ -211,3 +213,11 @@ def test_topic_job_needs_no_test_set(topic_deployment: Path) -> None:
     for student in read_json(run.result)["methods"].values():
         assert np.isfinite(student["npmi"]) and "perplexity" not in student
     assert write_topic_report(run.root.parent).is_file()
+
+
+def test_new_budget_recognizes_documents_without_a_valid_job(topic_deployment: Path) -> None:
+    client = topic_deployment / "clients" / NAMES[0]
+    approve(client)
+    open_budget(client / "state", "").bind_dataset(seed_dir(client) / "private.jsonl")
+    (seed_dir(client).parent / "job.json").write_text('{"scenario": {"topics": {"removed": 1}}}')
+    assert start_new_budget(client, "the same documents").code == "budget_carried_over"

@@ -9,6 +9,7 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -26,6 +27,7 @@ from fedkd.app.deploy import enrollment, node
 from fedkd.app.deploy.approval.decisions import pending_jobs
 from fedkd.app.deploy.server import ServerService
 from fedkd.app.deploy.settings import JOBS_PATH, MEMBER_PATH, PROTOCOL_HEADER, PROTOCOL_VERSION
+from fedkd.app.deploy.status import JobStatus, read_status
 from fedkd.app.deploy.submit import JobClient
 from fedkd.errors import DeployError
 from fedkd.federation._flower import superlink
@@ -147,6 +149,44 @@ def test_job_waits_for_review_once_there_is_space_and_until_it_is_canceled(clien
         status.disk_bytes, client._server.jobs = size, listed
         client.update_jobs()
         assert pending_jobs(client.folder) == pending
+
+
+def test_full_disks_are_reported_and_refuse_work_until_they_are_freed(server, client, monkeypatch):
+    with monkeypatch.context() as full:
+        full.setattr("fedkd.app.deploy.status.free_bytes", lambda _: 7)
+        for _ in range(2):
+            client.send_heartbeat()
+        server.step()
+        assert not server._heartbeats["a"].can_write
+        health = client.connection.http.get("/health")
+        assert (health.status_code, health.json()["free_bytes"]) == (503, 7)
+        assert client.monitor._health(None).status_code == 503
+        status = read_status(client.folder)
+        assert (status.free_bytes, status.error_code) == (7, "disk_full")
+        assert_refused(exchange(server, client, SMALL), DeployError, code="disk_full")
+        with raises(DeployError, code="disk_full"):
+            JobClient.from_directory(server.folder)._call("POST", "", "name = 'x'")
+    client.send_heartbeat()
+    server.step()
+    assert client.connection.http.get("/health").status_code == 200
+    assert "arrays" in exchange(server, client, SMALL)
+
+
+def test_only_a_completed_jobs_own_clients_get_its_student(server, client, monkeypatch):
+    monkeypatch.setattr("fedkd.app.deploy.server.ForkedCall", lambda *_: Mock(result=dict))
+    for state, clients, seed, status in (
+        ("completed", ["a"], 0, 200),
+        ("completed", ["a"], 1, 400),
+        ("completed", ["b"], 0, 400),
+        ("canceled", ["a"], 0, 400),
+    ):
+        job = JobStatus(id="j", name="x", submitted=datetime.now(UTC), state=state, runs=["work/0"])
+        job.clients = clients
+        monkeypatch.setitem(server.scheduler.jobs, job.id, job)
+        reply = client.connection.http.get(f"{MEMBER_PATH}/j/{seed}/student/0")
+        assert reply.status_code == status
+    with raises(DeployError, code="missing_run"):
+        JobClient.from_directory(server.folder).resume("j", finish=True)
 
 
 def test_server_refuses_oversized_and_incompatible_requests(client):

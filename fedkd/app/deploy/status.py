@@ -38,7 +38,7 @@ from fedkd.app.deploy.settings import (
     split_address,
 )
 from fedkd.errors import DeployError
-from fedkd.federation.client_settings import ServiceSettings
+from fedkd.federation.client_settings import ClientSettings, ServiceSettings
 
 JobState = Literal["waiting", "running", "completed", "failed", "canceled"]
 _STALE_SECONDS = 90
@@ -100,7 +100,7 @@ class Status(BaseModel):
         requests: Number of requests since startup, by outcome.
         disk_bytes: Size of the state and results.
         free_bytes: Space left on the directory's file system.
-        can_write: Whether the disk has space and accepts writes.
+        can_write: Whether the disk has space and accepts writes, and a client is within its quota.
     """
 
     pid: int | None = None
@@ -150,7 +150,9 @@ class Monitor:
                 self.status.certificate_days = min(map(days_until_expiry, certificates), default=0)
         self.status.free_bytes = free_bytes(self.folder)
         has_failed = self.status.updated - self._failed_write < _FAILED_WRITE_SECONDS
-        self.status.can_write = self.status.free_bytes >= MIN_FREE_BYTES and not has_failed
+        # At its quota, a server only refuses new jobs, but a client refuses all requests.
+        is_blocked = has_failed or (self.is_full and isinstance(self._settings, ClientSettings))
+        self.status.can_write = self.status.free_bytes >= MIN_FREE_BYTES and not is_blocked
         try:
             write_text(self.folder / STATUS_FILE, self.status.model_dump_json())
         except OSError:
@@ -169,12 +171,12 @@ class Monitor:
 
     def reserve(self, num_bytes: int) -> None:
         """Count incoming bytes until the next measurement; raise if there is no space for them."""
-        if not self.status.can_write:
-            raise disk_full_error()
         # The size of this request is left out, or a server could measure the disk use by bisection.
         if self.is_full:
             hint = "Its operator can delete finished jobs or raise the limit."
             raise DeployError("This machine has reached $key.", key="max_disk_mb", hint=hint)
+        if not self.status.can_write:
+            raise disk_full_error()
         self.status.disk_bytes += num_bytes
 
     def _file_sizes(self) -> Iterator[int]:
@@ -234,7 +236,7 @@ def read_status(folder: Path) -> Status:
     status.free_bytes = free_bytes(folder)  # On a full disk, the file may be outdated.
     status.can_write &= status.free_bytes >= MIN_FREE_BYTES
     if not status.can_write:
-        status.error = str(disk_full_error())
+        status.error = f"{disk_full_error()} On a client, this includes reaching `max_disk_mb`."
         status.error_code = DISK_FULL
     status.ready = status.pid is not None and _is_healthy(status)
     try:
@@ -249,7 +251,7 @@ def describe_status(status: Status) -> Iterator[str]:
     state = "ready" if status.ready else "not ready"
     yield f"{state} (process {status.pid})" if status.pid else "not running"
     yield from filter(None, (status.error, status.roster and f"roster {status.roster}"))
-    yield f"disk: {status.free_bytes / 10**6:,.0f} MB free"
+    yield f"disk: {status.free_bytes / 10**6:,.0f} MB free, {status.disk_bytes / 10**6:,.0f} MB used"
     for name, online in status.clients.items():
         yield f"  {name}: {'online' if online else 'offline'}"
     yield from map(str, [*status.jobs[-5:], *status.notes])

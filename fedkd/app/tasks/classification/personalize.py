@@ -68,8 +68,8 @@ def find_client(folder: Path, name: str | None, student: Path | None) -> ClientF
             "The client in $value has not taken part in a job that sent it a student.",
             value=str(folder),
             code="no_student",
-            hint="Set `allow_student_evaluation = true` in policy.toml before a job with "
-            "`clients.evaluate_student`, or approve a job and pass its student with --student.",
+            hint="Download a completed job's student with `fedkd deploy fetch`, or approve a job "
+            "and pass its student with --student.",
         )
     return ClientFiles(found[-1].parent, student or found[-1], folder, folder / STATE_DIR / "cache")
 
