@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def finished(tmp_path_factory):
-    """A job in which client b paid for its statistics, and then missed the generator and student."""
+    """A job in which client b paid for its statistics, but missed the generator and student."""
     with pytest.MonkeyPatch.context() as patch:
         federation = Federation(tmp_path_factory.mktemp("fetch"), patch, "dp")
         federation.at_stage("send-student", lambda: federation.offline.add("b"))

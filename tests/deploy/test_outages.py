@@ -17,9 +17,13 @@ from tests.errors import events
 from tests.system.anchored import held_out_losses
 
 pytestmark = pytest.mark.slow
-# Later rounds repeat the requests of the first.
-FIRST_ROUND = r"(?<!-[23])$"
-MAIN_STAGES = r"^(describe|round-student|anchor|masked|unmask|send-student).*" + FIRST_ROUND
+# Later rounds repeat the requests of the first, and "dp" covers all steps of a secure sum.
+FIRST_ROUND = "(?<!-[23])$"
+STAGES = {
+    "plain": FIRST_ROUND,
+    "secure": f"^(round-student|anchor|masked|unmask).*{FIRST_ROUND}",
+    "dp": "",
+}
 
 
 def releases(federation, name):
@@ -87,7 +91,7 @@ def run_with_faults(federation, stages, faults_of):
 
     federation.fault = fault
     federation.work()
-    assert min(injected["full"], injected["kill"]) >= 8
+    assert min(injected["full"], injected["kill"]) >= 5
 
 
 @pytest.mark.parametrize("kind", JOBS)
@@ -97,30 +101,27 @@ def test_faults_at_every_write_of_two_clients_change_nothing(
     expected = undisturbed(kind)
     federation = Federation(tmp_path, monkeypatch, kind)
     faults = {"b": ["full"], "c": ["kill"]}
-    run_with_faults(federation, FIRST_ROUND, lambda party, file: faults.get(party, []))
+    run_with_faults(federation, STAGES[kind], lambda party, file: faults.get(party, []))
     assert_unharmed(federation, expected, kind)
 
 
-@pytest.mark.parametrize(
-    ("kind", "stages", "files"),
-    [
-        *(pytest.param(kind, MAIN_STAGES, "ledger|safetensors|DONE", id=kind) for kind in JOBS),
-        *(pytest.param(kind, "", "", marks=pytest.mark.soak, id=f"{kind}-all") for kind in JOBS),
-    ],
-)
+@pytest.mark.parametrize("kind", JOBS)
+@pytest.mark.parametrize("every_write", [False, pytest.param(True, marks=pytest.mark.soak)])
 def test_server_faults_at_every_stage_change_nothing(
-    tmp_path, monkeypatch, undisturbed, kind, stages, files
+    tmp_path, monkeypatch, undisturbed, kind, every_write
 ):
     """A fault at the ledger loses a reply for which the client has already been charged."""
     expected = undisturbed(kind)
     federation = Federation(tmp_path, monkeypatch, kind)
+
+    files = "" if every_write else "ledger|safetensors|DONE"
 
     def faults_of(party, file):
         is_another_clients = re.search("/[acd][/.]", file)
         is_target = party == "server" and re.search(files, file) and not is_another_clients
         return ["full", "kill"] if is_target else []
 
-    run_with_faults(federation, stages, faults_of)
+    run_with_faults(federation, "" if every_write else STAGES[kind], faults_of)
     assert_unharmed(federation, expected, kind)
 
 

@@ -251,7 +251,7 @@ def describe_status(status: Status) -> Iterator[str]:
     state = "ready" if status.ready else "not ready"
     yield f"{state} (process {status.pid})" if status.pid else "not running"
     yield from filter(None, (status.error, status.roster and f"roster {status.roster}"))
-    yield f"disk: {status.free_bytes / 10**6:,.0f} MB free, {status.disk_bytes / 10**6:,.0f} MB used"
+    yield f"disk: {status.free_bytes // 10**6:,} MB free, {status.disk_bytes // 10**6:,} MB used"
     for name, online in status.clients.items():
         yield f"  {name}: {'online' if online else 'offline'}"
     yield from map(str, [*status.jobs[-5:], *status.notes])
