@@ -151,7 +151,8 @@ class StatisticStore(StatisticsCollector):
         total = read_arrays(file)
         if "_census" not in total:
             message = "$value was written by an earlier version of fedkd."
-            raise DataError(message, value=str(file), hint="Repeat the run, or submit a new job.")
+            hint = "Run the server with that version until the job completes, or repeat the run."
+            raise DataError(message, value=str(file), hint=hint)
         return total
 
     def _collect(self, name: str, parameters: Fields) -> dict[str, GenericArray]:
