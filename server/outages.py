@@ -6,12 +6,13 @@ import time
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
+from operator import itemgetter
 
 from fedkd._utils.disk import DISK_FULL
 from fedkd.app.report.formatting import join_words
 from fedkd.errors import DeployError
 from fedkd.federation.protocol.messages import Failure
-from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.run_directory import PRIVATE_LOG, RunDirectory
 
 MAX_PAUSE_SECONDS = 15.0
 _MAX_REASONS = 3
@@ -73,15 +74,18 @@ class Availability:
 def failure_reasons(folder: RunDirectory, since: int = 0) -> list[str]:
     """Summarize the clients' failures for the most recent kind of request that failed.
 
+    This is for the terminal, since a simulated client's message may quote its data.
     The first ``since`` events are skipped, because they predate resuming the run.
     """
     events = islice(folder.records("events"), since, None)
     failures = [event for event in events if event["event"] == "unusable reply"]
     kinds = [str(event["request"]).partition("/")[0] for event in failures]
+    identify = itemgetter("client", "request", "reason")
+    details = {identify(r): r["detail"] for r in folder.records(PRIVATE_LOG) if "detail" in r}
     clients: dict[str, list[str]] = {}
     for event, kind in zip(failures, kinds, strict=True):
         if kind == kinds[-1]:
-            reason = " ".join(str(event["reason"]).split())
+            reason = " ".join(str(details.get(identify(event), event["reason"])).split())
             clients.setdefault(reason[:_MAX_REASON_LENGTH], []).append(event["client"])
     return [
         f"{join_words(dict.fromkeys(names))}: {reason}"

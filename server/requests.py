@@ -54,7 +54,7 @@ from fedkd.federation.protocol.receipts import (
 )
 from fedkd.federation.protocol.release import RowRange, malformed
 from fedkd.federation.requests import REQUESTS, request_kind
-from fedkd.federation.run_directory import RunDirectory, run_name
+from fedkd.federation.run_directory import PRIVATE_LOG, RunDirectory, run_name
 
 from .outages import Availability, Patience, is_transient
 from .store import ReleaseStore
@@ -358,9 +358,12 @@ class RequestDispatcher:
         )
 
     def _log_failure(self, event: str, request: Request, failure: Failure, **details: int) -> None:
-        logger.debug("Request %s failed: %s", request.request_id, failure.reason)
+        logger.debug("Request %s failed: %s", request.request_id, failure.detail or failure.reason)
         record = {"event": event, "client": request.client, "request": request.request_id}
-        self.folder.log("events", {**record, **details, **asdict(failure)})
+        fields = asdict(failure)
+        if detail := fields.pop("detail"):
+            self.folder.log(PRIVATE_LOG, {**record, "reason": failure.reason, "detail": detail})
+        self.folder.log("events", {**record, **details, **fields})
 
 
 def parse_round_index(request_id: str) -> int:
