@@ -18,6 +18,7 @@ from fedkd.data.labels import LabelSpec
 from fedkd.data.server_config import GENERATOR_BASELINE
 from fedkd.data.types import to_inputs
 from fedkd.data.types.spec import InputSpec
+from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.protocol.sampling import Template, encode_generator, read_pool
 from fedkd.federation.public_facts import generator_features
 from fedkd.methods import needs_bias
@@ -26,7 +27,7 @@ from fedkd.models.standalone import make_standalone
 from fedkd.pipeline.queries import Queries, QuerySource, draw_queries
 from fedkd.pipeline.rounds import Anchoring, check_roster, choose_first_round
 from fedkd.pipeline.run import run_pipeline
-from fedkd.pipeline.settings import needs_independent_teachers
+from fedkd.pipeline.settings import needs_independent_teachers, only_student
 from fedkd.pipeline.targets import add_server_teacher
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -37,6 +38,7 @@ from .client_evaluation import evaluate_on_clients
 from .collector import RoundCollector
 from .consensus import Consensus
 from .distill import StudentTrainer
+from .private_rounds import private_rounds
 from .protocol import ProtocolSettings
 from .result import evaluate_classifiers
 from .round import RoundOutcome, method_ensembles
@@ -59,6 +61,9 @@ class ClassificationServer:
         positive = declared_positive(plan.labels, manifest.class_names)
         self.pipeline = plan.pipeline(spaces, positive, context.seed)
         self.anchoring = self._ask_for_rounds() if plan.anchored else None
+        if not (plan.has_teachers or BudgetSplit.read(context.folder.budget_split).num_rounds):
+            self.pipeline = replace(self.pipeline, methods=only_student(plan.methods))
+        self.private_rounds = private_rounds(context, self.settings)
         if context.folder.origin.is_file() and context.folder.soft_labels.is_file():
             # `fedkd redistill` has copied the result of the rounds.
             self.pipeline = replace(self.pipeline, soft_labels=np.load(context.folder.soft_labels))
@@ -93,7 +98,8 @@ class ClassificationServer:
                 trainer = replace(trainer, test=to_inputs(trainer.transfer)[self.held_out])
         queries = replace(self.queries, samples=trainer.transfer)
         collector = RoundCollector(self.context, settings, folder, self.label_sets, self.teacher)
-        anchored = (self.anchoring, trainer) if self.anchoring else None
+        clients = self.anchoring or self.private_rounds
+        anchored = (clients, trainer) if clients else None
         outcome = run_pipeline(queries, self.pipeline, collector, trainer, anchored)
         if outcome.rounds is not None:
             write_array(folder.soft_labels, outcome.rounds.soft_labels)

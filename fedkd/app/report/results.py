@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import tomllib
 import zipfile
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -15,7 +16,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd._utils.files import read_json_or_none, read_jsonl, write_json
+from fedkd._utils.files import read_json_or_none, read_jsonl, read_text_or_none, write_json
 from fedkd._utils.format_version import FORMAT_VERSION
 from fedkd.errors import DataError, Notice
 from fedkd.federation.privacy.guarantee import Guarantee, guarantees_by_client, weakest_guarantee
@@ -49,6 +50,8 @@ class SeedResult:
         num_augmented: Number of the ``num_transfer`` samples that augmentation derived from others.
         calibration: The temperature of each student, and the sources of it and of the class prior.
         has_teachers: False if students learned from a classifier fitted to the clients' statistics.
+        statistics_share: Under DP, the fraction of the budget that a generator's statistics kept.
+            The rest went to validation and, if ``has_teachers``, to teachers.
         positive: Index of the students' positive class, if there are two classes.
     """
 
@@ -77,6 +80,7 @@ class SeedResult:
     num_augmented: int = 0
     calibration: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     has_teachers: bool = True
+    statistics_share: float = 1.0
     positive: int = 1
 
     def write(self) -> None:
@@ -94,10 +98,15 @@ class SeedResult:
         return any("held_out_loss" in record for record in self.rounds)
 
     @property
+    def has_private_rounds(self) -> bool:
+        """Whether these rounds had DP, and thus a fixed schedule and no held-out samples."""
+        return self.statistics_share < 1
+
+    @property
     def has_independent_teachers(self) -> bool:
         """Whether clients sent the predictions of teachers that learned from their data alone."""
         kinds = {record.get("teachers", "independent") for record in self.rounds or [{}]}
-        return self.has_teachers and "independent" in kinds
+        return self.has_teachers and "independent" in kinds and not self.has_private_rounds
 
     @property
     def train_sizes(self) -> dict[str, int]:
@@ -140,6 +149,15 @@ class SeedResult:
         hashes = dict(self.hashes)
         students = hashes.pop("student", {})
         return hashes | {f"student {name}": value for name, value in students.items()}
+
+    @cached_property
+    def table_metrics(self) -> tuple[str, ...]:
+        """The ``metrics`` that the scenario asks to show, if any."""
+        with suppress(tomllib.TOMLDecodeError):
+            return tuple(
+                tomllib.loads(read_text_or_none(self.folder.scenario) or "").get("metrics", ())
+            )
+        return ()
 
     @cached_property
     def audit(self) -> Mapping[str, Any]:

@@ -49,12 +49,13 @@ REQUEST_FIELDS: Mapping[str, RequestField] = {
     "generator": RequestField(str, "pinned", "one per run; it cannot choose its own draws"),
     # Statistics. Their parameters are pinned too; see `Statistic.parameter_names`.
     "statistic": RequestField(str, "selector", "a statistic in the client's policy for the job"),
+    "budget_share": RequestField(float, "pinned", "one split per run; all cost the same"),
     # Co-distillation.
     "first": RequestField(int, "derived", "the first sample of the previous round"),
     "last": RequestField(int, "derived", "the end of that round's samples"),
     "probs": RequestField(str, "pinned", "one consensus per round; `allow_codistillation`"),
     # Anchored rounds. Their students arrive like the one for federated evaluation.
-    "total_samples": RequestField(int, "pinned", "one per round; the client's share is at most 1"),
+    "total_samples": RequestField(int, "pinned", "one per round; derived in a secure sum"),
     # Follow-up queries.
     "kind": RequestField(str, "derived", "a query of the job's methods"),
     "subclasses": RequestField(int, "derived", "as for kind"),
