@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import logging
 import traceback
+from contextlib import suppress
 from dataclasses import replace
 
+from fedkd._utils.disk import disk_full_error, is_disk_error
 from fedkd._utils.files import append_jsonl, read_jsonl
 from fedkd.errors import FedkdError, PolicyError
 from fedkd.federation.protocol.client_config import REFUSALS_FILE
@@ -50,6 +52,9 @@ def refusal_message(client: Client | None, error: Exception, *, has_data_dir: bo
         has_data_dir: Whether the node has its own data, and so is deployed in any case.
     """
     deployed = has_data_dir or (client is not None and client.config.deployed)
+    if deployed and is_disk_error(error):  # The server waits, and this does not pause the client.
+        logger.warning("A request failed because the disk is full: %r", error)
+        return Failure.from_error(disk_full_error())
     name = type(error).__name__
     if isinstance(error, FedkdError) and not deployed:
         return replace(Failure.from_error(error), detail=f"{name}: {error}")
@@ -68,5 +73,5 @@ def refusal_message(client: Client | None, error: Exception, *, has_data_dir: bo
 
 def log_error(client: Client, error: Exception) -> None:
     """Append a traceback to the client's local error log."""
-    with (client.folder / ERROR_LOG_FILE).open("a", encoding="utf-8") as log:
+    with suppress(OSError), (client.folder / ERROR_LOG_FILE).open("a", encoding="utf-8") as log:
         log.writelines(traceback.format_exception(error))
