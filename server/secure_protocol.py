@@ -196,7 +196,8 @@ class SecureProtocol:
                 self._exclude(dealer, "shares", f"{', '.join(names)} could not verify them.")
             else:
                 text = f"{names[0]} rejects the secret shares of {dealer}. One of them is faulty."
-                self.dispatcher.folder.warn(Notice(text, code="secagg_dispute", **details))
+                notice = Notice(text, code="secagg_dispute", shareable=True, **details)
+                self.dispatcher.folder.warn(notice)
         return self._request("open", requests, partial(self._parse_opened, accusers))
 
     def _reconstruct(self, owner: str, name: str, revealed: Reply) -> bytes:

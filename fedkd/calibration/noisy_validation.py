@@ -141,7 +141,7 @@ class Candidates:
         residuals, scores = np.split(sums, [len(self.prior)])
         grid = np.linspace(OCTAVES[0], OCTAVES[-1], _NUM_GRID_POINTS)
         errors = np.interp(grid, OCTAVES, scores) / noise
-        octave = grid @ scipy.special.softmax(-(errors**2 + (grid / OCTAVE_STD) ** 2) / 2)
+        octave = float(grid @ scipy.special.softmax(-(errors**2 + (grid / OCTAVE_STD) ** 2) / 2))
         if is_last:
             octave = 0.0
         intercepts = np.array([np.interp(octave, OCTAVES, column) for column in self.intercepts.T])

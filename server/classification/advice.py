@@ -91,7 +91,7 @@ def _constant_notice(key: str, better: Sequence[str], *, is_miscalibrated: bool)
             "centralized baselines, or add data."
         )
     details = {"method": key, "better": list(better), "is_miscalibrated": is_miscalibrated}
-    return Notice(text, code="no_better_than_constant", **details)
+    return Notice(text, code="no_better_than_constant", shareable=True, **details)
 
 
 def check_teacher_gain(generator: Scores, students: Sequence[Scores]) -> Iterator[Notice]:

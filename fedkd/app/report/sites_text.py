@@ -91,7 +91,8 @@ def describe_calibration(sites: SiteSummary) -> tuple[str, ...]:
     else:
         text = f"Where it can be estimated, the predicted {subject} is not clearly off."
     names = {model: [row.name for row in found] for model, found in off.items()}
-    return (Notice(text, code="site_calibration", **names), *_describe_slope(sites))
+    notice = Notice(text, code="site_calibration", shareable=True, **names)
+    return (notice, *_describe_slope(sites))
 
 
 def _describe_chance(sites: SiteSummary) -> Iterator[str]:

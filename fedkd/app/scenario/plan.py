@@ -252,7 +252,7 @@ def _choose_instance_weights(draft: _Draft[ClassificationTables]) -> None:
 def _key_asking_for_teachers(tables: ClassificationTables) -> str:
     """Return the key with which a scenario rules out learning from the statistics alone, or ""."""
     rounds = tables.rounds
-    if tables.privacy.statistics_only is False:
+    if tables.privacy is not None and tables.privacy.statistics_only is False:
         return "privacy.statistics_only"
     if rounds is not None and rounds.protocol == "anchored":
         return "rounds.protocol"

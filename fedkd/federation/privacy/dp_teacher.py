@@ -85,9 +85,9 @@ def student_outputs(student: Classifier, samples: Any, queries: Any) -> Outputs:
         )
     inputs = student.featurize(samples)
     count = len(inputs)
-    features = np.empty(
-        (count, network.layers[-1].in_features if basis is None else basis.shape[1])
-    )
+    last = network.layers[-1]
+    assert isinstance(last, torch.nn.Linear)
+    features = np.empty((count, last.in_features if basis is None else basis.shape[1]))
     logits = np.empty((count, student.num_classes))
     with evaluating(student), capture_inputs(layer or torch.nn.Identity()) as captured:
         for start in range(0, count, _BATCH_SIZE):
@@ -101,7 +101,7 @@ def student_outputs(student: Classifier, samples: Any, queries: Any) -> Outputs:
 
 def _finite(values: FloatArray) -> Float64Array:
     cleaned = np.nan_to_num(values, nan=0, posinf=0, neginf=0)
-    return np.clip(cleaned, -_MAX_MAGNITUDE, _MAX_MAGNITUDE, dtype=np.float64)
+    return np.asarray(np.clip(cleaned, -_MAX_MAGNITUDE, _MAX_MAGNITUDE, dtype=np.float64))
 
 
 @dataclass(frozen=True, eq=False)

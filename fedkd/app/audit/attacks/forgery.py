@@ -116,6 +116,8 @@ def crafted_student_scores(student: ModelConfig, trial: Trial, min_frequency: in
         for samples in (trial.train, trial.reference)
     )
     unknown = _unknown_rows(trial)
+    own: Any
+    wanted: Any
     # The student only reads features that the known samples show to be common enough.
     if isinstance(student, BagOfWords):
         words = TfIdf.fit(known, student.num_features)

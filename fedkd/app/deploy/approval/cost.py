@@ -247,7 +247,7 @@ class _ClassifierJob:
         if plan.clients.evaluate_student and self.policy.allow_student_evaluation:
             num_passes += self._num_queries + self.num_private
         validates = plan.anchored and accepts_validation(self.policy, deployed=True)
-        may_teach_with_dp = self.policy.protected_unit and self.policy.allow_anchored_rounds
+        may_teach_with_dp = plan.private_rounds and self.policy.allow_anchored_rounds
         if validates or may_teach_with_dp:
             num_rounds = (self.scenario.rounds or RoundsConfig()).count
             num_samples = min(self._num_queries, MAX_ROUND_QUERIES) + self.num_private

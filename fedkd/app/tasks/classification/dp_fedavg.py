@@ -207,9 +207,10 @@ class Batch:
     @classmethod
     def of(cls, features: Tensor, labels: Int64Array) -> Self:
         """Convert a dense or sparse tensor of shape (num_samples, num_features)."""
+        matrix: Any
         if features.is_sparse:
             entries = features.coalesce().values().numpy(), features.coalesce().indices().numpy()
-            matrix = scipy.sparse.csr_array(entries, tuple(features.shape))
+            matrix = scipy.sparse.csr_array(entries, (features.shape[0], features.shape[1]))
         else:
             matrix = features.numpy()
         norms = np.sqrt((matrix * matrix).sum(axis=1))[:, None]
@@ -227,6 +228,7 @@ class SampleGradients:
         self.batch = batch
         self.linear = [layer for layer in layers if isinstance(layer, nn.Linear)]
         first, *rest = layers
+        assert isinstance(first, nn.Linear)
         hidden = torch.from_numpy(batch.features @ first.weight.detach().numpy().T)
         hidden += first.bias.detach()
         outputs = [hidden.requires_grad_()]
