@@ -28,7 +28,7 @@ DOCTEST_MODULES = [
     file.relative_to(ROOT).with_suffix("").as_posix().replace("/", ".")
     for package in ("fedkd", "clients", "server")
     for file in sorted((ROOT / package).rglob("*.py"))
-    if re.search(r"^\s*>>> ", file.read_text(encoding="utf-8"), re.MULTILINE)
+    if re.search(r"^\s*>>> (?!.*\+SKIP)", file.read_text(encoding="utf-8"), re.MULTILINE)
 ]
 MINIMAL_SCENARIO = {
     "name": "any",

@@ -18,7 +18,7 @@ def test_client_cannot_take_over_the_student_by_overstating_its_size(tmp_path):
         configure(client, teacher={"model": "bow"})
     flipped = [(text, "good" if label == "bad" else "bad") for text, label in reviews(40, "a")]
     write_csv(attacker / "private.csv", flipped)
-    configure(attacker, data={"path": "private.csv", "num_samples": 10**9})
+    configure(attacker, data={"path": "private.csv", "num_samples": 10**6})
     write_csv(root / "server" / "public.csv", reviews(300, "public"))
 
     def accuracy(agreed_size):
@@ -27,7 +27,7 @@ def test_client_cannot_take_over_the_student_by_overstating_its_size(tmp_path):
         job = submit(root, "data.labeled=true", "student.epochs=30", *transfer)
         return read_json(run_job(root, job).result)["methods"]["cross-entropy"]["accuracy"]
 
-    assert accuracy(10**9) < 0.3, "without a cap, the attack must work"
+    assert accuracy(10**6) < 0.3, "without a cap, the attack must work"
     assert accuracy(50) > 0.8
 
 

@@ -23,7 +23,6 @@ CLASSES = {"class_names": ["bad", "good"]}
         ("", DATA | {"text_column": "review"}, DataError, {"key": "data.text_column"}),
         ("", DATA | {"label_column": "stars"}, DataError, {"key": "data.label_column"}),
         ("", DATA | {"test": "missing.csv"}, DataError, {"key": "data.test"}),
-        ("", DATA | {"class_names": ["bad"]}, DataError, {"code": "bad_rows"}),
         ("epsilon = 1", DATA, DataError, {"key": "data.class_names"}),
         ("epsilon = 1", {"path": "private.csv"} | CLASSES, DataError, {"key": "data.num_samples"}),
         ("min_train_samples = 99", DATA, PolicyError, {"key": "min_train_samples"}),
@@ -35,6 +34,15 @@ def test_check_refuses_what_approval_would(tmp_path, policy, data, kind, fields)
     for step in (check_client, approve):
         with raises(kind, **fields):
             step(client)
+
+
+def test_undeclared_class_is_found_in_the_data_by_check_and_in_the_job_by_approval(tmp_path):
+    client = deploy_reviews(tmp_path / "d")
+    configure(client, data=DATA | {"class_names": ["bad"]})
+    with raises(DataError, code="bad_rows"):
+        check_client(client)
+    with raises(PolicyError, key="data.class_names", code="undeclared_classes"):
+        approve(client)
 
 
 def test_check_counts_samples_and_states_a_budget_without_a_mechanism(tmp_path):

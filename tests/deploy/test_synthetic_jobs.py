@@ -163,7 +163,7 @@ def test_check_counts_the_clients_that_withhold_test_metrics(tmp_path, settings,
 def test_completed_dp_job_states_its_epsilon_and_claims_no_teachers(tmp_path):
     root = deploy(tmp_path, "epsilon = 3\n")
     run = run_job(root, submit(root, "privacy.epsilon=3", "student.epochs=1"))
-    scheduler.run_job(root / "server", [str(run.root.relative_to(root / "server"))])
+    scheduler.run_job(root / "server", [str(run.root.relative_to(root / "server"))], quorum=1)
     card = ModelCard.load(run.root / "student/README.md")
     assert card.data["differential_privacy"]["epsilon"] == pytest.approx(3, abs=0.05)
     assert "| a | table_statistics | gaussian |" in card.text

@@ -24,6 +24,7 @@ COMPUTED_KEYS = {
     ("private_rounds.py", "ROUND"): ["round_number"],
     ("classification/secure_aggregation.py", "ROUND"): ["round_number"],
     ("app.py", "GENERATOR_FIELD"): ["generator"],
+    ("classification/student.py", "GENERATOR_FIELD"): ["generator"],
     ("decode_generator", "GENERATOR_FIELD"): ["generator"],
     ("classification/codistillation.py", "name"): ["start", "first", "last"],
     ("secure_aggregation.py", "step"): ["shares", "participants", "survivors"],
