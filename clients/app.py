@@ -24,6 +24,7 @@ from fedkd.app.scenario.load import run_dir_from_run_config
 from fedkd.errors import LedgerError, PolicyError, ReleaseError, rescope_error_key
 from fedkd.federation.privacy.policy import check_requests
 from fedkd.federation.protocol.client_config import check_agreement
+from fedkd.federation.protocol.compression import compress_reply
 from fedkd.federation.protocol.fields import REFUSED, REFUSED_CODE, REFUSED_KEY, Fields
 from fedkd.federation.protocol.messages import (
     ROUND,
@@ -95,7 +96,7 @@ def gated(handler: Handler) -> Callable[[Message, Context], Message]:
         try:
             client = load_client(client_folder(context))
             check_refusals(client)
-            content = _reply(handler, client, message)
+            content = compress_reply(_reply(handler, client, message))
         except Exception as error:  # Flower would send the raw exception text to the server.
             failure = refusal_message(client, error, has_data_dir="data-dir" in context.node_config)
             if not isinstance(error, LedgerError):  # Leave a damaged ledger as it was found.

@@ -6,7 +6,7 @@ import logging
 import re
 import time
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 
@@ -34,6 +34,7 @@ from fedkd.federation.privacy.ledger import (
     open_ledger,
     release_entry,
 )
+from fedkd.federation.protocol.compression import compress_request, decompress_reply
 from fedkd.federation.protocol.fields import Scalar
 from fedkd.federation.protocol.messages import (
     METADATA,
@@ -77,7 +78,7 @@ class Request:
         message_type: Flower message type; see :data:`fedkd.federation.requests.REQUESTS`.
         request_id: Identifier that is stable across retries and restarts.
         fields: Request parameters.
-        max_reply_bytes: Size limit of the reply.
+        max_reply_bytes: Size limit of the reply, both as sent and after decompression.
     """
 
     client: str
@@ -98,8 +99,8 @@ class Request:
 class RequestDispatcher:
     """Send a run's requests and record their outcomes.
 
-    Message sizes are logged to ``wire.jsonl``, accepted replies to ``ledger.jsonl`` and failures to
-    ``events.jsonl``.
+    The sizes of the compressed messages are logged to ``wire.jsonl``, accepted replies to
+    ``ledger.jsonl`` and failures to ``events.jsonl``.
 
     Attributes:
         grid: Flower connection to the clients.
@@ -261,16 +262,20 @@ class RequestDispatcher:
         # SuperLink errors have no node ID, so replies are matched by message ID.
         pairs = zip(messages, requests, strict=True)
         pending = {message.metadata.message_id: request for message, request in pairs}
-        for reply in replies:
-            request = pending.pop(reply.metadata.reply_to_message_id, None)
-            if request is None:
-                self.folder.log("events", {"event": "unexpected or duplicate reply dropped"})
-                continue
-            failure = self._handle_reply(request, reply, accept)
-            if failure is None:
-                del failures[request.request_id]
-            else:
-                failures[request.request_id] = _sanitize(failure)
+        try:
+            for reply in replies:
+                request = pending.pop(reply.metadata.reply_to_message_id, None)
+                if request is None:
+                    self.folder.log("events", {"event": "unexpected or duplicate reply dropped"})
+                    continue
+                failure = self._handle_reply(request, reply, accept)
+                if failure is None:
+                    del failures[request.request_id]
+                else:
+                    failures[request.request_id] = _sanitize(failure)
+        finally:
+            if isinstance(replies, Generator):  # After an error, this cancels the other clients.
+                replies.close()
         for request in requests:
             failure = failures.get(request.request_id)
             if failure:
@@ -315,6 +320,7 @@ class RequestDispatcher:
         if refusal is not None:
             return replace(refusal, reason=f"refused: {refusal.reason}")
         receipt = None if self.registry is None else detach_receipt(content)
+        content = decompress_reply(content, request.max_reply_bytes)
         check_reply(content)
         entry = ledger_entry(request, content)
         if self.registry is not None and receipt is not None:
@@ -340,7 +346,7 @@ class RequestDispatcher:
         last = None if self.registry is None else self.registry.last_receipt(request.client)
         if last is not None:
             fields["ledger_number"], fields["ledger_hash"] = last
-        content = request_content(fields | request.fields)
+        content = compress_request(request_content(fields | request.fields))
         self._log_traffic(request, "down", content_bytes(content))
         return Message(content, self.nodes[request.client], request.message_type)
 
@@ -373,7 +379,7 @@ def parse_round_index(request_id: str) -> int:
 
 
 def ledger_entry(request: Request, content: RecordDict) -> LedgerEntry:
-    """Build the ledger entry for a reply, matching the one in the client's ledger.
+    """Build the ledger entry for a decompressed reply, matching the one in the client's ledger.
 
     Raises:
         ReleaseError: If the reply's privacy cost is malformed.

@@ -7,11 +7,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import compress
 from statistics import median, median_low
+from tempfile import TemporaryFile
 
 import numpy as np
 from flwr.app import RecordDict
 
 from fedkd._utils.arrays import Float64Array
+from fedkd._utils.spool import LazySequence, VectorSpool
 from fedkd.errors import Notice, PolicyError, ReleaseError
 from fedkd.federation.privacy.budget_split import share_noise
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
@@ -44,7 +46,7 @@ class Total:
         stddev: Standard deviation of the DP noise in each value, or 0.
         clients: The clients in the sum.
         perturbation: The same for the noise of the clients without DP.
-        parts: Each client's own arrays, unless they were masked.
+        parts: Each client's own arrays, if they were asked for and not masked.
     """
 
     arrays: Mapping[str, Float64Array]
@@ -84,6 +86,7 @@ def collect(
     *,
     secure: bool,
     budget_share: float = 1.0,
+    with_parts: bool = False,
 ) -> Total:
     """Sum a statistic over the clients. Each client's policy decides whether there is noise.
 
@@ -98,6 +101,8 @@ def collect(
             Otherwise each adds its own, clients whose noise would drown the total are left out,
             and the statistic may clip the others.
         budget_share: The fraction of a statistic's privacy budget that it spends.
+        with_parts: Whether to also return each client's unmasked arrays. Otherwise, the replies
+            wait on disk until their weights are known, and are added one at a time.
 
     Raises:
         PolicyError: If a masked sum could overflow.
@@ -113,58 +118,105 @@ def collect(
         Request(client, "query.statistic", f"{statistic.name}/{client}", fields, limit)
         for client in sizes
     ]
-    sensitivity = statistic.sent_sensitivity(query)
-    signals = {name: _num_units(context, name, size) * sensitivity for name, size in sizes.items()}
+    with TemporaryFile(dir=context.folder.root) as file:
+        replies = _Replies(context, statistic, query, sizes, budget_share, VectorSpool(file))
+        clients = context.dispatcher.send(requests, replies.accept, statistic.name)
+        num_excused = len(context.dispatcher.without_statistics - set(sizes))
+        require_quorum(statistic.name, len(clients), max(1, context.quorum - num_excused))
+        total = replies.sum(clients)
+        if with_parts:
+            return replace(total, parts={client: replies.read(client) for client in total.clients})
+        return total
 
-    resolution = statistic.resolution(query)
-    perturbation = statistic.perturbation_stddev(query)
-    perturbation_norm = resolution * perturbation * statistic.num_values(query) ** 0.5
-    perturbation_norm += sensitivity * 3 * COUNT_NOISE * query.num_classes**0.5  # in class sizes
-    values: dict[str, Float64Array] = {}
-    stddevs: dict[str, float] = {}
 
-    def accept(request: Request, content: RecordDict) -> None:
+@dataclass
+class _Replies:
+    """The unmasked replies to one query, on disk. See :func:`collect` for the attributes."""
+
+    context: AnyContext
+    statistic: Statistic
+    query: Query
+    sizes: Mapping[str, int]
+    budget_share: float
+    spool: VectorSpool
+    _stddevs: dict[str, float] = field(default_factory=dict)  # of the DP noise, in fixed point
+
+    def accept(self, request: Request, content: RecordDict) -> None:
+        """Store a reply, or raise ``ReleaseError`` if it is invalid."""
+        statistic = self.statistic
+        query = self.query
         release = parse_release(content, request.request_id)
         release = replace(release, arrays=statistic.conform(release.arrays, query))
         declared = statistic.declare(query)
-        declared.check(release, context.transfer.id, context.label_id, STATISTIC_ROWS)
-        statistic.check(release.arrays, query, sizes[request.client])
-        noise_multiplier = share_noise(_reported_noise(release), budget_share)
-        stddev = _stddev(NoiseShare(noise_multiplier, sensitivity))
-        sent = statistic.flatten(release.arrays, query).astype(np.float64)
-        # Limit a dishonest client to about the influence that its size allows.
-        max_norm = 2 * (signals[request.client] + (stddev * sent.size**0.5 or perturbation_norm))
-        values[request.client] = sent / max(1, float(np.linalg.norm(sent)) / max_norm)
-        stddevs[request.client] = stddev
+        declared.check(release, self.context.transfer.id, self.context.label_id, STATISTIC_ROWS)
+        statistic.check(release.arrays, query, self.sizes[request.client])
+        noise_multiplier = share_noise(_reported_noise(release), self.budget_share)
+        share = NoiseShare(noise_multiplier, statistic.sent_sensitivity(query))
+        self._stddevs[request.client] = _stddev(share)
+        self.spool.write(request.client, statistic.flatten(release.arrays, query))
 
-    clients = context.dispatcher.send(requests, accept, statistic.name)
-    num_excused = len(context.dispatcher.without_statistics - set(sizes))
-    require_quorum(statistic.name, len(clients), max(1, context.quorum - num_excused))
-    received = {client: stddevs[client] for client in clients}
-    clients = _drop_noisy_clients(context, statistic.name, received, signals)
-    noise = np.array([stddevs[client] for client in clients])
-    replies = [statistic.unflatten(values[client] / resolution, query) for client in clients]
-    weights = statistic.client_weights(
-        query, replies, [sizes[client] for client in clients], (noise / resolution).tolist()
-    )
-    if clipped := list(compress(clients, weights < _MIN_QUIET_WEIGHT)):
-        text = (
-            f"The {statistic.name} of {', '.join(clipped)} were scaled down by more than half, "
-            "since their samples cannot give such values, or their DP noise is far above the "
-            "median client's."
-        )
-        context.folder.warn(Notice(text, code="clipped_statistic", clients=clipped))
-    scaled = [
-        {name: weight * array for name, array in arrays.items()}
-        for weight, arrays in zip(weights, replies, strict=True)
-    ]
-    trimmed = statistic.trim(query, scaled, (weights * noise / resolution).tolist())
-    total = resolution * np.sum([statistic.flatten(arrays, query) for arrays in trimmed], axis=0)
-    parts = {name: _decode(statistic, query, values[name], 0, [name]).arrays for name in clients}
-    stddev = float(np.linalg.norm(weights * noise))
-    perturbation *= float(np.linalg.norm(weights[noise == 0]))
-    summed = _decode(statistic, query, total, stddev, clients)
-    return replace(summed, perturbation=perturbation, parts=parts)
+    def read(self, client: str) -> dict[str, Float64Array]:
+        """Return a client's arrays, with the declared shapes and in the computed units."""
+        values = self.spool.read(client).astype(np.float64)
+        if not self.statistic.is_modular:
+            values /= max(1, float(np.linalg.norm(values)) / self._max_norm(client))
+        values /= self.statistic.resolution(self.query)
+        return self.statistic.unflatten(values, self.query)
+
+    def sum(self, clients: list[str]) -> Total:
+        """Clip and add the replies of these clients, except for those with far too much noise."""
+        statistic = self.statistic
+        query = self.query
+        resolution = statistic.resolution(query)
+        stddevs = {client: self._stddevs[client] for client in clients}
+        signals = {client: self._max_signal(client) for client in clients}
+        clients = _drop_noisy_clients(self.context, statistic.name, stddevs, signals)
+        noise = np.array([stddevs[client] for client in clients])
+        weights = self._weights(clients, (noise / resolution).tolist())
+
+        def scale(index: int) -> dict[str, Float64Array]:
+            arrays = self.read(clients[index])
+            return {name: weights[index] * array for name, array in arrays.items()}
+
+        scaled = LazySequence(scale, range(len(clients)))
+        total = np.zeros(statistic.num_values(query))
+        for arrays in statistic.trim(query, scaled, (weights * noise / resolution).tolist()):
+            total += statistic.flatten(arrays, query)
+        stddev = float(np.linalg.norm(weights * noise))
+        summed = _decode(statistic, query, resolution * total, stddev, clients)
+        norm_without_dp = float(np.linalg.norm(weights[noise == 0]))
+        return replace(summed, perturbation=statistic.perturbation_stddev(query) * norm_without_dp)
+
+    def _weights(self, clients: list[str], stddevs: list[float]) -> Float64Array:
+        """Return the factors that clip the clients, shape (num_clients,); warn of small ones."""
+        sizes = [self.sizes[client] for client in clients]
+        replies = LazySequence(self.read, clients)
+        weights = self.statistic.client_weights(self.query, replies, sizes, stddevs)
+        if clipped := list(compress(clients, weights < _MIN_QUIET_WEIGHT)):
+            text = (
+                f"The {self.statistic.name} of {', '.join(clipped)} were scaled down by more than "
+                "half, since their samples cannot give such values, or their DP noise is far above "
+                "the median client's."
+            )
+            self.context.folder.warn(Notice(text, code="clipped_statistic", clients=clipped))
+        return weights
+
+    def _max_signal(self, client: str) -> float:
+        """Return the largest norm of a client's fixed-point values without noise."""
+        num_units = _num_units(self.context, client, self.sizes[client])
+        return num_units * self.statistic.sent_sensitivity(self.query)
+
+    def _max_norm(self, client: str) -> float:
+        """Return the norm that limits a dishonest client to about the influence of its size."""
+        statistic = self.statistic
+        query = self.query
+        root = statistic.num_values(query) ** 0.5
+        noise_norm = self._stddevs[client] * root
+        if not noise_norm:  # Without DP, the values and the class sizes are perturbed.
+            sensitivity = statistic.sent_sensitivity(query)
+            noise_norm = statistic.resolution(query) * statistic.perturbation_stddev(query) * root
+            noise_norm += sensitivity * 3 * COUNT_NOISE * query.num_classes**0.5
+        return float(2 * (self._max_signal(client) + noise_norm))
 
 
 def planned_noise(context: AnyContext, clients: Iterable[str]) -> float:
@@ -248,7 +300,8 @@ def _collect_masked(
     share = NoiseShare(noise, statistic.sent_sensitivity(query), terms.tolerance.num_honest)
     is_client_level = privacy.protected_unit == "client"
     num_units = len(members) if is_client_level else sum(sizes[client] for client in members)
-    share.check_range(num_units * share.sensitivity, len(members))
+    if not statistic.is_modular:
+        share.check_range(num_units * share.sensitivity, len(members))
     total, survivors = server.run(context.label_id, statistic.num_values(query))
     share = replace(share, num_honest=server.terms.tolerance.num_honest)  # It may have shrunk.
     signed = total.view(np.int32).ravel().astype(np.float64)

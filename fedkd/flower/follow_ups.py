@@ -6,14 +6,14 @@ from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
-from flwr.app import Array, ArrayRecord, ConfigRecord, Message, RecordDict
+from flwr.app import ConfigRecord, Message, RecordDict
 
 from fedkd._utils.array_checks import as_array, as_non_negative, check_distributions, check_literal
 from fedkd._utils.arrays import Float32Array
 from fedkd.distillation.options import check_embeddings
 from fedkd.distillation.teachers import as_names
 from fedkd.errors import ArgumentError, PolicyError, ReleaseError
-from fedkd.flower.replies import check_task, error_reply, read_array, read_request
+from fedkd.flower.replies import array_record, check_task, error_reply, read_array, read_request
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods.subclass.query import FollowUpKind, FollowUpQuery, follow_up_response
 
@@ -73,14 +73,14 @@ def reply_to_follow_up(
         values = follow_up_response(query, features, head, teacher="", seed=0)
     except Exception as error:
         return error_reply(message, error)
-    arrays = ArrayRecord({query.kind: Array(values.astype(np.float32))})
+    arrays = array_record({query.kind: values.astype(np.float32)})
     return Message(RecordDict({"arrays": arrays, "task": task}), reply_to=message)
 
 
 def follow_up_request(query: FollowUpQuery, task: ConfigRecord) -> RecordDict:
     """Return the content of the message that asks a client for the arrays of ``query``."""
     settings = ConfigRecord({**query.split.to_fields(), "kind": query.kind})
-    arrays = ArrayRecord({"membership": Array(query.membership)})
+    arrays = array_record({"membership": query.membership})
     return RecordDict({"query": settings, "arrays": arrays, "task": task})
 
 
@@ -94,7 +94,7 @@ def check_num_subclasses(count: int) -> None:
 def _read_query(message: Message, shape: tuple[int, int]) -> FollowUpQuery:
     fields: dict[str, Any] = dict(message.content.config_records["query"])
     check_literal("kind", fields["kind"], FollowUpKind)
-    membership = as_non_negative("membership", read_array(message, "membership"), shape)
+    membership = as_non_negative("membership", read_array(message, "membership", shape), shape)
     split = SubclassConfig.from_fields(fields)
     check_num_subclasses(split.subclasses)
     return FollowUpQuery(fields["kind"], split, membership.astype(np.float16))
@@ -120,8 +120,9 @@ def read_follow_up(
     check_task(reply, task)
     key = query.kind
     (num_samples, num_classes) = query.membership.shape
+    width = num_classes * query.split.subclasses if key == "subclasses" else MAX_EMBEDDING_DIM
     with np.errstate(over="ignore"):
-        values = as_array(key, read_array(reply, key)).astype(np.float32)
+        values = as_array(key, read_array(reply, key, (num_samples, width))).astype(np.float32)
     if key == "subclasses":
         as_non_negative(key, values, (num_samples, num_classes, query.split.subclasses))
         check_distributions(key, values)

@@ -14,6 +14,7 @@ from flwr.app import ConfigRecord
 from torch import nn
 
 from fedkd._utils.arrays import Float64Array
+from fedkd._utils.compression import decompress
 from fedkd.data.types.spec import InputSpec
 from fedkd.distillation.inputs import default_columns, read_inputs
 from fedkd.distillation.students import ModuleClassifier, ModuleConfig, RawInputs, parse_student
@@ -30,6 +31,9 @@ from fedkd.models.safe_load import (
 from fedkd.models.tabular.estimator import SklearnStudent
 from fedkd.models.training.trainer import fit, hard_label_loss, predict_proba
 from fedkd.pipeline.local_data import LocalData
+
+# A trained student may have twice the precision of a new one, and a larger vocabulary.
+MAX_EXTRA_BYTES = 2**29
 
 
 @dataclass(frozen=True)
@@ -100,6 +104,8 @@ class LocalModels:
         if not isinstance(weights, bytes):
             raise ReleaseError("The request has no $key.", key="weights")
         student = self._build(self.student, self.queries, seed=0)
+        own_bytes = sum(parameter.nbytes for parameter in student.parameters())
+        weights = decompress(weights, 2 * own_bytes + MAX_EXTRA_BYTES, "weights")
         if isinstance(student, ModuleClassifier):
             student.load_weights(read_untrusted_weights(weights, student.weights))
             return student

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
+from flwr.app import ConfigRecord, Context, Message, MetricRecord, RecordDict
 
 from fedkd._utils.arrays import AnyArray, Float32Array, Int64Array
 from fedkd._utils.seeds import derive_seed
@@ -23,7 +23,7 @@ from fedkd.distillation.teachers import as_names
 from fedkd.errors import ArgumentError, PolicyError, ReleaseError
 from fedkd.flower import rounds, statistics
 from fedkd.flower.local_models import LocalModels
-from fedkd.flower.replies import error_reply, read_request, reply_with_predictions
+from fedkd.flower.replies import array_record, error_reply, read_request, reply_with_predictions
 from fedkd.flower.synthetic import SyntheticSet
 from fedkd.generators import Generator, GeneratorKind, Perturbation
 from fedkd.generators.base import check_integer
@@ -266,7 +266,7 @@ class AnchoredNode:
             arrays = asdict(self.validate(message, context))
         else:
             arrays = {"probs": self.teach(message, context)}
-        record = ArrayRecord({name: Array(array) for name, array in arrays.items()})
+        record = array_record(arrays)
         task = message.content.config_records["task"]  # checked by both methods
         return Message(RecordDict({"arrays": record, "task": task}), reply_to=message)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import logging
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from numbers import Integral
@@ -15,6 +16,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRec
 
 from fedkd._utils.array_checks import as_non_negative, check_distributions
 from fedkd._utils.arrays import AnyArray, Float32Array
+from fedkd._utils.compression import compress_array, decompress_array
 from fedkd.aggregation.label_sets import as_groups
 from fedkd.data.types import to_inputs
 from fedkd.distillation.augmentation import unwrap
@@ -33,6 +35,7 @@ from fedkd.generators.perturbation import Perturbation
 
 # Flower displays only the records of its own logger.
 logger = logging.getLogger("flwr.fedkd")
+_MAX_NPY_HEADER_BYTES = 1024
 MAX_COUNT = 10**12
 _CLIENT_APP_RAISED_EXCEPTION = 2  # Flower's error code, which is not in its public API
 
@@ -121,22 +124,22 @@ def reply_with_predictions(
         transfer, inputs, task = read_request(message, transfer, classes, input_column)
         size = check_count("num_examples", num_examples)
         output = predict_teacher(model, inputs, transfer, "model")
-        arrays = ArrayRecord()
+        arrays: dict[str, AnyArray] = {}
         if label_map is None:
             probs = align_classes(output, classes, "model")
         else:
             probs, groups = align_label_set(output, classes, label_map, "label_map")
-            arrays["groups"] = Array(np.array(groups))
-        arrays["probs"] = Array(probs)
+            arrays["groups"] = np.array(groups)
+        arrays["probs"] = probs
         if odds is not None:
-            arrays["odds"] = Array(as_non_negative("odds", odds, probs.shape[:1]))
+            arrays["odds"] = as_non_negative("odds", odds, probs.shape[:1])
         if class_counts is not None:
             counts = as_non_negative("class_counts", class_counts, probs.shape[1:])
-            arrays["class_counts"] = Array(_hide_counts(counts, perturbation))
+            arrays["class_counts"] = _hide_counts(counts, perturbation)
     except Exception as error:
         return error_reply(message, error)
     metrics = MetricRecord({"num-examples": size})
-    content = RecordDict({"arrays": arrays, "metrics": metrics, "task": task})
+    content = RecordDict({"arrays": array_record(arrays), "metrics": metrics, "task": task})
     return Message(content, reply_to=message)
 
 
@@ -208,27 +211,48 @@ def describe_task(inputs: list[str] | AnyArray, class_names: Sequence[str]) -> C
 def read_reply(reply: Message, task: ConfigRecord, shape: tuple[int, int]) -> Reply:
     """Validate an untrusted reply with probabilities of ``shape`` (num_samples, num_classes)."""
     check_task(reply, task)
-    probs = as_non_negative("probs", read_array(reply, "probs"), shape).astype(np.float32)
+    probs = as_non_negative("probs", read_array(reply, "probs", shape), shape).astype(np.float32)
     check_distributions("probs", probs)
     metrics = reply.content.metric_records.get("metrics", MetricRecord())
     size = check_count("num-examples", metrics.get("num-examples"))
     sent = reply.content.array_records["arrays"]
     odds = counts = groups = None
     if "odds" in sent:
-        odds = as_non_negative("odds", read_array(reply, "odds"), shape[:1])
+        odds = as_non_negative("odds", read_array(reply, "odds", shape[:1]), shape[:1])
     if "class_counts" in sent:
-        counts = as_non_negative("class_counts", read_array(reply, "class_counts"), shape[1:])
+        counts = as_non_negative(
+            "class_counts", read_array(reply, "class_counts", shape[1:]), shape[1:]
+        )
     if "groups" in sent:
-        (groups,) = as_groups(read_array(reply, "groups")[None], (1, shape[1]))
+        (groups,) = as_groups(read_array(reply, "groups", shape[1:])[None], (1, shape[1]))
     return Reply(reply.metadata.src_node_id, probs, size, odds, counts, groups)
 
 
-def read_array(message: Message, key: str) -> AnyArray:
-    """Decode an array of an untrusted message, or raise ``ReleaseError``."""
+def array_record(arrays: Mapping[str, AnyArray]) -> ArrayRecord:
+    """Compress named arrays of any shapes for a message's record "arrays"."""
+    return ArrayRecord({name: compress_array(Array(array)) for name, array in arrays.items()})
+
+
+def read_array(message: Message, key: str, max_shape: tuple[int, ...]) -> AnyArray:
+    """Decode an array of an untrusted message. The caller must check its shape and values.
+
+    Raises:
+        ReleaseError: If it is invalid, or would expand beyond a float64 array of ``max_shape``.
+    """
+    max_bytes = 8 * math.prod(max_shape) + _MAX_NPY_HEADER_BYTES
     try:
-        return message.content.array_records["arrays"][key].numpy()
+        array = message.content.array_records["arrays"][key]
+        return decompress_array(array, max_bytes, key).numpy()
+    except ReleaseError:
+        raise
     except Exception as error:  # NumPy raises many exception types on malformed bytes.
         raise ReleaseError("$key is missing or not a NumPy array.", key=key) from error
+
+
+def content_key(reply: Message) -> list[bytes]:
+    """Return a key that sorts valid replies by their arrays, without decoding them."""
+    arrays = reply.content.array_records["arrays"]
+    return [arrays[name].data for name in sorted(arrays)]
 
 
 def check_count(key: str, value: object) -> int:

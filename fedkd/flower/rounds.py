@@ -11,12 +11,13 @@ from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict
 
 from fedkd._utils.array_checks import as_array, as_non_negative, check_distributions
 from fedkd._utils.arrays import Float64Array
+from fedkd._utils.compression import compress
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.calibration.validation import ValidationSums
 from fedkd.distillation.rounds import AnchoredRounds
 from fedkd.errors import ArgumentError, Notice, ReleaseError
 from fedkd.flower.replies import Reply as TeacherReply
-from fedkd.flower.replies import check_count, check_task, logger, read_array
+from fedkd.flower.replies import check_count, check_task, content_key, logger, read_array
 from fedkd.generators.perturbation import COUNT_NOISE
 from fedkd.methods import Method
 from fedkd.models.safe_load import architecture_hash, pack_weights
@@ -114,9 +115,14 @@ class NodeRounds:
         for name, size in sizes.items():
             step = ConfigRecord({"name": "teach", "round": index, "share": size / total})
             contents[self._nodes[name]] = RecordDict({STEP: step, STUDENT: self._students[-1]})
-        probs = self.exchange(MESSAGE_TYPE, contents, lambda r: self._read_probs(r, len(rows)))
-        for node in sorted(probs, key=lambda node: probs[node].tobytes()):
-            yield Reply([_name(node)], probs[node])
+
+        def check(reply: Message) -> Message:
+            self._read_probs(reply, len(rows))
+            return reply  # It stays compressed until it is added to the sum.
+
+        replies = self.exchange(MESSAGE_TYPE, contents, check)
+        for node in sorted(replies, key=lambda node: content_key(replies[node])):
+            yield Reply([_name(node)], self._read_probs(replies[node], len(rows)))
 
     def warn(self, notice: Notice) -> None:
         """Write to Flower's log."""
@@ -126,7 +132,7 @@ class NodeRounds:
         check_task(reply, self.task)
         arrays = {}
         for name, shape in ValidationSums.shapes(self.num_classes).items():
-            array = as_array(name, read_array(reply, name)).astype(np.float64)
+            array = as_array(name, read_array(reply, name, shape)).astype(np.float64)
             if array.shape != shape:
                 message = f"$key must have shape {shape}, got $value."
                 raise ReleaseError(message, key=name, value=array.shape)
@@ -140,7 +146,7 @@ class NodeRounds:
     def _read_probs(self, reply: Message, num_queries: int) -> Float64Array:
         check_task(reply, self.task)
         shape = (num_queries, self.num_classes)
-        probs = as_non_negative("probs", read_array(reply, "probs"), shape)
+        probs = as_non_negative("probs", read_array(reply, "probs", shape), shape)
         check_distributions("probs", probs)
         return probs
 
@@ -255,7 +261,8 @@ def _name(node: int) -> str:
 
 
 def _student_record(student: RoundStudent) -> ConfigRecord:
-    """Return a student's safetensors file, and the hash of its architecture if it is built in."""
+    """Return a student's compressed safetensors file, and the hash of a built-in architecture."""
     folder = student.folder
     structure = architecture_hash(folder) if (folder / METADATA_FILE).is_file() else ""
-    return ConfigRecord({"weights": pack_weights(folder), "structure": structure})
+    weights = compress(pack_weights(folder), itemsize=4)
+    return ConfigRecord({"weights": weights, "structure": structure})

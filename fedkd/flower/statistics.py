@@ -6,18 +6,28 @@ import hashlib
 import json
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
 import pandas as pd
-from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict
 
 from fedkd._utils.arrays import AnyArray, Int64Array
+from fedkd._utils.spool import LazySequence
 from fedkd.data.types.table import TableRows
 from fedkd.distillation.inputs import default_columns, read_declared, read_inputs
 from fedkd.distillation.teachers import as_names
 from fedkd.errors import ArgumentError, Notice, ReleaseError
-from fedkd.flower.replies import check_count, check_task, error_reply, logger, read_array
+from fedkd.flower.replies import (
+    array_record,
+    check_count,
+    check_task,
+    content_key,
+    error_reply,
+    logger,
+    read_array,
+)
 from fedkd.generators import SENSITIVITY, GeneratorKind, Perturbation
 from fedkd.generators.clipping import clipping_weights
 from fedkd.generators.perturbation import COUNT_NOISE
@@ -26,7 +36,7 @@ from fedkd.pipeline.queries import StatisticsCollector, SummedStatistics
 MESSAGE_TYPE = "query.statistics"
 NORM_TOLERANCE = 2  # relative to the longest statistics with typical noise
 
-ClientStatistics = tuple[int, dict[str, AnyArray]]  # a training set size, and the arrays by name
+ClientStatistics = tuple[int, Message]  # a training set size, and a valid reply, still compressed
 
 
 def reply_with_statistics(
@@ -81,7 +91,7 @@ def reply_with_statistics(
         arrays = kind.compute(samples, encode_labels(labels, classes), perturbation, people)
     except Exception as error:
         return error_reply(message, error)
-    record = ArrayRecord({name: Array(array) for name, array in arrays.items()})
+    record = array_record(arrays)
     metrics = MetricRecord({"num-examples": len(samples)})
     content = RecordDict({"arrays": record, "metrics": metrics, "task": task})
     return Message(content, reply_to=message)
@@ -101,7 +111,7 @@ def describe_statistics(kind: GeneratorKind, class_names: Sequence[str]) -> Conf
 
 
 def read_statistics(reply: Message, task: ConfigRecord, kind: GeneratorKind) -> ClientStatistics:
-    """Validate an untrusted reply, and return its size and its arrays of ``kind.shapes``.
+    """Validate an untrusted reply, and return it with the size of its training set.
 
     Raises:
         StructuredError: If the reply is an error, an array has another shape or is not of integers,
@@ -110,20 +120,26 @@ def read_statistics(reply: Message, task: ConfigRecord, kind: GeneratorKind) -> 
     check_task(reply, task)
     metrics = reply.content.metric_records.get("metrics", MetricRecord())
     size = check_count("num-examples", metrics.get("num-examples"))
-    arrays = {}
-    for name, shape in kind.shapes.items():
-        array = read_array(reply, name)
-        if array.shape != shape or array.dtype.kind != "i":
-            message = f"$key must be integers of shape {shape}, got $value."
-            raise ReleaseError(message, key=name, value=f"{array.dtype} {array.shape}")
-        arrays[name] = array.astype(np.float64)
+    arrays = _read_arrays(kind, reply)
     norm = np.linalg.norm([np.linalg.norm(array) for array in arrays.values()])
     noise = kind.perturbation_stddev * sum(array.size for array in arrays.values()) ** 0.5
     max_size = size + 3 * COUNT_NOISE * kind.num_classes**0.5
     if norm > NORM_TOLERANCE * (SENSITIVITY * max_size + noise):
         message = "The statistics are too large for $key = $value."
         raise ReleaseError(message, key="num-examples", value=size, code="extreme_statistics")
-    return size, arrays
+    return size, reply
+
+
+def _read_arrays(kind: GeneratorKind, reply: Message) -> dict[str, AnyArray]:
+    """Decode integer arrays of ``kind.shapes`` as float64, or raise ``ReleaseError``."""
+    arrays = {}
+    for name, shape in kind.shapes.items():
+        array = read_array(reply, name, shape)
+        if array.shape != shape or array.dtype.kind != "i":
+            message = f"$key must be integers of shape {shape}, got $value."
+            raise ReleaseError(message, key=name, value=f"{array.dtype} {array.shape}")
+        arrays[name] = array.astype(np.float64)
+    return arrays
 
 
 @dataclass
@@ -138,10 +154,14 @@ class NodeStatistics(StatisticsCollector):
 
     def sum_statistics(self, kind: GeneratorKind) -> SummedStatistics:
         """Clip and sum the replies, whose order does not matter."""
-        replies = sorted(self.request(kind), key=lambda r: [a.tobytes() for a in r[1].values()])
-        sizes, arrays = zip(*replies, strict=True)
-        weights = clipping_weights(kind, arrays, sizes)
-        total = {name: np.tensordot(weights, [a[name] for a in arrays], 1) for name in kind.shapes}
+        ordered = sorted(self.request(kind), key=lambda pair: content_key(pair[1]))
+        sizes, replies = zip(*ordered, strict=True)
+        statistics = LazySequence(partial(_read_arrays, kind), replies)
+        weights = clipping_weights(kind, statistics, sizes)
+        total = {name: np.zeros(shape) for name, shape in kind.shapes.items()}
+        for weight, arrays in zip(weights, statistics, strict=True):
+            for name, array in arrays.items():
+                total[name] += weight * array
         noise = kind.perturbation_stddev * float(np.linalg.norm(weights))
         return SummedStatistics(total, noise, False, len(sizes), sum(sizes))
 

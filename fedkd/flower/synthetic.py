@@ -9,9 +9,11 @@ from typing import Any, Self
 import numpy as np
 from flwr.app import ConfigRecord, Message
 
+from fedkd._utils.compression import compress, decompress
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ReleaseError
 from fedkd.generators import SENSITIVITY, Generator, GeneratorKind, load_generator
+from fedkd.generators.serialization import MAX_GENERATOR_BYTES
 
 RECORD = "transfer"  # name of the record in a request
 
@@ -44,7 +46,8 @@ class SyntheticSet:
         if not isinstance(fields.get("generator"), bytes):
             hint = "Pass the same `transfer` on the server and all clients."
             raise ReleaseError("The request has no $key.", key="generator", hint=hint)
-        generator = load_generator(fields["generator"])
+        data = decompress(fields["generator"], MAX_GENERATOR_BYTES, "generator")
+        generator = load_generator(data)
         kind = expected.kind if isinstance(expected, Generator) else expected
         if (generator.kind.name, generator.kind.to_dict()) != (kind.name, kind.to_dict()):
             raise ReleaseError("The server's generator is not of the kind in $key.", key="transfer")
@@ -54,7 +57,7 @@ class SyntheticSet:
 
     def to_record(self) -> ConfigRecord:
         """Return the record that :meth:`read` parses."""
-        data = self.generator.to_bytes()
+        data = compress(self.generator.to_bytes(), itemsize=4)
         return ConfigRecord({"generator": data, "num-samples": self.num_samples, "seed": self.seed})
 
     def describe_task(self, class_names: tuple[str, ...]) -> ConfigRecord:

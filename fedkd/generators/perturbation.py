@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import secrets
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -90,11 +91,18 @@ class Perturbation:
             >>> bool((source.normal("sizes", counts) == source.normal("sizes", counts)).all())
             True
         """
-        values = np.ascontiguousarray(exact, "<f8")
-        parts = (self.key, name.encode(), values.tobytes())
-        seed = b"".join(hashlib.sha256(part).digest() for part in parts)
-        bits = np.frombuffer(hashlib.shake_256(seed).digest(4 * values.size), "<u4")
-        return np.asarray(scipy.special.ndtri((bits + 0.5) / 2**32)).reshape(np.shape(exact))
+        return self.normal_rows([name], np.ravel(exact)[None]).reshape(np.shape(exact))
+
+    def normal_rows(self, names: Sequence[str], exact: AnyArray) -> Float64Array:
+        """Return :meth:`normal` for each name and row of ``exact``, shape (num_names, width)."""
+        key = hashlib.sha256(self.key).digest()
+        streams = []
+        for name, row in zip(names, np.ascontiguousarray(exact, "<f8"), strict=True):
+            subject = hashlib.sha256(name.encode()).digest()
+            values = hashlib.sha256(row.tobytes()).digest()
+            streams.append(hashlib.shake_256(key + subject + values).digest(4 * row.size))
+        bits = np.frombuffer(b"".join(streams), "<u4").reshape(exact.shape)
+        return np.asarray(scipy.special.ndtri((bits + 0.5) / 2**32))
 
     def class_sizes(self, labels: Int64Array, people: Int64Array, num_classes: int) -> Float64Array:
         """Return the noisy class sizes in people, shape (num_classes,), the same in every release.

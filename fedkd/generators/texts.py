@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any, ClassVar, Self
 
 import numpy as np
@@ -211,11 +212,12 @@ class TextKind(GeneratorKind):
         texts = _drop_rare_words(_distinct_words(inputs), people)
         words = self._mark(_drop_rare_words([text[: self.max_words] for text in texts], people))
         counts = self._count(words, perturbation.weights(labels, people, self.num_classes))
-        for index in np.unique(words.indices).tolist():
-            # Each word has its own noise, or asking with other vocabularies would average it out.
-            noise = perturbation.normal(self.vocabulary[index], np.rint(counts[:, 1 + index]))
-            noise -= noise.mean() * (1 - self.num_classes**-0.5)
-            counts[:, 1 + index] += self.perturbation_stddev * noise
+        used = np.unique(words.indices)
+        # Each word has its own noise, or asking with other vocabularies would average it out.
+        names = [self.vocabulary[index] for index in used]
+        noise = perturbation.normal_rows(names, np.rint(counts[:, 1 + used].T))
+        noise -= noise.mean(axis=1, keepdims=True) * (1 - self.num_classes**-0.5)
+        counts[:, 1 + used] += self.perturbation_stddev * noise.T
         return {"counts": counts}
 
     def _fit(self, total: Totals, stddev: float) -> dict[str, Float64Array]:
@@ -326,10 +328,12 @@ def _distinct_words(texts: Sequence[str]) -> list[list[str]]:
 
 def _drop_rare_words(texts: Sequence[Sequence[str]], people: Int64Array) -> list[list[str]]:
     """Keep the words that at least :data:`MIN_WORD_PEOPLE` of ``people``, one per text, use."""
-    pairs = zip(people.tolist(), texts, strict=True)
-    uses = {(person, word) for person, words in pairs for word in words}
-    counts = Counter(word for _, word in uses)
-    return [[word for word in words if counts[word] >= MIN_WORD_PEOPLE] for words in texts]
+    used: dict[int, set[str]] = defaultdict(set)
+    for person, words in zip(people.tolist(), texts, strict=True):
+        used[person].update(words)
+    counts = Counter(chain.from_iterable(used.values()))
+    common = {word for word, count in counts.items() if count >= MIN_WORD_PEOPLE}
+    return [[word for word in words if word in common] for words in texts]
 
 
 def is_word(token: object) -> bool:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Self
 
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray, Int64Array, check_shape
+from fedkd._utils.arrays import AnyArray, Int64Array, UInt32Array, check_shape
 from fedkd.generators.base import check_integer
 from fedkd.generators.texts import MAX_WORD_BYTES, is_word
 
@@ -19,15 +19,20 @@ MIN_CELLS = 128  # per hash
 MAX_CAPACITY = 16_000
 MAX_CLIENT_WORDS = 2000
 MIN_CLIENT_WORDS = 500
-_HEADER = 3  # a count and two bytes of a checksum
+# Of a masked value's 32 bits, the others leave room to multiply it by the number of clients.
+BITS_PER_VALUE = 20
+_HEADER = 2  # a count and a checksum
+_WORD_VALUES = 8 * MAX_WORD_BYTES // BITS_PER_VALUE
+_PAIR_BYTES = 2 * BITS_PER_VALUE // 8  # Two values hold a whole number of bytes.
 
 
 @dataclass(frozen=True)
 class WordSketch:
     """An invertible Bloom lookup table of words (Goodrich and Mitzenmacher, 2011).
 
-    A word adds its bytes to four cells. The sum of the clients' tables reveals each word and how
-    many clients sent it, but not which. It cannot be decoded after adding noise.
+    A word adds its bits to four cells. The sum of the clients' tables, even modulo 2³², reveals
+    each word and how many clients sent it, but not which. It cannot be decoded after adding noise,
+    nor can a word of exactly 8,192 clients, or a multiple of that.
 
     Attributes:
         max_words: The most words that one client may insert.
@@ -57,15 +62,21 @@ class WordSketch:
     def shape(self) -> tuple[int, int]:
         """The table's shape, (num_cells, values_per_cell)."""
         cells = max(MIN_CELLS, round(CELLS_PER_WORD * self.capacity / NUM_HASHES))
-        return NUM_HASHES * cells, _HEADER + MAX_WORD_BYTES
+        return NUM_HASHES * cells, _HEADER + _WORD_VALUES
 
     def encode(self, words: Iterable[str]) -> Int64Array:
         """Return the table of the first ``max_words`` valid words, with the declared shape."""
         table = np.zeros(self.shape, np.int64)
-        for word in list(filter(is_word, dict.fromkeys(words)))[: self.max_words]:
-            cells, row = self._locate(word)
-            table[cells] += row
+        cells, rows = self._locate(list(filter(is_word, dict.fromkeys(words)))[: self.max_words])
+        np.add.at(table, cells, rows[:, None].astype(np.int64))
         return table
+
+    def is_word_list(self, table: AnyArray) -> bool:
+        """Return whether :meth:`encode` can give an untrusted table of the declared shape."""
+        if np.count_nonzero(table[:, 0]) > NUM_HASHES * self.max_words:
+            return False  # This bounds the work of decoding.
+        words, _ = self.decode(table)
+        return np.array_equal(self.encode(words), table)
 
     def decode(self, total: AnyArray) -> tuple[dict[str, int], bool]:
         """Recover words from any table of the declared :attr:`shape`, by peeling.
@@ -75,30 +86,68 @@ class WordSketch:
             all words. They are not if the table is overfull or corrupt.
         """
         check_shape("total", total.shape, self.shape)
-        table = np.rint(np.nan_to_num(total).clip(-(2**40), 2**40)).astype(np.int64)
+        if total.dtype.kind == "f":
+            total = np.rint(np.nan_to_num(total).clip(-(2**53), 2**53)).astype(np.int64)
+        table = total.astype(np.uint32)
         found: dict[str, int] = {}
-        pending = np.flatnonzero(table[:, 0] > 0).tolist()
-        while pending and len(found) < len(table):
-            cell = pending.pop()
-            count, *values = table[cell].tolist()
-            if count <= 0 or any(v % count or not 0 <= v < 256 * count for v in values):
-                continue
-            data = bytes(value // count for value in values[_HEADER - 1 :])
-            word = data.rstrip(b"\0").decode(errors="replace")
-            if word in found or not is_word(word):
-                continue
-            cells, row = self._locate(word)
-            if cell in cells and (table[cell] == count * row).all():
-                found[word] = count
-                table[cells] -= count * row
-                pending += cells
+        pending = np.flatnonzero(table[:, 0])
+        while len(pending) and len(found) < len(table):
+            words = [word for word in _guess_words(table[pending]) if word not in found]
+            cells, rows = self._locate(words)
+            contents = table[cells]  # (num_words, NUM_HASHES, values_per_cell)
+            is_alone = (contents == contents[:, :, :1] * rows[:, None]).all(axis=2)
+            counts = (contents[:, :, 0] * is_alone).max(axis=1)  # 0 for a wrong guess
+            found.update((words[index], int(counts[index])) for index in np.flatnonzero(counts))
+            np.subtract.at(table, cells, (counts[:, None] * rows)[:, None])
+            pending = np.unique(cells[counts > 0])
         return dict(sorted(found.items(), key=lambda item: (-item[1], item[0]))), not table.any()
 
-    def _locate(self, word: str) -> tuple[list[int], Int64Array]:
-        """Return a word's cells, one in each quarter of the table, and what it adds to each."""
-        data = word.encode()
-        digest = hashlib.sha256(data).digest()
+    def _locate(self, words: Sequence[str]) -> tuple[Int64Array, UInt32Array]:
+        """Return where valid words belong, and what they add there.
+
+        Returns:
+            A cell in each quarter of the table, shape (num_words, NUM_HASHES), and the values to
+            add to each, shape (num_words, values_per_cell).
+        """
+        encoded = [word.encode() for word in words]
+        digests = b"".join([hashlib.sha256(data).digest() for data in encoded])
+        hashes = np.frombuffer(digests, "<u4").reshape(-1, 8)
         size = self.shape[0] // NUM_HASHES
-        hashes = np.frombuffer(digest, "<u4", NUM_HASHES).tolist()
-        cells = [part * size + value % size for part, value in enumerate(hashes)]
-        return cells, np.array([1, *digest[1 - _HEADER :], *data.ljust(MAX_WORD_BYTES, b"\0")])
+        cells = size * np.arange(NUM_HASHES) + hashes[:, :NUM_HASHES] % size
+        checksums = hashes[:, -1] % 2**BITS_PER_VALUE
+        rows = np.column_stack([np.ones_like(checksums), checksums, _pack(encoded)])
+        return cells, rows.astype(np.uint32)
+
+
+def _guess_words(cells: UInt32Array) -> list[str]:
+    """Return the word that each cell would have if it had only one, without duplicates.
+
+    Args:
+        cells: Rows of a table, shape (num_cells, values_per_cell).
+    """
+    cells = cells[cells[:, 0].astype(np.int32) > 0]
+    counts, indices = np.unique(cells[:, 0], return_inverse=True)
+    # To divide by a count modulo 2³², invert its odd factor, and divide by its power of two.
+    powers = counts & -counts
+    inverses = np.array([pow(odd, -1, 2**32) for odd in (counts // powers).tolist()], np.uint32)
+    values, remainders = np.divmod(cells * inverses[indices, None], powers[indices, None])
+    is_valid = ((remainders == 0) & (values < 2**BITS_PER_VALUE)).all(axis=1)
+    distinct = dict.fromkeys(_unpack(values[is_valid, _HEADER:]))
+    return list(filter(is_word, dict.fromkeys(data.decode(errors="replace") for data in distinct)))
+
+
+def _pack(words: Sequence[bytes]) -> Int64Array:
+    """Split words into integers of ``BITS_PER_VALUE`` bits, shape (num_words, _WORD_VALUES)."""
+    padded = np.array(words, f"S{MAX_WORD_BYTES}").view(np.uint8)
+    pairs = padded.reshape(-1, _PAIR_BYTES) @ 256 ** np.arange(_PAIR_BYTES)
+    high, low = np.divmod(pairs, 2**BITS_PER_VALUE)
+    return np.column_stack([low, high]).reshape(-1, _WORD_VALUES)
+
+
+def _unpack(values: UInt32Array) -> list[bytes]:
+    """Invert :func:`_pack`."""
+    low, high = values.reshape(-1, 2).T.astype(np.int64)
+    pairs = (low + (high << BITS_PER_VALUE)).astype("<i8")
+    padded = pairs.view(np.uint8).reshape(-1, 8)[:, :_PAIR_BYTES]
+    words: list[bytes] = padded.ravel().view(f"S{MAX_WORD_BYTES}").tolist()
+    return words

@@ -175,7 +175,7 @@ class RoundsCollector:
         digest = validation_digest(self._student_hash, self._first_hash, self.settings.transfer.id)
         query = Query(len(self.settings.class_names), (), {"sha256": digest})
         asked = {name: sizes[name] for name in self._members(received)}
-        total = collect(context, statistic, query, asked, secure=self._is_secure)
+        total = collect(context, statistic, query, asked, secure=self._is_secure, with_parts=True)
         if total.parts:
             return {name: statistic.decode(arrays) for name, arrays in total.parts.items()}
         sums = statistic.decode(total.arrays)  # No client's part of it could be checked.

@@ -149,7 +149,7 @@ def _collect_sums(context: RunContext, student: Path, clients: Sequence[str]) ->
             sizes = eligible_members(
                 context.folder, {c: declared[c] for c in clients if c in declared}
             )
-        total = collect(context, StudentEvaluation(), query, sizes, secure=secure)
+        total = collect(context, StudentEvaluation(), query, sizes, secure=secure, with_parts=True)
     except (PolicyError, QuorumError, ReleaseError) as error:
         text = f"The student has no federated test metrics. {error}"
         context.folder.warn(Notice(text, code="client_evaluation_skipped"))

@@ -28,11 +28,12 @@ from fedkd.app.deploy.settings import (
 )
 from fedkd.app.deploy.status import Monitor
 from fedkd.app.deploy.worker import ForkedCall, Worker, repeat
-from fedkd.errors import DeployError, FedkdError
+from fedkd.errors import DeployError, FedkdError, ReleaseError
 from fedkd.federation._flower.node import ClientConnection
 from fedkd.federation._flower.serde import content_bytes
 from fedkd.federation.client_settings import ClientSettings
 from fedkd.federation.protocol.client_config import is_approved
+from fedkd.federation.protocol.compression import decompress_request
 from fedkd.federation.protocol.messages import Failure, read_refusal, refusal_content
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 from fedkd.federation.protocol.signatures import NODE_KEY_FILE, read_private_key
@@ -184,8 +185,9 @@ class ClientService:
                 raise error
             config = self.connection.run_config(message.metadata.run_id)
             check_protocol(config.get("protocol"))
+            message.content = decompress_request(message.content, self.connection.max_bytes)
             self.monitor.reserve(content_bytes(message.content))
-        except DeployError as reason:
+        except (DeployError, ReleaseError) as reason:
             return Message(refusal_content(Failure.from_error(reason)), reply_to=message)
         reply = self.worker.handle(message, self.connection.node.node_id, config)
         refusal = read_refusal(reply.content) if reply.has_content() else None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
@@ -115,8 +116,15 @@ class InlineGrid(Grid):
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None
     ) -> Iterable[Message]:
-        """Send messages and return the replies of clients that never idled for ``timeout``."""
-        return list(self._deliver(list(messages), timeout or math.inf))
+        """Send messages and yield the replies of clients that never idled for ``timeout``.
+
+        Clients run as the result is iterated, so that their replies need not all be in memory.
+        """
+        sent = list(messages)
+        for message in sent:
+            self._num_sent += 1
+            set_message_id(message, f"message-{self._num_sent}")
+        return self._deliver(sent, timeout or math.inf)
 
     def _deliver(self, messages: list[Message], timeout: float) -> Iterator[Message]:
         """Yield the replies that arrive in time, in order."""
@@ -124,9 +132,7 @@ class InlineGrid(Grid):
         options = None if light else self._task_options
 
         def tasks() -> Iterator[Task[Message | None]]:
-            for message in messages:
-                self._num_sent += 1
-                set_message_id(message, f"message-{self._num_sent}")
+            for message in map(copy.copy, messages):  # Each client's copy is freed after its task.
                 message.content = self._transmit("down", message)
                 node = message.metadata.dst_node_id
                 kind = message.metadata.message_type

@@ -100,7 +100,7 @@ class LongPollingGrid(HttpGrid):
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None
     ) -> Iterable[Message]:
-        """Send messages and return the replies that arrive within ``timeout`` seconds.
+        """Send messages and yield the replies as they arrive, within ``timeout`` seconds.
 
         For a training request, ``timeout`` only limits the time that the client is offline. A
         client that reconnects in time receives its request again. A malformed or incomplete reply
@@ -111,19 +111,22 @@ class LongPollingGrid(HttpGrid):
         for message in sent:
             message.metadata.ttl = max(self.max_training_seconds, timeout or 0)
         self._send(sent)
+        return self._receive(sent, start, timeout or math.inf)
+
+    def _receive(self, sent: Sequence[Message], start: float, timeout: float) -> Iterator[Message]:
         waiting = {message.metadata.message_id: _Pending(message, start) for message in sent}
-        replies: list[Message] = []
         while waiting:
-            self._poll(waiting, timeout or math.inf)
-            for key, pending in list(waiting.items()):
+            self._poll(waiting, timeout)
+            polled = time.monotonic()  # Others may reply in time while the caller handles a reply.
+            for key in list(waiting):
+                pending = waiting[key]
                 reply = self._read(pending.reply, pending.request) if pending.reply else None
-                if reply is not None:
-                    replies.append(reply)
-                if reply is not None or time.monotonic() - pending.since > (timeout or math.inf):
+                if reply is not None or polled - pending.since > timeout:
                     del waiting[key]
+                if reply is not None:
+                    yield reply
             if any(pending.reply or pending.is_dropped for pending in waiting.values()):
                 backoff(start)
-        return replies
 
     def _poll(self, waiting: dict[str, _Pending], timeout: float) -> None:
         """Look for replies, then follow up on the requests of clients that are online."""

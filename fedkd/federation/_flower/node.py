@@ -79,7 +79,7 @@ class ClientConnection:
     ) -> None:
         self.node = Node()  # The server assigns a new ID whenever it restarts.
         self._key = key
-        self._max_bytes = max_bytes
+        self.max_bytes = max_bytes
         url = f"https://{server}"
         tls = ssl.create_default_context(cafile=ca)
         self._client = FleetHttpClient(url, verify=tls, interceptors=[LongPollInterceptor()])
@@ -101,7 +101,7 @@ class ClientConnection:
             return None
         header = response.messages_list[0]
         start = time.monotonic()
-        incoming = IncomingMessage(header, response.message_object_trees[0], self._max_bytes)
+        incoming = IncomingMessage(header, response.message_object_trees[0], self.max_bytes)
         run = header.metadata.run_id
         pull = make_pull_object_fn_protobuf(self._client.PullObject, self.node, run)
         try:
@@ -142,7 +142,7 @@ class ClientConnection:
         """Refuse a response, before reading it, unless its size is known and within the limit."""
         is_encoded = {"content-encoding", "transfer-encoding"} & response.headers.keys()
         size = "inf" if is_encoded else response.headers.get("content-length", "inf")
-        check_size(float(size), self._max_bytes)
+        check_size(float(size), self.max_bytes)
 
 
 def _retry(call: Callable[..., T], request: object) -> T:

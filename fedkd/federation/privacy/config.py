@@ -112,7 +112,7 @@ class BasePolicy(BaseConfig):
         description="Maximum total number of public samples that a client sends predictions for.",
     )
     max_bytes: PositiveInt | None = Field(
-        None, description="Maximum total number of bytes that a client sends."
+        None, description="Maximum total number of bytes that a client sends, before compression."
     )
     min_train_samples: PositiveInt = Field(
         1,

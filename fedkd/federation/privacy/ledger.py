@@ -95,7 +95,7 @@ class LedgerEntry(TypedDict):
         set: Fingerprint of the public set that a release refers to.
         row_range: Half-open range of sample indices in that set.
         payload_bytes: Size of the arrays.
-        wire_bytes: Size of the serialized reply.
+        wire_bytes: Size of the serialized reply before compression, which only shrinks it.
         sha256: Hash of the content sent.
         processing: Description of the transformations applied to the values.
         run: Configuration and seed. Set by deployed clients, whose runs share one ledger.
@@ -225,8 +225,11 @@ def _with_description(entry: dict[str, Any]) -> LedgerEntry:
 
 def hash_release(release: Release) -> str:
     """Return the SHA-256 hash of a release's array names and contents, sorted by name."""
-    parts = (f"{name}\0".encode() + a.tobytes() for name, a in sorted(release.arrays.items()))
-    return hashlib.sha256(b"".join(parts)).hexdigest()
+    digest = hashlib.sha256()
+    for name, array in sorted(release.arrays.items()):
+        digest.update(f"{name}\0".encode())
+        digest.update(array.ravel().data)
+    return digest.hexdigest()
 
 
 def comparable_fields(entry: Mapping[str, Any]) -> dict[str, Any]:
@@ -248,7 +251,7 @@ class Ledger:
         path: Ledger file, which need not exist yet.
         spent: Number of occurrences of each privacy event. Keys have ``count=1``.
         samples_released: Number of samples released, counting identical releases once.
-        bytes_sent: Total size of the serialized replies.
+        bytes_sent: Total size of the serialized replies before compression.
         chunks: First entry for each released sample range, by run, release kind and public set.
             The run is None except in a deployed client's ledger.
         hashes: Hash of each entry, by entry number.

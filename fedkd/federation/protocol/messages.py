@@ -23,6 +23,7 @@ from fedkd.errors import (
     ReleaseError,
     shareable_error,
 )
+from fedkd.federation.protocol.compression import decompress_request
 from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.protocol.release import (
     PrivacyCost,
@@ -33,6 +34,7 @@ from fedkd.federation.protocol.release import (
 
 Metrics = dict[str, float]
 MAX_ID_LENGTH = 512
+MAX_REQUEST_BYTES = 2**29  # A deployed client has already applied its own `max_message_mb`.
 REQUEST = "request"
 REFUSAL = "refusal"
 # Errors of these types never describe private data, so their text may leave a client.
@@ -59,7 +61,12 @@ def request_content(fields: Fields) -> RecordDict:
 
 
 def parse_request(content: RecordDict) -> dict[str, Scalar]:
-    """Return the scalar fields of a request; raise ``ReleaseError`` if its ID is too long."""
+    """Return the scalar fields of a request, which may be compressed.
+
+    Raises:
+        ReleaseError: If a compressed field is corrupt or too large, or the ID is too long.
+    """
+    content = decompress_request(content, MAX_REQUEST_BYTES)
     fields = _scalars(content.config_records[REQUEST])
     if len(str(fields.get("request_id"))) > MAX_ID_LENGTH:  # It is copied into the ledger.
         raise ReleaseError(f"$key is longer than {MAX_ID_LENGTH} characters.", key="request_id")
@@ -68,7 +75,7 @@ def parse_request(content: RecordDict) -> dict[str, Scalar]:
 
 def max_reply_bytes(content: RecordDict) -> float:
     """Return the maximum size in bytes of the reply to a request."""
-    return float(parse_request(content)["limit"])
+    return float(_scalars(content.config_records[REQUEST])["limit"])
 
 
 @dataclass(frozen=True)

@@ -133,7 +133,7 @@ class ArrayRelease(Declaration):
         """Raise ``ReleaseError`` for non-finite values and invalid distributions."""
         for name, spec in self.layout(arrays).items():
             array = arrays[name]
-            count = int((~np.isfinite(np.asarray(array, np.float64))).sum())
+            count = int((~np.isfinite(array)).sum())
             if count:
                 message = "$key contains $value NaN or infinite values."
                 raise ReleaseError(message, key=name, value=count)

@@ -8,6 +8,7 @@ with other bins would have other noise, which could be averaged.
 from __future__ import annotations
 
 import json
+from abc import abstractmethod
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -36,7 +37,7 @@ from fedkd.generators.class_votes import class_weights
 from fedkd.generators.clipping import clipping_weights
 from fedkd.generators.texts import MIN_WORD_PEOPLE
 
-MAX_WORDS_PER_SAMPLE = 5  # keeps a vocabulary sketch within the norm that a client's size allows
+MAX_WORDS_PER_SAMPLE = 5  # limits a small client's part of the vocabulary
 
 
 class GeneratorStatistic(Statistic):
@@ -161,7 +162,31 @@ def declare_statistic(kind: type[GeneratorKind]) -> type[GeneratorStatistic]:
     return Declared
 
 
-class Words(Statistic):
+class SketchStatistic(Statistic):
+    """Base class for a list of words in a :class:`~fedkd.generators.WordSketch`."""
+
+    protected_by: ClassVar[Protections] = WITHOUT_MECHANISM
+    is_modular = True
+
+    @abstractmethod
+    def sketch(self, query: Query) -> WordSketch:
+        """Return the sketch that the server and all clients use."""
+
+    def shapes(self, query: Query) -> Shapes:
+        """Declare the sketch's table."""
+        return {"sketch": self.sketch(query).shape}
+
+    def sensitivity(self, query: Query) -> float:
+        """Return the value at which integers are sent unscaled. No DP guarantee rests on it."""
+        return SENSITIVITY
+
+    def check(self, arrays: Arrays, query: Query, num_samples: int) -> None:
+        """Reject a table that is not a short list of words, since it would garble the sum."""
+        if not self.sketch(query).is_word_list(arrays["sketch"]):
+            raise ReleaseError("$key does not encode a valid list of words.", key="sketch")
+
+
+class Words(SketchStatistic):
     """A client's frequent words in a :class:`~fedkd.generators.WordSketch`, which can be masked.
 
     It finds a text generator's vocabulary without public data, but also without DP.
@@ -173,7 +198,6 @@ class Words(Statistic):
         f"the most frequent words of private texts, each used by at least "
         f"{MIN_WORD_PEOPLE} people, without their counts"
     )
-    protected_by: ClassVar[Protections] = WITHOUT_MECHANISM
     parameter_names = ("max_words", "capacity")
     allows_query_per_seed = True  # Each release is the start of one ranked list.
 
@@ -187,30 +211,12 @@ class Words(Statistic):
         with refusing_invalid_plans():
             return WordSketch(*plan)
 
-    def shapes(self, query: Query) -> Shapes:
-        """Declare the sketch's table."""
-        return {"sketch": self.sketch(query).shape}
-
-    def sensitivity(self, query: Query) -> float:
-        """Return the norm per sample that the server accepts. No DP guarantee rests on it."""
-        return SENSITIVITY
-
     def compute(self, data: PrivateData, query: Query) -> Mapping[str, AnyArray]:
         """Insert the words of enough people, selected as for a topic model's vocabulary."""
         counts = release_word_counts(_by_person(data.inputs, data.groups), min_df=MIN_WORD_PEOPLE)
         words = sorted(counts, key=lambda word: (-counts[word], word))
         limit = MAX_WORDS_PER_SAMPLE * len(data.inputs)
         return {"sketch": self.sketch(query).encode(words[:limit])}
-
-    def check(self, arrays: Arrays, query: Query, num_samples: int) -> None:
-        """Reject a table that is not a short list of words, since it would garble the sum."""
-        sketch = self.sketch(query)
-        table = np.asarray(arrays["sketch"], np.float64)
-        if np.linalg.norm(table) <= SENSITIVITY * num_samples:
-            words, _ = sketch.decode(table)
-            if np.array_equal(sketch.encode(words), table):
-                return
-        raise ReleaseError("$key does not encode a valid list of words.", key="sketch")
 
 
 def encoder_mismatch() -> PolicyError:

@@ -105,6 +105,8 @@ class Statistic(BaseConfig, Declaration):
         allows_query_per_seed: Whether each seed of a job may get exact values for another query.
             By default they share one, since the difference of two releases could isolate a person.
         generator: The kind of generator that is fitted to it, if any.
+        is_modular: Whether the values are codes whose sum is only needed modulo 2³². They may then
+            overflow, and the server relies on :meth:`check` instead of limiting their norm.
     """
 
     additive: ClassVar[bool] = True
@@ -112,6 +114,7 @@ class Statistic(BaseConfig, Declaration):
     parameter_names: ClassVar[tuple[str, ...]] = ()
     allows_query_per_seed: ClassVar[bool] = False
     generator: ClassVar[type[GeneratorKind] | None] = None
+    is_modular: ClassVar[bool] = False
 
     name: str
 

@@ -15,6 +15,7 @@ from fedkd._utils.arrays import AnyArray
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.releases.base import WITHOUT_MECHANISM, Arrays, Protections
+from fedkd.federation.releases.generators import SketchStatistic
 from fedkd.federation.releases.statistic import (
     PrivateData,
     Query,
@@ -22,7 +23,7 @@ from fedkd.federation.releases.statistic import (
     Statistic,
     TopicTeacher,
 )
-from fedkd.generators import SENSITIVITY, WordSketch
+from fedkd.generators import WordSketch
 from fedkd.generators.word_sketch import MAX_CAPACITY, MAX_CLIENT_WORDS
 from fedkd.topics.config import MAX_QUERIED_WORDS
 from fedkd.topics.data.vocabulary import Vocabulary
@@ -31,7 +32,7 @@ WEIGHT_PER_DOCUMENT = 2**14  # Finer rounding would overflow a masked sum of few
 SKETCH = WordSketch(MAX_CLIENT_WORDS, MAX_CAPACITY)
 
 
-class TopicWords(Statistic):
+class TopicWords(SketchStatistic):
     """A client's 2,000 most frequent words in a :class:`~fedkd.generators.WordSketch`."""
 
     name: Literal["topic_words"] = "topic_words"
@@ -40,15 +41,10 @@ class TopicWords(Statistic):
         "the most frequent words of private documents, each found in at least "
         "`topics.vocabulary.min_client_df` of them"
     )
-    protected_by: ClassVar[Protections] = WITHOUT_MECHANISM
 
-    def shapes(self, query: Query) -> Shapes:
-        """Declare the sketch's table."""
-        return {"sketch": SKETCH.shape}
-
-    def sensitivity(self, query: Query) -> float:
-        """Return the norm per document that the server accepts. No DP guarantee rests on it."""
-        return SENSITIVITY
+    def sketch(self, query: Query) -> WordSketch:
+        """Return the largest sketch."""
+        return SKETCH
 
     def compute(self, data: PrivateData, query: Query) -> Mapping[str, AnyArray]:
         """Insert the words in descending order of document frequency."""

@@ -37,7 +37,8 @@ def print_ledger(comparison: LedgerComparison, *, entries: bool = False) -> None
     if comparison.differences:
         verdict = f"{len(comparison.differences)} DIFFERENCES"
     lost = f", {comparison.lost} lost or rejected" if comparison.lost else ""
-    print_text(f"{replies} replies, {count} bytes in total{lost}; {verdict}; hash chain verified")
+    size = f"{count} bytes before compression"
+    print_text(f"{replies} replies, {size}{lost}; {verdict}; hash chain verified")
 
 
 def _latest(decisions: Sequence[LedgerEntry]) -> list[LedgerEntry]:

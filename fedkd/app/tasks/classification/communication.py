@@ -1,4 +1,4 @@
-"""Estimate a client's upload size in bytes, including message framing."""
+"""Estimate a client's upload in bytes as its ledger counts it: with framing, before compression."""
 
 from __future__ import annotations
 

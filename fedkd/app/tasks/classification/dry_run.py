@@ -328,7 +328,7 @@ def _describe_uploads(
     """Describe each client's uploads, given their size in bytes by purpose."""
     masked = scenario.plan.privacy.secure_aggregation
     encoding = "int64" if not scenario.plan.has_teachers else str(scenario.release.encoding)
-    encoding = "masked, 4 bytes per value" if masked else encoding
+    encoding = "masked, 4 bytes per value" if masked else f"{encoding}, before compression"
     parts = ", ".join(f"{format_bytes(count)} {purpose}" for purpose, count in byte_counts.items())
     total = format_bytes(sum(byte_counts.values()))
     extra = "metadata" if all(policy.protected_unit for policy in policies) else "metrics"

@@ -1,0 +1,60 @@
+"""Process the arrays of many clients with only one client's in memory."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import IO, Any, TypeVar
+
+import numpy as np
+
+from fedkd._utils.arrays import Int64Array
+from fedkd._utils.compression import compress, decompress
+
+T = TypeVar("T")
+
+
+class VectorSpool:
+    """Named integer vectors, which are compressed into a temporary ``file``."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self._file = file
+        self._extents: dict[str, tuple[int, int, int]] = {}  # offset, stored and original size
+
+    def write(self, name: str, values: Int64Array) -> None:
+        """Store a vector of shape (num_values,)."""
+        data = compress(values.tobytes(), values.itemsize)
+        offset = self._file.seek(0, os.SEEK_END)
+        self._file.write(data)
+        self._extents[name] = (offset, len(data), values.nbytes)
+
+    def read(self, name: str) -> Int64Array:
+        """Return a stored vector, shape (num_values,), which is read-only."""
+        offset, length, size = self._extents[name]
+        self._file.seek(offset)
+        return np.frombuffer(decompress(self._file.read(length), size, name), np.int64)
+
+
+@dataclass(frozen=True)
+class LazySequence(Sequence[T]):
+    """Like ``[load(key) for key in keys]``, but each access loads its item, and none is kept.
+
+    >>> lengths = LazySequence(len, ["a", "bb", "ccc"])
+    >>> lengths[0], list(lengths[1:])
+    (1, [2, 3])
+    """
+
+    load: Callable[[Any], T]
+    keys: Sequence[Any]
+
+    def __len__(self) -> int:
+        return len(self.keys)
+
+    def __iter__(self) -> Iterator[T]:
+        return map(self.load, self.keys)
+
+    def __getitem__(self, index: int | slice) -> Any:
+        if isinstance(index, slice):
+            return LazySequence(self.load, self.keys[index])
+        return self.load(self.keys[index])
