@@ -31,6 +31,7 @@ from tests.classification.scenarios import BRIEF, SIZE, build, hospitals, shops
 from tests.deploy.reviews import reviews
 from tests.errors import raises
 from tests.patients import PATIENT_SCHEMA, patients, symptoms
+from tests.wire import expand_bytes
 
 pytestmark = pytest.mark.usefixtures("blank_charts")
 
@@ -119,7 +120,14 @@ def test_check_forecasts_the_download_of_the_generator(tmp_path):
     quick = {"teacher.epochs": 1, "student.epochs": 1, "run.baselines": False}
     scenario = hospitals(tmp_path, **quick, **{"rounds.protocol": "one-shot"})
     forecast = notices(make_plan(scenario))["download"].details["bytes"]
-    assert run(scenario).training_bytes[1] / 3 == pytest.approx(forecast, abs=3000)
+    saved = []
+
+    def record(direction, message, data):
+        if direction == "down":
+            saved.append(len(expand_bytes(data)) - len(data))
+
+    received = run(scenario, on_message=record).training_bytes[1]
+    assert (received + sum(saved)) / 3 == pytest.approx(forecast, abs=3000)
 
 
 def test_redistilling_needs_no_client_and_keeps_the_transfer_set(finished):

@@ -28,6 +28,7 @@ from fedkd.federation.run_directory import RunDirectory
 from server.requests import Request, ledger_entry
 from tests.deploy.federation import set_policy
 from tests.system.small import small
+from tests.wire import expand
 
 SendRequest = Callable[..., RecordDict]
 
@@ -62,7 +63,7 @@ def send(run_folder: Path, message_type: str, request: str = "", **fields: Any) 
     }
     message = grid.create_message(request_content(values), message_type, node, "")
     (reply,) = grid.send_and_receive([message])
-    return reply.content
+    return expand(reply.content)
 
 
 @pytest.fixture

@@ -35,6 +35,7 @@ from server.classification.client_evaluation import iter_student_chunks
 from tests.clients.secagg import make_terms
 from tests.errors import assert_refused
 from tests.system.small import small
+from tests.wire import expand
 
 MODEL = {"model": "bow", "num_features": 512, "hidden_size": 4, "max_steps": 2}
 
@@ -55,7 +56,7 @@ class Server:
         (node,) = grid.get_node_ids()
         message = grid.create_message(request_content(values | fields), message_type, node, "")
         (reply,) = grid.send_and_receive([message])
-        return reply.content
+        return expand(reply.content)
 
     def student(self, seed: int = 0, **changes: Any) -> Path:
         model = parse_model(self.client.config.anchored.student, "student")

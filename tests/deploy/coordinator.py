@@ -15,6 +15,7 @@ from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.messages import ARRAYS, METADATA, request_content
 from tests.deploy.jobs import approve, deployed_client_app, submit
 from tests.deploy.reviews import reviews, write_csv
+from tests.wire import expand
 
 PUBLIC = reviews(99, "public")
 FIXED_NOISE = "mechanism = { name = 'dp-sgd', steps = 2, noise_multiplier = 9 }\n"
@@ -33,7 +34,7 @@ def ask(client: Path, run: str, message_type: str, **fields: Any) -> RecordDict:
     )
     (node,) = grid.get_node_ids()
     (reply,) = grid.send_and_receive([grid.create_message(content, message_type, node, "")])
-    return reply.content
+    return expand(reply.content)
 
 
 def offer(client: Path, public: list[tuple[str, str]], *overrides: str) -> tuple[str, str]:

@@ -6,6 +6,7 @@ import json
 import random
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -18,6 +19,7 @@ from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.mechanisms.base import TeacherSetup
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.messages import ARRAYS, ROUND, parse_description, read_refusal
+from fedkd.federation.protocol.release import Release
 from fedkd.federation.requests import REQUESTS
 from fedkd.methods.subclass.query import encode_membership
 from fedkd.models import classifier
@@ -234,3 +236,17 @@ def test_record_without_words_does_not_crash_its_own_pate_teacher(tmp_path):
     write_csv(client / "private.csv", [("_", "bad")])
     run, public_id = offer(client, PUBLIC)
     assert read_refusal(ask(client, run, "query.predict", transfer_id=public_id)) is None
+
+
+def test_refusal_for_size_does_not_reveal_how_well_unreleased_values_compress(tmp_path):
+    client = deploy_reviews(tmp_path / "d", f"{FIXED_NOISE}max_bytes = 20000")
+    run, public_id = offer(client, PUBLIC)
+    refusals = set()
+    for first in (np.full(8000, 0.5), np.random.default_rng(0).random(8000)):
+        arrays = {"probs": np.column_stack([first, 1 - first]).astype(np.float16)}
+        release = Release("probabilities", arrays, public_id, "labels", (0, 8000))
+        ask(client, run, "train.teacher")
+        with patch("clients.app._handle", return_value=release):
+            refusals.add(read_refusal(ask(client, run, "query.predict", transfer_id=public_id)))
+    (refusal,) = refusals
+    assert refusal.key == "max_bytes"

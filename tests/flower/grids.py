@@ -17,5 +17,5 @@ def make_grid(clients, edit=list, queries=(), statistics=()):
     )
     grid = InlineGrid(app, len(clients), {})
     send = grid.send_and_receive
-    grid.send_and_receive = lambda messages, timeout: edit(send(messages)) if messages else []
+    grid.send_and_receive = lambda messages, timeout: edit(list(send(messages))) if messages else []
     return grid

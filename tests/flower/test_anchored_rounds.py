@@ -18,6 +18,7 @@ from torch import nn
 
 import fedkd
 from clients.client import load_client
+from fedkd._utils.compression import compress, decompress, decompress_array
 from fedkd.aggregation.anchored import bound_change
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.scenario.load import parse_scenario
@@ -224,7 +225,7 @@ def tampering(node, key, change):
         answer = node.reply(message, context)
         arrays = answer.content["arrays"]
         if step(message) and key in arrays:
-            arrays[key] = Array(change(arrays[key].numpy()))
+            arrays[key] = Array(change(decompress_array(arrays[key], 10**7, key).numpy()))
         return answer
 
     return reply
@@ -344,9 +345,9 @@ def test_teacher_does_not_depend_on_a_rare_category(frequency, is_hidden, finish
 
 
 def edit_weights(message, change):
-    weights = safetensors.torch.load(message.content["student"]["weights"])
+    weights = safetensors.torch.load(decompress(message.content["student"]["weights"], 10**7, ""))
     edited = {name: change(tensor) for name, tensor in weights.items()}
-    message.content["student"]["weights"] = safetensors.torch.save(edited)
+    message.content["student"]["weights"] = compress(safetensors.torch.save(edited))
     return message
 
 

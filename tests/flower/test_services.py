@@ -29,10 +29,11 @@ from fedkd.app.deploy.server import ServerService
 from fedkd.app.deploy.settings import JOBS_PATH, MEMBER_PATH, PROTOCOL_HEADER, PROTOCOL_VERSION
 from fedkd.app.deploy.status import JobStatus, read_status
 from fedkd.app.deploy.submit import JobClient
-from fedkd.errors import DeployError
+from fedkd.errors import DeployError, ReleaseError
 from fedkd.federation._flower import superlink
 from fedkd.federation._flower.executor import open_run
 from fedkd.federation._flower.serde import encode_content
+from fedkd.federation.protocol.compression import compress_request
 from tests.deploy.federation import enroll
 from tests.errors import assert_refused, raises
 from tests.flower.contents import random_content
@@ -78,7 +79,7 @@ def requesting(server, client, content, kind="query", *, timeout=30, protocol=PR
         ThreadPoolExecutor() as threads,
     ):
         message = Message(content, client.connection.node.node_id, kind)
-        yield threads.submit(grid.send_and_receive, [message], timeout=timeout)
+        yield threads.submit(lambda: list(grid.send_and_receive([message], timeout=timeout)))
 
 
 def handle_next(client):
@@ -131,9 +132,11 @@ def test_client_refuses_bad_requests_logs_them_and_keeps_serving(server, client,
     monkeypatch.setattr(node, "logger", logger := Mock())
     for large in (random_content(800_000), RecordDict({"a": ConfigRecord({"a": "a" * 7_000_000})})):
         assert_refused(exchange(server, client, large), DeployError, code="message_too_large")
+    bomb = compress_request(RecordDict({"a": ConfigRecord({"a": "a" * 7_000_000})}))
+    assert_refused(exchange(server, client, bomb), ReleaseError, code="message_too_large")
     reply = exchange(server, client, SMALL, protocol=0)
     assert_refused(reply, DeployError, code="version_mismatch")
-    assert logger.info.call_count == 3 and not client.worker.handle.called
+    assert logger.info.call_count == 4 and not client.worker.handle.called
     for _ in range(2):
         assert "arrays" in exchange(server, client, CHUNKED)
     assert_refused(exchange(server, client, SMALL), DeployError, key="max_disk_mb")

@@ -15,6 +15,7 @@ from torch import nn
 
 import fedkd
 from clients.client import load_client
+from fedkd._utils.compression import compress_array
 from fedkd._utils.files import read_rows
 from fedkd.errors import ArgumentError, QuorumError
 from fedkd.flower import DistillationStrategy, reply_with_predictions
@@ -23,6 +24,7 @@ from server.classification import distill as server
 from tests.errors import assert_error, raises
 from tests.flower import grids
 from tests.system.small import run, small
+from tests.wire import expand
 
 pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning")  # students are barely trained
 CLASSES = ["low", "medium", "high"]
@@ -158,7 +160,9 @@ def test_clients_send_only_their_models_probabilities():
     for reply, probs in zip(replies, expected, strict=True):
         fields = [key for record in reply.content.values() for key in record]
         assert sorted(fields) == ["class-names", "num-examples", "probs", "transfer-hash"]
-        np.testing.assert_allclose(reply.content["arrays"]["probs"].numpy(), probs, atol=1e-6)
+        np.testing.assert_allclose(
+            expand(reply.content)["arrays"]["probs"].numpy(), probs, atol=1e-6
+        )
 
 
 BAD_ARRAYS = [
@@ -173,6 +177,7 @@ BAD_ARRAYS = [
     [
         *(("arrays", "probs", Array(array)) for array in BAD_ARRAYS),
         ("arrays", "probs", Array("float32", (40, 3), "numpy.ndarray", b"garbage")),
+        ("arrays", "probs", compress_array(Array(np.zeros(10**5)))),
         ("arrays", "probs", None),
         *(("arrays", "groups", Array(np.array(g))) for g in ([0, 1], [-1] * 3, [0.5] * 3, 1)),
         *(("metrics", "num-examples", n) for n in (0, -1, 1.5, np.nan, 2**62, [1], None)),

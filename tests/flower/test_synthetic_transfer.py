@@ -15,6 +15,7 @@ from sklearn.preprocessing import OneHotEncoder, StandardScaler
 from torch import nn
 
 import fedkd
+from fedkd._utils.compression import decompress_array
 from fedkd.data.schema import DataSchema
 from fedkd.errors import ArgumentError, QuorumError
 from fedkd.flower import (
@@ -135,7 +136,8 @@ def tamper(change):
         *others, last = sorted(replies, key=lambda reply: reply.metadata.src_node_id)
         arrays = last.content["arrays"]
         if "histograms" in arrays:
-            arrays["histograms"] = Array(change(arrays["histograms"].numpy()))
+            honest = decompress_array(arrays["histograms"], 10**7, "histograms")
+            arrays["histograms"] = Array(change(honest.numpy()))
         return [*others, last]
 
     return {"edit": edit}

@@ -162,3 +162,12 @@ def test_sketch_recovers_the_union_at_full_capacity_and_reports_overflow():
     assert next(iter(words.items())) == ("shared", 3)
     words, is_complete = sketch.decode(sum(map(sketch.encode, lists)))
     assert not is_complete and words.keys() < {word for own in lists for word in own}
+
+
+@pytest.mark.parametrize("num_clients", [1, 300, 4096, 100_001])
+def test_sketch_is_decoded_from_a_sum_that_overflows(num_clients):
+    sketch = WordSketch(max_words=300, capacity=300)
+    words = ["足" * 6 + "é", *(f"word{index}" for index in range(250))]
+    total = num_clients * sketch.encode(words) + sketch.encode(["rare"]) + sketch.encode([])
+    expected = dict.fromkeys(words, num_clients) | {"rare": 1}
+    assert sketch.decode(total.astype(np.int32).astype(np.float64)) == (expected, True)

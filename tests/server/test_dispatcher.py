@@ -7,6 +7,7 @@ import pytest
 from flwr.app import RecordDict
 
 from fedkd.errors import PolicyError, QuorumError, ReleaseError
+from fedkd.federation.protocol.compression import compress_reply
 from fedkd.federation.protocol.messages import (
     Failure,
     metrics_content,
@@ -193,3 +194,24 @@ def test_failure_reasons_summarize_latest_request_per_client(tmp_path):
     assert lines[0].endswith("no a")
     before = len(list(server.folder.records("events")))
     assert failure_reasons(server.folder, before) == [], "failures before a resume are ignored"
+
+
+def test_reply_that_would_expand_beyond_its_limit_is_rejected(tmp_path):
+    def reply(client, fields):
+        arrays = {"probs": np.zeros((10**5 if client == "a" else 1000, 2), np.float32)}
+        release = Release("probabilities", arrays, PUBLIC.id, "l", (0, 2))
+        return compress_reply(release_content(release, fields["request_id"]))
+
+    server = dispatcher(tmp_path, reply, retries=0)
+    assert broadcast(server, "query.predict") == ["b", "c"]
+    assert failures(server, "code") == ["message_too_large"]
+    assert all(record["bytes"] < 1000 for record in server.folder.records("wire"))
+    assert all(entry["wire_bytes"] > 8000 for entry in server.folder.records("ledger"))
+
+
+def test_each_reply_is_handled_before_the_next_is_computed(tmp_path):
+    order = []
+    server = dispatcher(tmp_path, lambda client, fields: order.append(client) or VALID_REPLY)
+    requests = [Request(client, "train.teacher", client) for client in CLIENTS]
+    server.send(requests, lambda request, content: order.append(request.client))
+    assert order == list("aabbcc")

@@ -28,6 +28,7 @@ from fedkd.federation.protocol.messages import (
     Failure,
     refusal_content,
 )
+from tests.wire import expand
 
 # Modifies a valid reply in place, or returns a replacement.
 Corruption = Callable[[RecordDict], RecordDict | None]
@@ -238,7 +239,7 @@ class HostileClients(ClientApp):
         if replies:
             name, corrupt = replies.pop(0)
             self.sent.append((identifier, int(str(request["attempt"])), name))
-            content = decode_content(encode_content(reply.content))
+            content = expand(decode_content(encode_content(reply.content)))
             changed = corrupt(content)
             reply.content = content if changed is None else changed
         return reply

@@ -66,7 +66,9 @@ def test_default_rounds_beat_student_0_on_skewed_data(tmp_path):
 
 def test_plan_estimates_the_upload_of_all_rounds(plain):
     planned = make_plan(load_scenario(plain.scenario)).clients[0].sent_bytes
-    assert read_result(plain).bytes[NAMES[0]]["up"] == pytest.approx(planned, rel=0.15)
+    recorded = sum(e["wire_bytes"] for e in plain.records("ledger") if e["client"] == NAMES[0])
+    assert recorded == pytest.approx(planned, rel=0.15)
+    assert read_result(plain).bytes[NAMES[0]]["up"] < planned
 
 
 @pytest.mark.slow

@@ -30,6 +30,7 @@ from tests.classification.scenarios import build, hospitals
 from tests.deploy.reviews import reviews, write_csv
 from tests.patients import patients
 from tests.system.small import Recorder, run
+from tests.wire import expand, expand_bytes
 
 NUM_RECORDS = 300  # enough to validate anchored rounds
 RNG = np.random.default_rng(0)
@@ -134,9 +135,9 @@ def traffic(request, record) -> Traffic:
 def server_view(traffic: Traffic) -> bytes:
     """Return all messages and unmasked sums, with each array also in a form that can be searched.
 
-    Floats become float64. Integers become bytes, which spells out the words of a word sketch.
+    Floats become float64. Integers become bytes, and the cells of a word sketch are spelled out.
     """
-    parts = [data for *_, data in traffic.messages]
+    parts = [expand_bytes(data) for *_, data in traffic.messages]
     arrays = [
         array.numpy()
         for data in parts
@@ -147,7 +148,15 @@ def server_view(traffic: Traffic) -> bytes:
         arrays += read_arrays(file).values()
     parts += [array.astype(np.float64).tobytes() for array in arrays if array.dtype.kind == "f"]
     parts += [array.astype(np.uint8).tobytes() for array in arrays if array.dtype.kind in "iu"]
+    parts += [spell(array) for array in arrays if array.shape[1:] == (10,)]
     return b"\0".join(parts)
+
+
+def spell(sketch: np.ndarray) -> bytes:
+    """Join the 20-bit values of each cell, after dividing them by its count."""
+    cells = sketch[sketch[:, 0] >= 1].astype(np.int64)
+    bits = (cells // cells[:, :1])[:, :, None] >> np.arange(20) & 1
+    return np.packbits(bits, bitorder="little").tobytes()
 
 
 def weight_canaries(folder: Path) -> Iterator[np.ndarray]:
@@ -231,7 +240,7 @@ def test_messages_about_public_samples_contain_only_expected_fields(record):
     public = {fingerprint(text) for text in texts}
     names: dict[tuple[str, str], set[str]] = defaultdict(set)
     for direction, message_type, _, data in messages:
-        content, fields = decode_content(data), names[direction, message_type]
+        content, fields = expand(decode_content(data)), names[direction, message_type]
         if direction == "down":
             assert set(content) == {"request"}
             fields |= set(parse_request(content)) - {"request_id", "attempt", "limit"}
@@ -299,7 +308,7 @@ def test_plan_estimates_upload_size(record):
         sorted({node for _, _, node, _ in messages}), plan.clients, strict=True
     ):
         sent = sum(
-            len(data)
+            len(expand_bytes(data))
             for direction, kind, client, data in messages
             if direction == "up" and client == node and kind in ("query.predict", "query.bias")
         )

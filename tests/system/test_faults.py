@@ -15,6 +15,7 @@ from fedkd.errors import QuorumError
 from fedkd.federation.run_directory import RunDirectory
 from tests.errors import events, raises
 from tests.system.small import run, same_result, small
+from tests.wire import expand
 
 Corruption = Callable[[Message], None]
 BAD_NODE = 1  # the second client
@@ -41,7 +42,7 @@ class FaultyClients(ClientApp):
 
 
 def inject_nan(reply: Message) -> None:
-    probs = reply.content.array_records["release.arrays"]["probs"].numpy().copy()
+    probs = expand(reply.content).array_records["release.arrays"]["probs"].numpy().copy()
     probs[0, 0] = np.nan
     reply.content["release.arrays"] = ArrayRecord({"probs": Array(probs)})
 

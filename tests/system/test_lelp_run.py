@@ -29,6 +29,7 @@ from fedkd.models.training.embeddings import embed, head_weights
 from tests.errors import codes
 from tests.methods.extra import PLUGIN
 from tests.system.small import Recorder, run, small
+from tests.wire import expand, expand_bytes
 
 # Each test compares several runs.
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_charts")]
@@ -92,7 +93,7 @@ def test_lelp_replies_contain_only_requested_arrays_and_no_head_weights(traffic)
     for direction, kind, _, data in messages:
         if kind not in ("query.follow_up", "query.send_consensus"):
             continue
-        content = decode_content(data)
+        content = expand(decode_content(data))
         if direction == "down":
             assert set(parse_request(content)) <= FOLLOW_UP_FIELDS
         elif kind == "query.send_consensus":
@@ -105,7 +106,7 @@ def test_lelp_replies_contain_only_requested_arrays_and_no_head_weights(traffic)
         ("subclasses", ("subclasses",)),
         ("embeddings", ("embeddings", "probs")),
     }
-    stream = b"\0".join(data for *_, data in messages)
+    stream = b"\0".join(expand_bytes(data) for *_, data in messages)
     for index in range(4):
         client = load_client(folder.client(index))
         head = head_weights(classifier.load_classifier(client.folder / "teacher"))
@@ -230,7 +231,7 @@ def test_plan_estimates_upload_size_of_lelp_pseudo_subclass_probabilities(traffi
         sorted({node for _, _, node, _ in messages}), plan.clients, strict=True
     ):
         sent = sum(
-            len(data)
+            len(expand_bytes(data))
             for direction, kind, client, data in messages
             if direction == "up" and client == node and kind in ("query.predict", "query.follow_up")
         )

@@ -30,6 +30,7 @@ from fedkd.federation.protocol.messages import parse_release
 from fedkd.federation.run_directory import RunDirectory
 from tests.errors import codes, events, raises, run_cli
 from tests.system.small import PowerCutError, power_cut, run, small, write_scenario
+from tests.wire import expand, expand_bytes
 
 BUDGET = 3.0
 DELTA = 1e-5
@@ -134,7 +135,11 @@ def test_clients_send_only_predictions_and_metrics_under_every_mechanism(tmp_pat
         ),
     )
     folder = finished.seeds[0]
-    up = [(kind, decode_content(data)) for direction, kind, data in messages if direction == "up"]
+    up = [
+        (kind, expand(decode_content(data)))
+        for direction, kind, data in messages
+        if direction == "up"
+    ]
     mechanism_of = {client_name(folder, i): spec["name"] for i, spec in enumerate(mechanisms)}
     used = set()
     for kind, content in up:
@@ -148,7 +153,7 @@ def test_clients_send_only_predictions_and_metrics_under_every_mechanism(tmp_pat
         else:
             assert list(content.keys()) in (["metrics"], ["description"], ["refusal"])
     assert used == {"none" if spec["name"] == "dp-sgd" else spec["name"] for spec in mechanisms}
-    stream = b"\0".join(data for *_, data in messages)
+    stream = b"\0".join(expand_bytes(data) for *_, data in messages)
     for index in range(4):
         for text in read_rows(folder.client(index) / "private.jsonl")["text"]:
             assert text.encode() not in stream

@@ -34,6 +34,7 @@ from fedkd.methods.aggregation import apply_aggregation_config
 from tests.errors import codes, events, raises
 from tests.system.dropouts import DropoutClients
 from tests.system.small import run, small
+from tests.wire import expand_bytes
 
 pytestmark = pytest.mark.slow  # Each test compares several runs.
 
@@ -165,7 +166,7 @@ def test_secure_aggregation_messages_contain_no_individual_predictions_or_secret
         "query.secagg_masked",
         "query.secagg_unmask",
     }
-    stream = b"\0".join(data for _, _, data in messages)
+    stream = b"\0".join(expand_bytes(data) for _, _, data in messages)
     for index in range(10):
         for file in (folder.client(index) / "predictions").glob("*.npy"):
             assert np.load(file)[:4].tobytes() not in stream

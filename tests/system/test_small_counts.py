@@ -18,6 +18,7 @@ from fedkd.generators import load_generator
 from fedkd.metrics.additive import UNIT
 from tests.patients import PATIENT_SCHEMA, patients
 from tests.system.small import Recorder, run
+from tests.wire import expand
 
 NUM_ILL = 3
 SIZES = {"private": 167, "test": 61}
@@ -62,7 +63,7 @@ def traffic(tmp_path_factory):
 
 def read(data: bytes) -> dict:
     fields = {}
-    for record in decode_content(data).values():
+    for record in expand(decode_content(data)).values():
         is_arrays = isinstance(record, ArrayRecord)
         fields |= {name: value.numpy() if is_arrays else value for name, value in record.items()}
     return fields

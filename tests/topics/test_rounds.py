@@ -37,6 +37,7 @@ from fedkd.federation.run_directory import RunDirectory
 from tests.errors import codes, events, raises
 from tests.system.small import PowerCutError, power_cut
 from tests.topics.small_run import small_topics
+from tests.wire import expand
 
 pytestmark = pytest.mark.usefixtures("blank_charts")
 
@@ -110,7 +111,7 @@ def codistill_request(folder: RunDirectory) -> Fields:
 
     def record(direction: str, message: Message, data: bytes) -> None:
         if direction == "down" and message.metadata.message_type == "train.codistill":
-            requests.append(dict(decode_content(data).config_records["request"]))  # type: ignore[arg-type]
+            requests.append(parse_request(decode_content(data)))
 
     run(folder.root.parents[2] / "again", {"count": 2}, on_message=record)
     return requests[0]
@@ -189,7 +190,7 @@ def test_client_changing_num_topics_between_rounds_is_excluded(tmp_path: Path) -
             case "train.topics", True:
                 content = metrics_content(parse_metrics(reply.content) | {"num_topics": 3})
             case "query.topics", True:
-                release = parse_release(reply.content, str(fields["request_id"]))
+                release = parse_release(expand(reply.content), str(fields["request_id"]))
                 narrow = {
                     name: np.ascontiguousarray(release.arrays[name][:, :3])
                     for name in ("mean", "log_variance")

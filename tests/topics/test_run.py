@@ -13,6 +13,7 @@ from fedkd.federation._flower.serde import decode_content
 from fedkd.federation.topics.encoding import unpack_words
 from fedkd.topics.model.files import load_topic_model
 from tests.topics.small_run import small_topics
+from tests.wire import expand_bytes
 
 REPLIES = {
     "query.describe": {"description"},
@@ -41,7 +42,8 @@ def test_clients_send_only_expected_records_and_no_private_text(recorded, folder
             continue
         content = decode_content(data)
         assert set(content) == REPLIES[kind], kind
-        assert not any(text.encode() in data for text in texts)
+        expanded = expand_bytes(data)
+        assert not any(text.encode() in expanded for text in texts)
         if "release.arrays" in content:
             names = frozenset(content.array_records["release.arrays"])
             arrays.add((content.config_records["release.metadata"]["kind"], names))

@@ -261,7 +261,7 @@ def describe_sampling(
             blank = kind.build({name: np.zeros(s) for name, s in kind.parameter_shapes.items()})
             size = sum(len(str(field)) for field in encode_generator(blank.to_bytes()).values())
             samples = f"a pool of {len(data.pool):,} public texts" if data.pool else "no samples"
-            text = f"a generator of {format_bytes(size)} per client, and {samples}"
+            text = f"a generator of at most {format_bytes(size)} per client, and {samples}"
         if split.validates:
             text += "; the student's weights in each round"
         if split.reason:
