@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import math
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, count
 from typing import Any, ClassVar, Self
 
 import numpy as np
 import scipy
 
-from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.arrays import BoolArray, Float64Array, Int64Array
 from fedkd._utils.text import tokenize
 from fedkd.data.schema.model import DataSchema
 from fedkd.data.types.text import Texts
@@ -183,15 +183,40 @@ class TextKind(GeneratorKind):
 
     def encode(self, texts: Sequence[str]) -> scipy.sparse.csr_array:
         """Mark the words that count in each text, shape (num_samples, vocabulary_size)."""
-        return self._mark(_distinct_words(texts))
+        rows, words = self._index_words(texts)
+        is_known = words < len(self.vocabulary)
+        return self._mark(*self._truncate(rows[is_known], words[is_known]), len(texts))
 
-    def _mark(self, texts: Sequence[Sequence[str]]) -> scipy.sparse.csr_array:
-        index = {word: column for column, word in enumerate(self.vocabulary)}
-        rows = [[index[word] for word in text if word in index][: self.max_words] for text in texts]
-        columns = np.array([column for row in rows for column in row], np.int64)
-        starts = np.cumsum([0, *map(len, rows)])
-        ones = np.ones(len(columns), np.int64)
-        return scipy.sparse.csr_array((ones, columns, starts), (len(rows), len(self.vocabulary)))
+    def _encode_common(self, texts: Sequence[str], people: Int64Array) -> scipy.sparse.csr_array:
+        """Like :meth:`encode`, without the rare words of ``people``, shape (num_samples,)."""
+        rows, words = self._index_words(texts)
+        # If a rare word counted toward `max_words`, the word that it displaces would reveal it.
+        keep = _is_common(words, people[rows])
+        rows, words = self._truncate(rows[keep], words[keep])
+        keep = _is_common(words, people[rows]) & (words < len(self.vocabulary))
+        return self._mark(rows[keep], words[keep], len(texts))
+
+    def _index_words(self, texts: Sequence[str]) -> tuple[Int64Array, Int64Array]:
+        """List each text's distinct words in order, numbering unknown ones after the vocabulary.
+
+        Returns:
+            The index of the text and that of the word, each of shape (num_uses,).
+        """
+        index: dict[str, int] = defaultdict(count(len(self.vocabulary)).__next__)
+        index.update(zip(self.vocabulary, count()))
+        uses = [[index[word] for word in dict.fromkeys(tokenize(text))] for text in texts]
+        rows = np.repeat(np.arange(len(uses)), np.fromiter(map(len, uses), np.int64))
+        return rows, np.fromiter(chain.from_iterable(uses), np.int64)
+
+    def _truncate(self, rows: Int64Array, words: Int64Array) -> tuple[Int64Array, Int64Array]:
+        """Keep the first ``max_words`` of each text; see :meth:`_index_words`."""
+        keep = np.arange(len(rows)) - np.searchsorted(rows, rows) < self.max_words
+        return rows[keep], words[keep]
+
+    def _mark(self, rows: Int64Array, words: Int64Array, num_texts: int) -> scipy.sparse.csr_array:
+        starts = np.searchsorted(rows, np.arange(num_texts + 1))
+        shape = (num_texts, len(self.vocabulary))
+        return scipy.sparse.csr_array((np.ones_like(words), words, starts), shape)
 
     def _compute(self, inputs: Any, weights: SampleWeights) -> dict[str, Float64Array]:
         return {"counts": self._count(self.encode(inputs), weights)}
@@ -208,9 +233,7 @@ class TextKind(GeneratorKind):
         A word's total is protected by the threshold, so it gets only the noise of one count.
         Without any, the classes' noisy sizes would let the server solve for the exact counts.
         """
-        # If a rare word counted toward `max_words`, the word that it displaces would reveal it.
-        texts = _drop_rare_words(_distinct_words(inputs), people)
-        words = self._mark(_drop_rare_words([text[: self.max_words] for text in texts], people))
+        words = self._encode_common(inputs, people)
         counts = self._count(words, perturbation.weights(labels, people, self.num_classes))
         used = np.unique(words.indices)
         # Each word has its own noise, or asking with other vocabularies would average it out.
@@ -322,18 +345,11 @@ def naive_bayes_logits(
     return np.asarray(evidence + log_prior(class_counts))
 
 
-def _distinct_words(texts: Sequence[str]) -> list[list[str]]:
-    return [list(dict.fromkeys(tokenize(text))) for text in texts]
-
-
-def _drop_rare_words(texts: Sequence[Sequence[str]], people: Int64Array) -> list[list[str]]:
-    """Keep the words that at least :data:`MIN_WORD_PEOPLE` of ``people``, one per text, use."""
-    used: dict[int, set[str]] = defaultdict(set)
-    for person, words in zip(people.tolist(), texts, strict=True):
-        used[person].update(words)
-    counts = Counter(chain.from_iterable(used.values()))
-    common = {word for word, count in counts.items() if count >= MIN_WORD_PEOPLE}
-    return [[word for word in words if word in common] for words in texts]
+def _is_common(words: Int64Array, people: Int64Array) -> BoolArray:
+    """Mark the uses of words that enough people use. All arrays have shape (num_uses,)."""
+    shape = (int(words.max(initial=0)) + 1, int(people.max(initial=0)) + 1)
+    users = scipy.sparse.csr_array((np.ones_like(words), (words, people)), shape)  # merges repeats
+    return np.asarray(np.diff(users.indptr)[words] >= MIN_WORD_PEOPLE)
 
 
 def is_word(token: object) -> bool:
