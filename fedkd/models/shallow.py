@@ -99,7 +99,7 @@ class DenseNetwork:
     Attributes:
         layers: The network to train.
         features: Maps inputs and indices to float32 features, shape (batch_size, num_features).
-            The tensor is sparse for a bag of words.
+            For a bag of words, the tensor is sparse, with its entries in the order of the rows.
     """
 
     layers: nn.Sequential

@@ -130,7 +130,7 @@ VALUES: dict[str, Any] = {
     "*.max_bytes": 10**9,
     "*.allowed_mechanisms": ["none"],
     "adversary.0.trigger": "zahq",
-    "*.allowed_requests": list(REQUESTS),
+    "*.allowed_requests": [kind for kind in REQUESTS if kind != "private_round"],  # needs DP
 }
 VALUES = {
     "*mechanism.name": "hard-labels",

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from unittest.mock import Mock
+
 import numpy as np
 import pytest
 from sklearn.feature_extraction.text import HashingVectorizer
 
+from fedkd.models.bow import ngrams
 from fedkd.models.bow.ngrams import count_ngrams, word_buckets
+from fedkd.models.bow.tfidf import TfIdf
 from tests.models.ngrams import reference_ngrams
 
 TEXTS = [
@@ -35,3 +40,20 @@ def test_count_ngrams_handles_empty_input():
     counts = count_ngrams([], 16)
     assert counts.shape == (0, 16)
     assert not len(word_buckets([], 16))
+
+
+def test_each_text_is_tokenized_once_for_all_folds(monkeypatch):
+    texts = [f"fold text number {index}" for index in range(6)]
+    monkeypatch.setattr(ngrams, "tokenize", spy := Mock(side_effect=ngrams.tokenize))
+    for fold in (texts[:4], texts[2:], texts):
+        TfIdf.fit(fold, 997).transform(texts)
+    assert sorted(call.args[0] for call in spy.call_args_list) == texts
+
+
+def test_only_equal_featurizers_share_their_features():
+    tfidf = TfIdf.fit(TEXTS, 1000)
+    features = tfidf.transform(TEXTS)
+    assert TfIdf.fit(TEXTS, 1000).transform(TEXTS) is features
+    changes = {"idf": tfidf.idf.cumsum()}, {"buckets": tfidf.buckets - 1}, {"num_features": 1001}
+    for change in changes:
+        assert (replace(tfidf, **change).transform(TEXTS).matrix != features.matrix).nnz

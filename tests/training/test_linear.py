@@ -14,7 +14,6 @@ from torch import nn
 import fedkd
 from fedkd.errors import ModelError, ScenarioError
 from fedkd.models import parse_model
-from fedkd.models.bow import ngrams
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.spec import ModelSpec
 from fedkd.models.training import linear, minibatches, trainer
@@ -154,12 +153,3 @@ for student in ("bow", {"model": "bow", "hidden_size": 4}):
 assert "torch._dynamo" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", code], check=True)
-
-
-def test_sharing_public_ngrams_does_not_change_the_counts():
-    mixed = [TEXTS[3], "a private text", TEXTS[0], "", TEXTS[3]]
-    expected = [ngrams.count_ngrams([text], 101).toarray()[0] for text in mixed]
-    words = ngrams.word_buckets(mixed, 101)
-    ngrams.share_ngrams(TEXTS, 101)
-    np.testing.assert_array_equal(ngrams.word_buckets(mixed, 101), words)
-    np.testing.assert_array_equal(ngrams.count_ngrams(mixed, 101).toarray(), expected)

@@ -30,7 +30,7 @@ from fedkd.models.base import (
     ValidationFraction,
     WeightDecay,
 )
-from fedkd.models.bow.ngrams import FEATURES_VERSION, compare_pair, ngram_graph, share_ngrams
+from fedkd.models.bow.ngrams import FEATURES_VERSION, compare_pair, ngram_graph
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
 from fedkd.models.bow.tfidf import MAX_FEATURES, SparseInputs, TfIdf
 from fedkd.models.determinism import fork_rng
@@ -101,19 +101,15 @@ class BagOfWords(ShallowModel):
     def open_set_model(self) -> None:
         """Use the default settings, since a hidden layer would memorize the background."""
 
-    def build(
-        self, num_classes: int, *, seed: int, fit_inputs: Any, public_inputs: Any = (), **_: Any
-    ) -> BowClassifier:
+    def build(self, num_classes: int, *, seed: int, fit_inputs: Any, **_: Any) -> BowClassifier:
         """Build an untrained classifier.
 
         Args:
             num_classes: Number of output logits.
             seed: Seed for weight initialization.
             fit_inputs: Training texts or text pairs, on which the IDF weights are fit.
-            public_inputs: The transfer set, which is tokenized only once for all models.
             **_: The other arguments of :meth:`TrainableModel.build`, which are not needed.
         """
-        share_ngrams(public_inputs, self.num_features)
         tfidf = TfIdf.fit(fit_inputs, self.num_features)
         with fork_rng(derive_seed(seed, "", 0, "initial weights")):
             module = BowNetwork(len(tfidf.buckets), self.hidden_size, num_classes)
@@ -218,9 +214,10 @@ class BowClassifier:
 
         def features(inputs: ModelInputs, indices: Int64Array) -> Tensor:
             batch = inputs.batch(indices)
+            sizes = np.diff(batch["offsets"], append=len(batch["columns"]))
+            rows = np.arange(len(indices)).repeat(sizes)
+            positions = torch.from_numpy(np.stack([rows, batch["columns"]]))
             shape = (len(indices), columns)
-            sizes = torch.diff(batch["offsets"], append=torch.tensor([len(batch["columns"])]))
-            positions = torch.stack([torch.repeat_interleave(sizes), batch["columns"]])
             return torch.sparse_coo_tensor(positions, batch["values"], shape, check_invariants=True)
 
         rest = [] if module.out is None else [nn.ReLU(), module.out]

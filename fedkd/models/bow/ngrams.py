@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import compress, pairwise, repeat
+from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import regex
 import scipy
 
-from fedkd._utils.arrays import Float32Array, Int32Array, Int64Array
+from fedkd._utils.arrays import Float32Array, Int32Array
 from fedkd._utils.cache.memory import SizedCache
 from fedkd._utils.imports import import_optional
 from fedkd._utils.text import TOKEN, tokenize
@@ -21,10 +21,8 @@ from fedkd.data.types.text import TextPairs
 
 FEATURES_VERSION = 2  # saved models are only valid with the n-grams they were trained on
 PREFIX_LENGTH = 4  # a language-independent stem, shared by "declined" and "declining"
-CACHE_SIZE = 4
-MAX_CACHED_TEXTS = 100_000
 MAX_CACHED_NGRAMS = 2**23  # 64 MiB per cache
-MAX_SHARED_TEXTS = 10_000
+_ENTRY_NGRAMS = 64  # The Python objects of a cached text take as much memory as this many n-grams.
 
 
 @dataclass(frozen=True)
@@ -34,21 +32,12 @@ class NgramBag:
     ngrams: tuple[str, ...]
 
 
-@dataclass(frozen=True)
-class _PublicCounts:
-    """The row of each public text, and each row's counts with and without bigrams."""
+class _Hashed(NamedTuple):
+    """One text's sorted buckets with their counts, and the buckets of its tokens and prefixes."""
 
-    rows: dict[str, int]
-    ngrams: scipy.sparse.csr_matrix
-    words: scipy.sparse.csr_matrix
-
-    def find(self, texts: Sequence[str]) -> tuple[Int64Array, tuple[str, ...]]:
-        """Return the row of each text, or -1 if it is not public, and the texts that are not."""
-        rows = np.array([self.rows.get(text, -1) for text in texts], np.int64)
-        return rows, tuple(compress(texts, rows < 0))
-
-
-_SHARED: dict[int, _PublicCounts] = {}  # by number of buckets
+    buckets: Int32Array
+    counts: Int32Array
+    words: Int32Array
 
 
 def compare_pair(first: list[str], second: list[str]) -> str:
@@ -85,88 +74,49 @@ def list_ngrams(tokens: list[str], *, prefixes: bool = True, bigrams: bool = Tru
 def count_ngrams(texts: Sequence[str], num_buckets: int) -> scipy.sparse.csr_matrix:
     """Count tokens, prefixes and bigrams, shape (num_texts, num_buckets), with sorted indices.
 
-    Recent results are cached because simulated clients all featurize the same transfer set.
+    The buckets are those of scikit-learn's ``HashingVectorizer``.
     """
-    count = _count_few if len(texts) <= MAX_CACHED_TEXTS else _count_many
-    return count(tuple(texts), num_buckets)
-
-
-def share_ngrams(public: Sequence[str], num_buckets: int) -> None:
-    """Let :func:`count_ngrams` and :func:`word_buckets` reuse the counts of public texts.
-
-    The training set of every client's open-set model contains much of the transfer set.
-    """
-    if len(public) <= MAX_SHARED_TEXTS and not isinstance(public, TextPairs):
-        _SHARED.clear()
-        _SHARED[num_buckets] = _count_public(tuple(public), num_buckets)
+    if not len(texts):
+        return scipy.sparse.csr_matrix((0, num_buckets))
+    buckets, counts, _ = zip(*_hash_texts(tuple(texts), num_buckets), strict=True)
+    offsets = np.cumsum([0, *map(len, buckets)])
+    arrays = np.concatenate(counts), np.concatenate(buckets), offsets
+    return scipy.sparse.csr_matrix(arrays, shape=(len(texts), num_buckets))
 
 
 def word_buckets(texts: Sequence[str], num_buckets: int) -> Int32Array:
     """Return the sorted hash buckets of the tokens and prefixes in ``texts``, ignoring bigrams."""
-    shared = _SHARED.get(num_buckets)
-    if shared is None:
-        return _hash_words(tuple(texts), num_buckets)
-    rows, new = shared.find(texts)
     is_word = np.zeros(num_buckets, bool)
-    is_word[shared.words[rows[rows >= 0]].indices] = True
-    is_word[_hash_words(new, num_buckets)] = True
+    for text in _hash_texts(tuple(texts), num_buckets):
+        is_word[text.words] = True
     return np.flatnonzero(is_word).astype(np.int32)
 
 
-@lru_cache(maxsize=1)  # A client's teacher and open-set model have the same private texts.
-def _hash_words(texts: Sequence[str | NgramBag], num_buckets: int) -> Int32Array:
-    distinct = {token for text in texts if isinstance(text, str) for token in text.split()}
-    ngrams = {ngram for bag in texts if isinstance(bag, NgramBag) for ngram in bag.ngrams}
-    merged = NgramBag((*ngrams, *_ngrams(" ".join(distinct), bigrams=False)))
-    return _count([merged], num_buckets, bigrams=False).indices
+def _hash_text(text: str | NgramBag, num_buckets: int) -> _Hashed:
+    from sklearn.utils import murmurhash3_32  # noqa: PLC0415  # slow to import
 
-
-@lru_cache(maxsize=1)
-def _count_public(texts: Sequence[str], num_buckets: int) -> _PublicCounts:
-    rows = {text: row for row, text in enumerate(texts)}
-    words = _count(texts, num_buckets, bigrams=False)
-    return _PublicCounts(rows, _count_few(texts, num_buckets), words)
-
-
-def _ngrams(text: str | NgramBag, bigrams: bool) -> Sequence[str]:
     if isinstance(text, NgramBag):
-        return text.ngrams if bigrams else [ngram for ngram in text.ngrams if " " not in ngram]
-    # Punctuation and one-letter words often decide the label.
-    return list_ngrams(tokenize(text), bigrams=bigrams)
+        words = [ngram for ngram in text.ngrams if " " not in ngram]
+        ngrams = words + [ngram for ngram in text.ngrams if " " in ngram]
+    else:
+        tokens = tokenize(text)  # Punctuation and one-letter words often decide the label.
+        words = list_ngrams(tokens, bigrams=False)
+        ngrams = [*words, *map(" ".join, pairwise(tokens))]
+    hashes = np.fromiter(map(murmurhash3_32, ngrams), np.int64, len(ngrams))
+    occurrences = (np.abs(hashes) % num_buckets).astype(np.int32)
+    buckets, counts = np.unique(occurrences, return_counts=True)
+    return _Hashed(buckets, counts.astype(np.int32), occurrences[: len(words)].copy())
 
 
-def _count(
-    texts: Sequence[str | NgramBag], num_buckets: int, bigrams: bool = True
-) -> scipy.sparse.csr_matrix:
-    from sklearn.feature_extraction import FeatureHasher  # noqa: PLC0415  # slow to import
-
-    if not texts:
-        return scipy.sparse.csr_matrix((0, num_buckets))
-    hasher = FeatureHasher(num_buckets, input_type="pair", alternate_sign=False, dtype=np.int32)
-    pairs = (zip(_ngrams(text, bigrams), repeat(1)) for text in texts)  # faster than strings
-    counts: scipy.sparse.csr_matrix = hasher.transform(pairs)
-    return counts
+# Rounds, folds, baselines and simulated clients all featurize other selections of the same texts.
+_cached_text = SizedCache(
+    _hash_text, lambda text: len(text.buckets) + _ENTRY_NGRAMS, MAX_CACHED_NGRAMS
+)
 
 
-# Every anchored round featurizes each client's private texts again.
-_count_private = SizedCache(_count, lambda counts: counts.nnz + counts.shape[0], MAX_CACHED_NGRAMS)
-
-
-@lru_cache(maxsize=CACHE_SIZE)
-def _count_few(texts: Sequence[str], num_buckets: int) -> scipy.sparse.csr_matrix:
-    shared = _SHARED.get(num_buckets)
-    if shared is None:
-        return _count_private(texts, num_buckets)
-    rows, new = shared.find(texts)
-    if len(new) == len(texts):
-        return _count_private(texts, num_buckets)
-    parts = [shared.ngrams, _count_private(new, num_buckets).astype(shared.ngrams.dtype)]
-    rows[rows < 0] = shared.ngrams.shape[0] + np.arange(len(new))
-    counts: scipy.sparse.csr_matrix = scipy.sparse.vstack(parts, format="csr")[rows]
-    return counts
-
-
-_count_many = lru_cache(maxsize=1)(_count)
+@lru_cache(maxsize=1)  # A corpus that exceeds the cache is still fitted and transformed in a row.
+def _hash_texts(texts: Sequence[str | NgramBag], num_buckets: int) -> list[_Hashed]:
+    return [_cached_text(text, num_buckets) for text in texts]
 
 
 def ngram_graph(num_features: int, buckets: Int32Array, idf: Float32Array) -> Any:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
 import numpy as np
@@ -12,7 +14,8 @@ import torch
 from torch import Tensor
 
 from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array, Int32Array, Int64Array
-from fedkd.models.bow.ngrams import as_documents, count_ngrams, word_buckets
+from fedkd._utils.cache.memory import SizedCache
+from fedkd.models.bow.ngrams import MAX_CACHED_NGRAMS, as_documents, count_ngrams, word_buckets
 from fedkd.models.serialization import corrupt_model_error
 
 MAX_FEATURES = 2**26  # Selecting columns allocates four bytes per bucket, used or not.
@@ -30,6 +33,10 @@ class SparseInputs:
     def __len__(self) -> int:
         return int(self.matrix.shape[0])
 
+    def concat(self, other: SparseInputs) -> SparseInputs:
+        """Return these samples, followed by those of ``other``."""
+        return SparseInputs(scipy.sparse.vstack([self.matrix, other.matrix], format="csr"))
+
     def batch(self, indices: Int64Array) -> dict[str, Tensor]:
         """Return the samples at ``indices`` as arguments for ``SparseEmbeddingBag.sum_bags``.
 
@@ -41,13 +48,17 @@ class SparseInputs:
         starts = matrix.indptr[:-1][indices]
         sizes = matrix.indptr[1:][indices] - starts
         offsets = sizes.cumsum(dtype=sizes.dtype) - sizes
-        entries = (starts - offsets).repeat(sizes) + np.arange(sizes.sum())
+        entries: slice | Int64Array
+        if len(indices) and (starts - offsets == starts[0]).all():  # consecutive samples
+            entries = slice(starts[0], starts[0] + sizes.sum())
+        else:
+            entries = (starts - offsets).repeat(sizes) + np.arange(sizes.sum())
         columns = matrix.indices[entries]
         arrays = {"columns": columns, "values": matrix.data[entries], "offsets": offsets}
         return {name: torch.from_numpy(array) for name, array in arrays.items()}
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class TfIdf:
     """L2-normalized sublinear TF-IDF, (1 + ln tf) · idf, over hash buckets.
 
@@ -60,6 +71,17 @@ class TfIdf:
     num_features: int
     buckets: Int32Array
     idf: Float32Array
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, TfIdf) and self._digest == other._digest
+
+    def __hash__(self) -> int:
+        return hash(self._digest)
+
+    @cached_property
+    def _digest(self) -> tuple[int, bytes]:
+        arrays = self.buckets.tobytes() + self.idf.tobytes()
+        return self.num_features, hashlib.sha256(arrays).digest()
 
     @classmethod
     def from_saved(
@@ -106,11 +128,22 @@ class TfIdf:
         return cls(num_features, buckets.astype(np.int32), idf.astype(np.float32))
 
     def transform(self, texts: Sequence[str]) -> SparseInputs:
-        """Return TF-IDF features. A text with no known n-grams gives an all-zero row."""
-        matrix = count_ngrams(as_documents(texts), self.num_features)[:, self.buckets]
-        idf = self.idf[matrix.indices].astype(np.float64)
-        matrix.data = normalized_tfidf(matrix.data, idf, matrix.tocoo().row).astype(np.float32)
-        return SparseInputs(matrix)
+        """Return TF-IDF features, which must not be modified. Unknown n-grams are ignored."""
+        return _cached_transform(self, tuple(as_documents(texts)))
+
+
+def _transform(tfidf: TfIdf, documents: Sequence[str]) -> SparseInputs:
+    matrix = count_ngrams(documents, tfidf.num_features)[:, tfidf.buckets]
+    idf = tfidf.idf[matrix.indices].astype(np.float64)
+    rows = np.arange(len(documents)).repeat(np.diff(matrix.indptr))
+    matrix.data = normalized_tfidf(matrix.data, idf, rows).astype(np.float32)
+    return SparseInputs(matrix)
+
+
+# The students of all rounds have the same features. An entry also keeps its featurizer in memory.
+_cached_transform = SizedCache(
+    _transform, lambda inputs: inputs.matrix.nnz + sum(inputs.matrix.shape), MAX_CACHED_NGRAMS
+)
 
 
 def normalized_tfidf(counts: AnyArray, idf: Float64Array, row: AnyArray) -> Float64Array:

@@ -17,7 +17,7 @@ from fedkd.models.shallow import ShallowModel
 from fedkd.models.training import trainer
 from fedkd.models.training.linear import fit_single_class
 
-ENOUGH_PREDICTIONS = 1000  # to choose among five weights, so that large sites skip folds
+ENOUGH_PREDICTIONS = 250  # to choose among five weights, so that large sites skip folds
 
 
 @dataclass(frozen=True)
@@ -65,7 +65,7 @@ class OwnModel:
     def predict_out_of_fold(self, data: Samples, folds: Int64Array) -> Float64Array:
         """Predict samples with models that were trained on the other folds.
 
-        It stops after 1,000 predictions, and after one fold if the model is expensive.
+        It stops after 250 predictions, and after one fold if the model is expensive.
 
         Args:
             data: The site's training samples.

@@ -286,9 +286,8 @@ class EstimatorStudent:
         self.encoder = encoder
         self.settings = settings
         self.estimator: Any = None
-        self.module: torch.nn.Linear = torch.nn.utils.skip_init(  # type: ignore[no-untyped-call]  # untyped in PyTorch
-            torch.nn.Linear, num_classes, num_classes
-        )
+        with torch.random.fork_rng([]):  # `skip_init` would import SymPy
+            self.module = torch.nn.Linear(num_classes, num_classes)
         self._reset_calibration()
 
     def _reset_calibration(self) -> None:

@@ -28,6 +28,7 @@ from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
 from fedkd.models.base import Classifier, EstimatorModel, ModelConfig, StepConfig, TrainableModel
+from fedkd.models.bow.model import BowClassifier
 from fedkd.models.determinism import fork_rng
 from fedkd.models.head import output_layer
 from fedkd.models.inputs import ModelInputs, Subset, take_rows
@@ -175,6 +176,8 @@ class AnchoredTask:
     def _featurize(self, model: Classifier) -> ModelInputs:
         """Return the model's inputs for the queries and then the private samples."""
         private = self.private
+        if isinstance(model, BowClassifier):  # It remembers both parts from earlier rounds.
+            return model.featurize(self.queries).concat(model.featurize(private))
         if isinstance(self.queries, Embedded):
             private = Embedded(model.featurize(private).values)
         inputs: ModelInputs = model.featurize(self.queries.concat([private]))

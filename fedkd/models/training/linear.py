@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from scipy import sparse
 from torch import Tensor, nn
+from torch.nn import functional
 
 from fedkd._utils.arrays import Int64Array
 from fedkd.errors import Notice
@@ -189,12 +190,15 @@ class _Solver:
             self._initial_logits = [
                 _multiply(matrix, self._initial_weight) + self._bias for matrix in matrices
             ]
+        self._scale = _root_mean_square_norm(matrices)  # The basis preserves norms.
         self._basis = None
         if sparse.issparse(matrices[0]):
-            self._basis = _update_basis(sparse.vstack(matrices, format="coo"))
-            matrices = [matrix @ self._basis for matrix in matrices]
-        self._matrices = [(matrix, matrix.T) for matrix in matrices]
-        self._mean, self._scale = _mean_and_scale(matrices)
+            self._basis = _update_basis(sparse.vstack(matrices, format="csr"))
+            matrices = [_project(matrix, self._basis) for matrix in matrices]
+        self._matrices = [(matrix, _transpose(matrix)) for matrix in matrices]
+        # Centering speeds up convergence, because embeddings share a large common component.
+        sums = [torch.as_tensor(matrix.sum(0)) for matrix in matrices]
+        self._mean = torch.stack(sums).sum(dim=0) / len(indices)
         self._penalty = l2_strength / layer.out_features / len(indices)
         # The change of the weights on standardized features. The last row is that of the bias.
         self._update = torch.zeros(len(self._mean) + 1, layer.out_features)
@@ -274,46 +278,67 @@ class _Solver:
         return objective, gradient
 
 
-def _update_basis(features: sparse.coo_array) -> sparse.csr_array:
+def _update_basis(features: sparse.csr_array) -> sparse.csr_array:
     """Return orthonormal columns that span all rows of ``features``, shape (num_features, dim).
 
     Every gradient is a combination of the rows, so L-BFGS takes the same steps in this basis. The
-    features that occur in only one sample, which most words do, share one column per sample.
+    features that occur in only one sample, which most words do, share one column per sample. Each
+    feature has exactly one entry, which is zero if no sample has it.
     """
-    counts = np.bincount(features.col, minlength=features.shape[1])
+    num_features = features.shape[1]
+    counts = np.bincount(features.indices, minlength=num_features)
     common = np.flatnonzero(counts > 1)
-    is_rare = (counts[features.col] == 1) & (features.data != 0)
-    owners, owner = np.unique(features.row[is_rare], return_inverse=True)
-    rare = features.data[is_rare].astype(np.float64)
-    rare /= np.sqrt(np.bincount(owner, rare * rare))[owner]
-    values = np.concatenate([np.ones(len(common)), rare]).astype(features.dtype)
-    rows = np.concatenate([common, features.col[is_rare]])
-    columns = np.concatenate([np.arange(len(common)), len(common) + owner])
-    shape = features.shape[1], len(common) + len(owners)
-    return sparse.csr_array((values, (rows, columns)), shape=shape)
+    entries = np.flatnonzero((counts == 1).take(features.indices) & (features.data != 0))
+    samples = np.searchsorted(features.indptr, entries, side="right")
+    owners, owner = np.unique(samples, return_inverse=True)
+    rare = features.data[entries].astype(np.float64)
+
+    values = (counts > 1).astype(features.dtype)
+    values[features.indices[entries]] = rare / np.sqrt(np.bincount(owner, rare * rare))[owner]
+    columns = np.zeros(num_features, np.int64)
+    columns[common] = np.arange(len(common))
+    columns[features.indices[entries]] = len(common) + owner
+    shape = num_features, max(1, len(common) + len(owners))
+    return sparse.csr_array((values, columns, np.arange(num_features + 1)), shape=shape)
+
+
+def _project(matrix: sparse.csr_array, basis: sparse.csr_array) -> sparse.csr_array:
+    """Return ``matrix @ basis`` without summing duplicate entries, which takes most of its time."""
+    values = matrix.data * basis.data.take(matrix.indices)
+    arrays = values, basis.indices.take(matrix.indices), matrix.indptr
+    return sparse.csr_array(arrays, shape=(matrix.shape[0], basis.shape[1]))
 
 
 def _as_matrix(features: Tensor) -> Any:
-    """Convert a sparse tensor to SciPy's format, whose products are several times faster."""
+    """Convert a sparse tensor, whose entries are in the order of its rows, to SciPy's format."""
     if not features.is_sparse:
         return features
     rows, columns = features._indices().numpy()
+    offsets = np.searchsorted(rows, np.arange(len(features) + 1))
     shape = features.shape[0], features.shape[1]
-    return sparse.csr_array((features._values().numpy(), (rows, columns)), shape=shape)
+    return sparse.csr_array((features._values().numpy(), columns, offsets), shape=shape)
+
+
+def _transpose(matrix: Any) -> Any:
+    return matrix.T if isinstance(matrix, Tensor) else matrix.T.tocsr()
 
 
 def _multiply(matrix: Any, other: Tensor) -> Tensor:
     if isinstance(matrix, Tensor):
         return matrix @ other
-    return torch.from_numpy(matrix @ other.numpy())
+    # This kernel is two to ten times as fast as SciPy's product.
+    return functional.embedding_bag(
+        torch.from_numpy(matrix.indices),
+        other.contiguous(),
+        torch.from_numpy(matrix.indptr),
+        mode="sum",
+        per_sample_weights=torch.from_numpy(matrix.data),
+        include_last_offset=True,
+    )
 
 
-def _mean_and_scale(matrices: list[Any]) -> tuple[Tensor, float]:
-    """Return the mean of all rows and their root mean square norm.
-
-    Centering speeds up convergence, because embeddings share a large common component.
-    """
+def _root_mean_square_norm(matrices: list[Any]) -> float:
+    """Return the root mean square norm of all rows, or 1 if they are zero."""
     count = sum(matrix.shape[0] for matrix in matrices)
-    mean = torch.stack([torch.as_tensor(matrix.sum(0)) for matrix in matrices]).sum(dim=0) / count
-    mean_square = sum(float((matrix * matrix).sum()) for matrix in matrices) / count
-    return mean, math.sqrt(mean_square) or 1.0
+    values = (matrix if isinstance(matrix, Tensor) else matrix.data for matrix in matrices)
+    return math.sqrt(sum(float((part * part).sum()) for part in values) / count) or 1.0

@@ -23,8 +23,8 @@ ACCEPTED_FILE = "accepted-classes.json"
 
 def check_pinned_classes(public: PublicData, settings: ClientSettings) -> None:
     """Raise :class:`PolicyError` if a job gives a client more classes than it declares."""
-    if settings.data.bins:  # They must equal the job's, which is checked before the file is read.
-        return
+    if settings.data.bins and settings.data.path:
+        return  # Bins must equal the job's, which is checked before the file is read.
     declared = _declared(settings)
     own = public.label_sets.get(settings.name)
     extra = [name for name in (own.classes if own else public.class_names) if name not in declared]
