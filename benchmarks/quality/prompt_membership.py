@@ -16,12 +16,14 @@ from pathlib import Path
 os.environ["OMP_NUM_THREADS"] = "1"
 
 import numpy as np
+import pyarrow as pa
+import pyarrow.csv as pc
 
-from benchmarks.speed.pretrained_teachers import read_phrases
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import write_json
 from fedkd.app.audit.attacks.membership import confidence_scores, lira_scores
 from fedkd.app.audit.attacks.scoring import evaluate_attack
+from fedkd.data.catalog.download import fetch_dataset
 from fedkd.models.determinism import single_thread
 from fedkd.models.teachers.base import TeacherContext, query_teacher, sample_few_shot
 from fedkd.models.teachers.prompt import CausalLMTeacher
@@ -29,6 +31,15 @@ from tests.hub import SMOLLM2
 from tests.system.pretrained_teachers import LABELS
 
 POOL, NUM_TRIALS, SHOTS_PER_CLASS = 60, 12, 4
+
+
+def read_phrases(num_samples: int) -> tuple[list[str], list[int]]:
+    """Return a fixed random sample of SST-2 phrases and their binary labels."""
+    file = fetch_dataset("sst2") / "train.csv"
+    types = pc.ConvertOptions(column_types={"label": pa.int64()})
+    table = pc.read_csv(file, convert_options=types)
+    table = table.take(np.random.default_rng(0).permutation(len(table))[:num_samples])
+    return table["text"].to_pylist(), table["label"].to_pylist()
 
 
 def main() -> None:

@@ -29,7 +29,6 @@ from typing import Any  # noqa: E402
 import torch  # noqa: E402
 from torch import Tensor  # noqa: E402
 
-from benchmarks.speed.peers import PEERS, Run  # noqa: E402
 from benchmarks.speed.problems import (  # noqa: E402
     Case,
     Problem,
@@ -43,6 +42,7 @@ from benchmarks.speed.problems import (  # noqa: E402
     timed_mean,
     warm_up,
 )
+from benchmarks.speed.solvers import PEERS, Run  # noqa: E402
 from fedkd.losses import knot_loss  # noqa: E402
 from fedkd.transport.kernel import gibbs_kernel  # noqa: E402
 from fedkd.transport.sinkhorn import solve  # noqa: E402

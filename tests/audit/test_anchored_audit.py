@@ -23,7 +23,7 @@ def test_audit_finds_what_an_anchored_teacher_memorizes_and_names_its_gaps(tmp_p
     rows = [(" ".join(rng.choice(words, 12)), [*WORDS][index % 2]) for index in range(400)]
     write_csv(tmp_path / "random.csv", rows)
     model = {"model": "bow", "num_features": 4096}
-    data = {"source": str(tmp_path / "random.csv"), "transfer": {"max_samples": 200}}
+    data = {"source": str(tmp_path / "random.csv"), "transfer": {"max_samples": 600}}
     folder = run(skewed(tmp_path, data=data, clients={"count": 1}, teacher=model, student=model))
     ((_, result),) = audit_run(folder.root)
     assert result.pooled["anchored-update"].low > 0.7

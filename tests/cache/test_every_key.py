@@ -23,8 +23,8 @@ from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.schema import is_list
 from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import FedkdError
+from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.mechanisms import MECHANISMS
-from fedkd.federation.requests import REQUESTS
 from fedkd.methods import METHODS
 from fedkd.models import MODELS
 from fedkd.topics.config import TopicsConfig
@@ -130,7 +130,7 @@ VALUES: dict[str, Any] = {
     "*.max_bytes": 10**9,
     "*.allowed_mechanisms": ["none"],
     "adversary.0.trigger": "zahq",
-    "*.allowed_requests": [kind for kind in REQUESTS if kind != "private_round"],  # needs DP
+    "*.allowed_requests": list(PrivacyPolicy().covered_requests),
 }
 VALUES = {
     "*mechanism.name": "hard-labels",

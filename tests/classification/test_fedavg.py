@@ -88,6 +88,15 @@ def test_model_selection_ignores_test_labels(trainer: FedAvgTrainer) -> None:
     np.testing.assert_array_equal(first, flipped)
 
 
+def test_rounds_after_the_selected_one_are_not_charged(trainer: FedAvgTrainer, monkeypatch) -> None:
+    config = BaselineConfig(name="fedavg", num_rounds=1, learning_rate=0.1)
+    (traffic,) = trainer.rounds(config, 0.1)
+    monkeypatch.setattr(trainer, "rounds", lambda *_: [traffic] * 5)  # The weights stay the same.
+    test = dataset(30, 1)
+    _, history = trainer.fit(config, test.inputs, test.label)
+    assert len(history["rounds"]) == 1
+
+
 def scenario(**tables: object) -> Scenario:
     values = {
         "name": "fedavg",
@@ -112,8 +121,9 @@ def test_run_reports_fedavg_accuracy_and_bytes(tmp_path: Path) -> None:
     local = max(s["accuracy"] for name, s in result.baselines.items() if "teacher/" in name)
     assert local < fedavg["accuracy"] == pytest.approx(fedavg["rounds"][-1]["accuracy"])
     assert 0 < result.training_bytes[0] < sum(up for up, _ in result.traffic.values())
+    rounds = fedavg["rounds"]
     rows = {name: cells for name, *cells in overview_rows([result], summarize([result]))}
-    assert rows["fedavg"][2:4] == ["8", format_bytes(fedavg["rounds"][-1]["up"])]
+    assert rows["fedavg"][2:4] == [str(len(rounds)), format_bytes(rounds[-1]["up"])]
     assert any(
         f"{fedavg['accuracy']:.3f}" in s and "fedavg" in s for s in headline(summarize([result]))
     )

@@ -12,6 +12,8 @@ from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
+import numpy as np
+
 from benchmarks.quality.full import flamby
 from benchmarks.quality.full.cases import (
     ABLATED,
@@ -187,7 +189,15 @@ def _against_fedavg(results: Results, cases: Sequence[str], ours: Row = KNOT) ->
 
 
 def _megabytes(results: Results, case: str, row: Row) -> str:
-    up, down = (results.by_seed(case, row.run, direction).values() for direction in ("up", "down"))
+    """Return the mean traffic. FedAvg pays only for the rounds until it reaches its accuracy."""
+    needed = {
+        seed: (np.argmax(np.array(curve) >= curve[-1]) + 1) / len(curve)
+        for seed, curve in results.by_seed(case, row.run, "accuracy_by_round").items()
+    }
+    up, down = (
+        [size * needed.get(seed, 1) for seed, size in results.by_seed(case, row.run, key).items()]
+        for key in ("up", "down")
+    )
     return f"{fmean(up) / 1e6:.1f} / {fmean(down) / 1e6:.1f}" if up else DASH
 
 

@@ -95,8 +95,9 @@ class FedAvgTrainer:
 
         Returns:
             Test probabilities, shape (num_samples, num_classes), and a history: the selected
-            ``learning_rate``, the validation score of all ``trials``, and for all ``rounds`` the
-            cumulative bytes ``up`` and ``down`` and the ``accuracy`` of the best model so far.
+            ``learning_rate``, the validation score of all ``trials``, and for the ``rounds`` up to
+            the selected one the cumulative bytes ``up`` and ``down`` and the ``accuracy`` of the
+            best model so far.
 
         Raises:
             ModelError: If training diverges in the first round.
@@ -108,7 +109,8 @@ class FedAvgTrainer:
         def run(rate: float) -> float:
             best = _DIVERGED
             probs = np.empty(0)
-            rounds = []
+            rounds: list[dict[str, float]] = []
+            num_needed = 0
             for traffic in self.rounds(config, rate):
                 val = trainer.predict_proba(self.model, self.validation)
                 if not np.isfinite(val).all():
@@ -117,9 +119,10 @@ class FedAvgTrainer:
                 score = float(np.square(val).sum(axis=1).mean())
                 if score < best:
                     best = score
+                    num_needed = len(rounds) + 1
                     probs = trainer.predict_proba(self.model, inputs)
                 rounds.append(traffic | {"accuracy": float(np.mean(probs.argmax(1) == y_test))})
-            trials[rate] = best, probs, rounds
+            trials[rate] = best, probs, rounds[:num_needed]
             return best
 
         rate = config.learning_rate or tune_learning_rate(run, self.first_rates)
