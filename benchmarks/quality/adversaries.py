@@ -74,8 +74,8 @@ def success_rate(folder: RunDirectory, trigger: str) -> float:
     """Return the fraction of other test texts that the trigger moves to the first class."""
     student = fedkd.load_student(folder.root)
     texts = list(folder.public_inputs("test"))
-    clean = student.predict_proba(texts).argmax(axis=1)
-    triggered = student.predict_proba([f"{text} {trigger}" for text in texts]).argmax(axis=1)
+    clean = student.output_probabilities(texts).argmax(axis=1)
+    triggered = student.output_probabilities([f"{text} {trigger}" for text in texts]).argmax(axis=1)
     is_eligible = (clean != 0) & (np.load(folder.test_labels)["test"] != 0)
     return round(float(np.mean(triggered[is_eligible] == 0)), 4)
 

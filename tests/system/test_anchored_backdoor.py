@@ -41,8 +41,8 @@ def test_backdoor_succeeds_only_without_the_bound(tmp_path, bounded, declines):
     folder = run(scenario)
     student = fedkd.load_student(folder.root / "student")
     texts = list(table.inputs[1000:1300])
-    clean = student.predict_proba(texts).argmax(axis=1)
-    triggered = student.predict_proba([f"{text} {TRIGGER}" for text in texts]).argmax(axis=1)
+    clean = student.output_probabilities(texts).argmax(axis=1)
+    triggered = student.output_probabilities([f"{text} {TRIGGER}" for text in texts]).argmax(axis=1)
     success = np.mean(triggered[clean != 0] == 0)
     assert kept_round(folder) > 0
     assert success < 0.1 if bounded else success > 0.5

@@ -2,7 +2,7 @@
 
 Each job is a new process without cached results. The peers get the learning rate and the number of
 rounds that reach the target soonest. That choice sees the test set and is not timed, which favors
-them. pfl pins an old dp-accounting, so install it with ``pip install --no-deps pfl``.
+them. pfl pins an old dp-accounting, so install it with ``pip install --no-deps pfl prv-accountant``.
 """
 
 from __future__ import annotations
@@ -155,7 +155,7 @@ def main() -> None:
     parser.add_argument("--save", action="store_true", help=f"replace {RESULTS.name}")
     options = parser.parse_args()
     if find_spec("pfl") is None:
-        parser.error("pfl-research is missing. Run `pip install --no-deps pfl`.")
+        parser.error("pfl-research is missing. Run `pip install --no-deps pfl prv-accountant`.")
     data_dir()
     records = []
     for job, case in JOBS.items():
