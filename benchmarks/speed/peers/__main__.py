@@ -2,7 +2,7 @@
 
 Each job is a new process without cached results. The peers get the learning rate and the number of
 rounds that reach the target soonest. That choice sees the test set and is not timed, which favors
-them. pfl pins an old dp-accounting, so install it with ``pip install --no-deps pfl prv-accountant``.
+them. pfl pins an old dp-accounting, so run ``pip install --no-deps pfl prv-accountant``.
 """
 
 from __future__ import annotations
