@@ -13,7 +13,7 @@ from typing import Self
 
 import numpy as np
 
-from fedkd._utils.files import read_json_or_none, write_json
+from fedkd._utils.files import read_json, read_json_or_none, write_json
 from fedkd.calibration.noisy_validation import NUM_PASSES
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.budget_split import PASS_SHARE, STATISTICS_SHARE, VALIDATION_SHARE
@@ -25,6 +25,7 @@ from fedkd.federation.releases.statistic import PrivateData
 
 from .client import Client
 from .evaluation import STUDENT_METRICS_FILE
+from .public_sets import public_fingerprint
 
 PRIVATE_ROUNDS_DIR = "private_rounds"
 LOGITS_FILE = "logits.npy"
@@ -65,6 +66,21 @@ class PrivateRound:
     def folder(self) -> Path:
         """The round's directory."""
         return self.client.folder / PRIVATE_ROUNDS_DIR / str(self.index)
+
+    @property
+    def student_hash(self) -> str:
+        """The hash of the round's student, which must have arrived."""
+        return str(read_json(self.folder / STUDENT_METRICS_FILE)["sha256"])
+
+    def check_terms(self, settings: Fields, digest: str) -> None:
+        """Raise ``ReleaseError`` unless a sum's members signed this client's digest and queries.
+
+        Epsilon holds in any case. But a server that froze all other members' terms with a constant
+        student or a tiny step would see this client's, which secure aggregation is meant to hide.
+        """
+        transfer_id = public_fingerprint(self.client.folder, self.client.config, "transfer")
+        if (settings.get("consensus"), settings.get("transfer_id")) != (digest, transfer_id):
+            raise ReleaseError("This client has another $key than its peers.", key="student")
 
     def check_student(self) -> None:
         """Raise ``ReleaseError`` unless the round's student has arrived."""

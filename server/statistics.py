@@ -16,7 +16,7 @@ from fedkd.errors import Notice, PolicyError, ReleaseError
 from fedkd.federation.privacy.budget_split import share_noise
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.secure_aggregation.terms import max_spare_clients
-from fedkd.federation.protocol.fields import Scalar
+from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.protocol.messages import parse_release
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases.statistic import STATISTIC_ROWS, Query, Statistic
@@ -84,6 +84,7 @@ def collect(
     *,
     secure: bool,
     budget_share: float = 1.0,
+    given: Fields | None = None,
 ) -> Total:
     """Sum a statistic over the clients. Each client's policy decides whether there is noise.
 
@@ -98,6 +99,7 @@ def collect(
             Otherwise each adds its own, clients whose noise would drown the total are left out,
             and the statistic may clip the others.
         budget_share: The fraction of a statistic's privacy budget that it spends.
+        given: Hashes of what the clients were sent before, for the terms of a secure sum.
 
     Raises:
         PolicyError: If a masked sum could overflow.
@@ -107,7 +109,7 @@ def collect(
     if budget_share < 1:
         fields["budget_share"] = budget_share
     if secure:
-        return _collect_masked(context, statistic, query, sizes, fields)
+        return _collect_masked(context, statistic, query, sizes, fields, given=given or {})
     limit = statistic.max_reply_bytes(query)
     requests = [
         Request(client, "query.statistic", f"{statistic.name}/{client}", fields, limit)
@@ -218,6 +220,8 @@ def _collect_masked(
     query: Query,
     sizes: Mapping[str, int],
     fields: Mapping[str, Scalar],
+    *,
+    given: Fields,
 ) -> Total:
     dispatcher = context.dispatcher
     privacy = context.plan.privacy
@@ -229,6 +233,7 @@ def _collect_masked(
     settings: dict[str, Scalar] = {
         "noise_multiplier": noise,
         **statistic.parameter_digests(query),
+        **given,
     }
     row = replace(context.transfer, query_range=STATISTIC_ROWS)
     server = SecureAggregationServer(

@@ -16,7 +16,7 @@ from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.dp_teacher import Anchor, student_outputs
 from fedkd.federation.privacy.people import person_weights
 from fedkd.federation.privacy.secure_aggregation.fixed_point import quantize
-from fedkd.federation.privacy.secure_aggregation.terms import session_name
+from fedkd.federation.privacy.secure_aggregation.terms import anchor_digest, session_name
 from fedkd.federation.protocol.encoding import probability_dtype
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import Metrics
@@ -111,6 +111,9 @@ class PrivateTeacher:
         if session.terms.session != session_name(chunk.kind, chunk.transfer_id, self.state.index):
             message = "This secure aggregation is for another dataset or round."
             raise ReleaseError(message, key="session")
+        digest = read_arrays(self.state.folder / _TEACHER_FILE)["digest"]
+        self.state.check_terms(session.terms.settings, str(digest))
+        session.pin("noise", chunk.origin)  # Another teacher must not get the same masks.
         probs = np.asarray(chunk.arrays["probs"], np.float64)
         return session.mask(chunk, quantize(probs, len(session.terms.members), "uniform"))
 
@@ -145,7 +148,7 @@ class PrivateTeacher:
         get_gate(client).accountant.check_budget(PrivacyEvent("gaussian", noise))
         student = self._load_student()
         queries = self._queries
-        anchor = Anchor(student_outputs(student, queries, queries))
+        anchor = Anchor(student_outputs(student, queries, queries, is_private=False))
 
         data = client.load_private_data("private")
         labels = np.asarray(data["label"], np.int64)
@@ -164,5 +167,6 @@ class PrivateTeacher:
             "probs": probs.astype(np.float32),
             "noise_multiplier": np.array(noise),
             "origin": np.array(stream.name),
+            "digest": np.array(anchor_digest(state.student_hash, total_samples)),
         }
         write_arrays(state.folder / _TEACHER_FILE, teacher)

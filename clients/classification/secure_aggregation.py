@@ -35,7 +35,7 @@ from fedkd.federation.releases.predictions import MaskedPredictions, PrivateProb
 from ..anchoring import RoundState
 from ..client import Client
 from ..gate import get_gate
-from ..private_rounds import PrivateRound, validation_pass
+from ..private_rounds import PrivateRound, last_round, validation_pass
 from ..public_sets import PUBLIC_SETS, public_fingerprint
 from ..secure_aggregation import SecureAggregationClient
 from ..statistics import contribute_statistic
@@ -77,6 +77,8 @@ def release_masked(
         index = RoundState.from_request(client, fields).index
     elif subject == NOISY_VALIDATION:
         index = validation_pass(client, fields)
+        last = last_round(client)
+        last.check_terms(session.terms.settings, last.student_hash)
     else:  # A client that has not co-distilled is still at an earlier round, and must not stand in.
         index = 0 if "statistic" in fields else client.round
     if session.terms.session != session_name(subject, public_id, index):

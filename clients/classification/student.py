@@ -18,9 +18,11 @@ from pathlib import Path
 
 import numpy as np
 
+from fedkd._utils.arrays import Float64Array
 from fedkd._utils.disk import is_disk_error
 from fedkd._utils.files import file_lock, list_files, read_json_or_none, write_json
 from fedkd._utils.runtime import use_runtime
+from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import FedkdError, PolicyError, ReleaseError
 from fedkd.federation.privacy.budget import LOCK_FILE
@@ -31,6 +33,7 @@ from fedkd.federation.protocol.request_fields import CheckedFields
 from fedkd.federation.protocol.sampling import GENERATOR_FIELD
 from fedkd.models import Classifier, TrainableModel, classifier, parse_model
 from fedkd.models.determinism import flush_denormals, single_thread
+from fedkd.models.rowwise import RowwiseLinear
 from fedkd.models.safe_load import check_architecture, load_untrusted_weights
 from fedkd.models.training import trainer
 
@@ -73,7 +76,8 @@ def store_fetched_student(folder: Path, download: Callable[[int], Fields]) -> Pa
     """
     client = load_client(folder)
     config = client.config
-    spec = config.student or (config.anchored.student if config.anchored else None)
+    rounds = config.anchored or config.private_rounds
+    spec = config.student or (rounds.student if rounds else None)
     if spec is None:
         message = "This job sends no students to clients."
         hint = "Ask the coordinator for a copy, or for a job with `clients.evaluate_student`."
@@ -216,6 +220,15 @@ def _build_untrained(client: Client, model: TrainableModel) -> Classifier:
         ) from error
 
 
+def _predict(student: Classifier, samples: Inputs, *, has_dp: bool) -> Float64Array:
+    """Return probabilities, shape (num_samples, num_classes). Under DP, each is computed alone."""
+    if not has_dp:
+        return trainer.predict_proba(student, samples)
+    inputs = student.featurize(samples)
+    with RowwiseLinear():  # Convolutions, attention and padding also depend on the batch.
+        return trainer.predict_proba(student, inputs, batch_size=1)
+
+
 def _evaluate(client: Client, *, with_teacher: bool = True) -> dict[str, Metrics]:
     """Evaluate the student and the round 0 teacher on the local test set.
 
@@ -228,7 +241,7 @@ def _evaluate(client: Client, *, with_teacher: bool = True) -> dict[str, Metrics
         if test["inputs"]:
             with single_thread():
                 student = classifier.load_classifier(client.folder / STUDENT_DIR, client.cache_dir)
-                probs = trainer.predict_proba(student, test["inputs"])
+                probs = _predict(student, test["inputs"], has_dp=bool(client.policy.protected_unit))
             probs[~np.isfinite(probs).all(axis=1)] = 1 / probs.shape[1]
             metrics["student"] = score_predictions(probs, test["label"], client.config.label_set)
             merged = merge_classes(probs, client.config.label_set)

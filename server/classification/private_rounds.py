@@ -13,7 +13,8 @@ from fedkd.data.types import to_inputs
 from fedkd.federation.privacy.budget_split import PASS_SHARE, BudgetSplit
 from fedkd.federation.privacy.secure_aggregation.fixed_point import fixed_point_scale
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
-from fedkd.federation.protocol.fields import Scalar
+from fedkd.federation.privacy.secure_aggregation.terms import anchor_digest
+from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.public_facts import choose_split
 from fedkd.federation.releases.base import ArrayRelease
 from fedkd.federation.releases.predictions import PrivateProbabilities
@@ -23,6 +24,7 @@ from fedkd.federation.run_directory import ROUNDS_DIR, RunDirectory
 from fedkd.methods.subclass.query import FollowUpQuery, follow_up_response
 from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import single_thread
+from fedkd.models.safe_load import weights_hash
 from fedkd.models.training.embeddings import embed, head_weights
 from fedkd.pipeline.private_rounds import NoisySums, PrivateRounds
 from fedkd.pipeline.rounds import Reply, Roster, RoundStudent
@@ -97,7 +99,7 @@ class PrivateRoundsCollector(RoundsCollector):
     """
 
     _student: RoundStudent
-    _has_sent_generator = False
+    _with_generator: frozenset[str] = frozenset()
     _validators: list[str] | None = None
 
     def teach_from(self, index: int, student: RoundStudent, rows: range) -> Iterator[Reply]:
@@ -156,19 +158,24 @@ class PrivateRoundsCollector(RoundsCollector):
         return _PrivateStore(store.folder, public, store.label_id, store.num_classes)
 
     def _send(self, student: RoundStudent) -> list[str]:
-        """Send a student, with the generator of the queries if it is the first."""
+        """Send a student, with the generator of the queries until every client has it."""
         dispatcher = self.context.dispatcher
-        generator = {} if self._has_sent_generator else self.settings.generator
-        self._has_sent_generator = True
         clients = list(self.roster.sizes)
-        return send_student(dispatcher, student.folder, clients, generator, "train.private_student")
+        generator = {} if self._with_generator.issuperset(clients) else self.settings.generator
+        self._student_hash = weights_hash(student.folder)
+        received = send_student(
+            dispatcher, student.folder, clients, generator, "train.private_student"
+        )
+        self._with_generator = self._with_generator.union(received)
+        return received
 
     def _collect_predictions(self, store: PredictionStore, sizes: Mapping[str, int]) -> list[str]:
         context = self.context
         dispatcher = context.dispatcher
         title = f"round {dispatcher.folder.round}"
         received = self._send(self._student)
-        task: dict[str, Scalar] = {"total_samples": sum(sizes[name] for name in received)}
+        total_samples = sum(sizes.values())  # It is signed, so it must not change after a restart.
+        task: dict[str, Scalar] = {"total_samples": total_samples}
         requests = [Request(c, "train.private_teacher", f"anchor/{c}", task) for c in received]
         trained = dispatcher.send(requests, accept_metrics, f"{title}: training teachers")
         if not self._is_secure:
@@ -181,7 +188,7 @@ class PrivateRoundsCollector(RoundsCollector):
             dispatcher,
             store.public,
             trained,
-            {},
+            self._given(anchor_digest(self._student_hash, total_samples)),
             context.plan.privacy,
             quorum=1,  # Secure aggregation has its own minimum.
             statistic=PrivateProbabilities.kind,
@@ -192,6 +199,10 @@ class PrivateRoundsCollector(RoundsCollector):
         store_aggregate(store, (total / (unit * len(survivors))).astype(np.float32))
         return survivors
 
+    def _given(self, digest: str) -> Fields:
+        """Return the terms by which a secure sum's members agree on their student and queries."""
+        return {"consensus": digest, "transfer_id": self.settings.transfer.id}
+
     def _sum_validation(self, clients: Sequence[str], candidates: Candidates) -> NoisySums:
         require_quorum("validation", len(clients), 1)
         sizes = {name: self.roster.sizes[name] for name in clients}
@@ -199,7 +210,13 @@ class PrivateRoundsCollector(RoundsCollector):
         statistic = NoisyValidation()
         query = Query(len(self.settings.class_names), (), {"candidates": candidates.to_json()})
         total = collect(
-            context, statistic, query, sizes, secure=self._is_secure, budget_share=PASS_SHARE
+            context,
+            statistic,
+            query,
+            sizes,
+            secure=self._is_secure,
+            budget_share=PASS_SHARE,
+            given=self._given(self._student_hash),
         )
         num_samples = sum(sizes[name] for name in total.clients)
         return NoisySums(

@@ -7,12 +7,13 @@ import json
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import cached_property
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from fedkd._utils.arrays import GenericArray
-from fedkd._utils.files import atomic_open, read_arrays, write_arrays
+from fedkd._utils.files import atomic_open, read_arrays, read_json_or_none, write_arrays, write_json
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import write_dataset
@@ -128,8 +129,13 @@ class StatisticStore(StatisticsCollector):
         """Return the clients that a statistic was planned for, or else ask them now."""
         if self.context.folder.statistic(name).is_file():
             return Census(*json.loads(str(self._total(name, {})["_census"])))
+        if pinned := read_json_or_none(self._census_file(name)):
+            return Census(*pinned)
         noise = share_noise(planned_noise(self.context, self._sizes), self._budget_share(name))
         return take_census(self.context.plan.privacy, list(self._sizes.values()), noise)
+
+    def _census_file(self, name: str) -> Path:
+        return self.context.folder.statistic(name).with_suffix(".census.json")
 
     def _budget_share(self, name: str) -> float:
         """Return how much of its budget a statistic keeps. Teachers may share the generator's."""
@@ -174,6 +180,9 @@ class StatisticStore(StatisticsCollector):
             query = Template.read(context.folder.public).query(self._num_classes, parameters)
         statistic = self._statistics[name]
         share = self._budget_share(name)
+        # Clients refuse a second plan, whoever has come or gone. A secure sum pins its clients.
+        if context.is_deployed and not secure:
+            write_json(self._census_file(name), census)
         total = collect(context, statistic, query, sizes, secure=secure, budget_share=share)
         absent = [client for client in context.clients if client not in total.clients]
         if absent:

@@ -30,11 +30,18 @@ from tests.deploy.reviews import configure
 
 CONSENT = f"{hospitals.CONSENT}allow_anchored_rounds = true\n"
 BUDGET = "epsilon = 1\nmax_unmasked_epsilon = 14\nallow_student_evaluation = true\n"
+TEACHING = f"{BUDGET}allow_anchored_rounds = true\n"
 SMALL = "data.transfer.max_samples=100", "student.epochs=3", "student.hidden_sizes=[8]"
 JOBS = {
     "plain": (CONSENT, "rounds.count=2"),
     "secure": (CONSENT, "rounds.count=2", "privacy.secure_aggregation=true"),
     "dp": (BUDGET, "privacy={epsilon=1, secure_aggregation=true}", "rounds.protocol='one-shot'"),
+    "dp-rounds": (TEACHING, "privacy.epsilon=1", "rounds.count=2"),
+    "secure-dp-rounds": (
+        TEACHING,
+        "privacy={epsilon=1, secure_aggregation=true}",
+        "rounds.count=2",
+    ),
 }
 Fault = Callable[[str, str], str | None]
 """Maps a party and the file that it is about to write to "full", "kill" or None."""

@@ -104,10 +104,11 @@ def test_client_without_pinned_classes_needs_its_operator_for_those_that_it_lack
         (10_000, {"data": SYNTHETIC}, MEMORY),
         (2, {"student": {"hidden_size": 10**6}}, MEMORY),
         (2, {"student": {"num_features": 2**26, "hidden_size": 64}}, MEMORY),
+        (2, {"student": {"model": "encoder", "name": "a/b", "eval_batch_tokens": 10**8}}, MEMORY),
         (2, {"method": [{"name": "lelp", "num_subclasses": 10**7}]}, MEMORY),
         (2, ROUNDS | {"rounds": {"protocol": "consensus", "digest_epochs": 10**9}}, TIME),
     ],
-    ids=["classes", "hidden-size", "hash-buckets", "subclasses", "epochs"],
+    ids=["classes", "hidden-size", "hash-buckets", "batches", "subclasses", "epochs"],
 )
 def test_expensive_job_is_refused_even_by_the_operator(client, num_classes, tables, key):
     root = client.parents[1]

@@ -11,6 +11,7 @@ from fedkd._utils.files import read_json
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.ledger_comparison import compare_ledgers
+from fedkd.generators import TableKind
 from fedkd.models.safe_load import weights_hash
 from tests.deploy.outages import JOBS, Federation
 from tests.errors import events
@@ -23,7 +24,10 @@ STAGES = {
     "plain": FIRST_ROUND,
     "secure": f"^(round-student|anchor|masked|unmask).*{FIRST_ROUND}",
     "dp": "",
+    "dp-rounds": "-[13]$",  # the first round, and the first pass of the validation
+    "secure-dp-rounds": "^(private-student|anchor|masked|unmask).*-[13]$",
 }
+KINDS = [pytest.param(k, marks=pytest.mark.soak) if k == "secure-dp-rounds" else k for k in JOBS]
 
 
 def releases(federation, name):
@@ -63,7 +67,7 @@ def undisturbed(tmp_path_factory):
 def assert_unharmed(federation, expected, kind):
     assert federation.job.state == "completed", federation.job.detail
     assert outcome(federation) == outcome(expected)
-    if kind != "dp":
+    if "dp" not in kind:
         assert held_out_losses(federation.run) == held_out_losses(expected.run)
         assert (
             read_json(federation.run.result)["hashes"] == read_json(expected.run.result)["hashes"]
@@ -94,7 +98,7 @@ def run_with_faults(federation, stages, faults_of):
     assert min(injected["full"], injected["kill"]) >= 5
 
 
-@pytest.mark.parametrize("kind", JOBS)
+@pytest.mark.parametrize("kind", KINDS)
 def test_faults_at_every_write_of_two_clients_change_nothing(
     tmp_path, monkeypatch, undisturbed, kind
 ):
@@ -105,7 +109,7 @@ def test_faults_at_every_write_of_two_clients_change_nothing(
     assert_unharmed(federation, expected, kind)
 
 
-@pytest.mark.parametrize("kind", JOBS)
+@pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("every_write", [False, pytest.param(True, marks=pytest.mark.soak)])
 def test_server_faults_at_every_stage_change_nothing(
     tmp_path, monkeypatch, undisturbed, kind, every_write
@@ -157,3 +161,37 @@ def test_job_finishes_with_its_best_student_if_the_quorum_never_returns(tmp_path
     federation.sleep(24 * 3600)
     assert federation.work(steps=2) == "completed"
     assert events(federation.run, code="rounds_interrupted", num_rounds=0)
+
+
+def test_client_that_misses_the_first_round_under_dp_joins_the_next(tmp_path, monkeypatch):
+    federation = Federation(tmp_path, monkeypatch, "dp-rounds", timeout=1)
+
+    def disconnect(name, request):
+        federation.offline = {"b"} if federation.stage == "private-student-1" else set()
+
+    federation.on_request = disconnect
+    assert federation.work(steps=2) == "completed"
+    assert len(releases(federation, "b")) == len(releases(federation, "a")) - 1
+
+
+def test_paid_statistics_keep_their_plan_if_a_client_arrives_during_a_restart(
+    tmp_path, monkeypatch
+):
+    """The plan depends on the total size, and the clients refuse a second one."""
+    monkeypatch.setattr(
+        TableKind,
+        "from_facts",
+        lambda facts: TableKind(2, facts.schema, facts.num_samples // 100, 0),
+    )
+    federation = Federation(tmp_path, monkeypatch, "dp-rounds", timeout=1)
+    federation.offline.add("d")
+
+    def fault(party, file):
+        if federation.offline and file.endswith("table_statistics.npz"):
+            federation.offline.clear()
+            return "kill"
+        return None
+
+    federation.fault = fault
+    assert federation.work(steps=8) == "completed", federation.job.detail
+    assert not federation.offline

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
+from clients.classification.student import store_fetched_student
 from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.deploy.fetch import read_student_chunk
 from fedkd.app.report.results import read_result
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.accountant import compute_epsilon
@@ -12,6 +16,7 @@ from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.budget_split import PASS_SHARE, STATISTICS_SHARE
 from fedkd.federation.protocol.messages import ARRAYS, read_refusal
 from fedkd.federation.protocol.sampling import Template
+from fedkd.models.safe_load import weights_hash
 from tests.deploy.coordinator import ask
 from tests.deploy.federation import set_policy
 from tests.deploy.hospitals import deploy
@@ -19,7 +24,12 @@ from tests.deploy.jobs import approve, details, review, run_job, submit
 from tests.errors import assert_refused
 
 POLICY = "epsilon = 20\nallow_anchored_rounds = true\n"
-JOB = ("privacy.epsilon=4", "rounds.count=2", "student.hidden_sizes=[16]")
+JOB = (
+    "privacy.epsilon=4",
+    "rounds.count=2",
+    "student.hidden_sizes=[16]",
+    "clients.evaluate_student=false",
+)
 
 
 def spent(client):
@@ -77,6 +87,13 @@ def test_no_further_request_gets_new_noise_or_another_charge(finished):
         reply = request("train.private_teacher", total_samples=9, round_number=index)
         assert_refused(reply, ReleaseError, key="round")
     assert spent(client) == pytest.approx(forecast)
+
+
+def test_client_can_fetch_the_student_that_its_teachers_paid_for(finished):
+    root, job, run, _ = finished
+    folder = root / "clients/a/state" / job.id / "0"
+    student = store_fetched_student(folder, partial(read_student_chunk, run.root))
+    assert weights_hash(student) == weights_hash(run.root / "student")
 
 
 def test_second_job_with_teachers_is_not_forecast_as_a_free_replay(finished):

@@ -19,6 +19,7 @@ from fedkd.federation.privacy.dp_teacher import UNITS, Anchor, Outputs, student_
 from fedkd.federation.privacy.people import person_weights
 from fedkd.models import parse_model
 from fedkd.models.spec import ModelSpec
+from fedkd.models.training.trainer import predict_logits
 from tests.deploy.reviews import reviews
 from tests.errors import raises
 
@@ -27,9 +28,9 @@ ROWS = TableRows.from_arrays({name: RNG.normal(size=300) for name in "abc"})
 TEXTS = Texts([text for text, _ in reviews(300, 0)])
 LABELS = RNG.integers(3, size=300)
 MODELS = {
-    "mlp": ({"model": "mlp", "hidden_sizes": [8, 8]}, ROWS),
+    "mlp": ({"model": "mlp", "hidden_sizes": [13, 5]}, ROWS),
     "linear bow": ({"model": "bow"}, TEXTS),
-    "bow": ({"model": "bow", "hidden_size": 8}, TEXTS),
+    "bow": ({"model": "bow", "hidden_size": 13}, TEXTS),
 }
 
 
@@ -67,6 +68,16 @@ def test_removing_a_record_or_person_stays_within_the_sensitivity_for_any_studen
     total = gradient(np.arange(300), by_person=False)
     probs = anchor.teach(total, total_samples=1, total_noise=0.1, index=1)
     assert probs.sum(axis=1) == pytest.approx(1)
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_outputs_of_a_sample_do_not_depend_on_the_others_in_any_bit(name):
+    student, samples = hostile_student(name, 1.0)
+    whole = student_outputs(student, samples, samples[:39])
+    assert whole.logits == pytest.approx(predict_logits(student, samples), abs=1e-4)
+    for start in (1, 298):
+        rest = student_outputs(student, samples[start:], samples[:39])
+        assert np.array_equal(np.hstack(whole)[start:], np.hstack(rest))
 
 
 def test_confidently_wrong_record_attains_the_sensitivity():

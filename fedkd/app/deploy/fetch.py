@@ -95,7 +95,9 @@ def read_student_chunk(root: Path, index: int) -> Fields:
         raise DeployError("The server no longer has this student.", code="no_student", hint=hint)
     scenario = read_scenario(run.scenario)
     is_shared = isinstance(scenario, Scenario) and (
-        scenario.plan.clients.evaluate_student or scenario.plan.anchored
+        scenario.plan.clients.evaluate_student
+        or scenario.plan.anchored
+        or scenario.plan.private_rounds
     )
     if not is_shared:
         message = "This job sends no students to clients."

@@ -19,6 +19,7 @@ become 0 first. A person's weights sum to 1. Rounding the sum moves each value b
 from __future__ import annotations
 
 import math
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -36,6 +37,7 @@ from fedkd.federation.privacy.public_features import (
 )
 from fedkd.models.base import Classifier
 from fedkd.models.head import capture_inputs, output_layer
+from fedkd.models.rowwise import RowwiseLinear
 from fedkd.models.shallow import DenseClassifier
 from fedkd.models.training.trainer import evaluating
 from fedkd.pipeline.private_rounds import TEACHER_STEP
@@ -63,17 +65,17 @@ class Outputs(NamedTuple):
     logits: Float64Array
 
 
-def student_outputs(student: Classifier, samples: Any, queries: Any) -> Outputs:
+def student_outputs(
+    student: Classifier, samples: Any, queries: Any, *, is_private: bool = True
+) -> Outputs:
     """Run an untrusted student, so that no sample affects another's outputs or causes an error.
-
-    All batches have one shape. Otherwise removing a sample could change the rounding errors of
-    others, which weights chosen for the purpose can amplify.
 
     Args:
         student: The round's student.
         samples: The samples to run it on.
         queries: The round's queries. A linear bag of words has no hidden layer, so its features are
             its inputs in their principal directions.
+        is_private: Whether that includes rounding errors; see :mod:`fedkd.models.rowwise`.
     """
     assert isinstance(student, DenseClassifier), "the plan rules out other students"
     network = student.as_dense()
@@ -89,13 +91,13 @@ def student_outputs(student: Classifier, samples: Any, queries: Any) -> Outputs:
     assert isinstance(last, torch.nn.Linear)
     features = np.empty((count, last.in_features if basis is None else basis.shape[1]))
     logits = np.empty((count, student.num_classes))
-    with evaluating(student), capture_inputs(layer or torch.nn.Identity()) as captured:
+    rounding = RowwiseLinear() if is_private else nullcontext()
+    with evaluating(student), rounding, capture_inputs(layer or torch.nn.Identity()) as captured:
         for start in range(0, count, _BATCH_SIZE):
-            rows = np.arange(start, start + _BATCH_SIZE) % count
-            size = min(_BATCH_SIZE, count - start)
-            logits[rows[:size]] = student.logits(inputs, rows)[:size].numpy()
+            rows = np.arange(start, min(start + _BATCH_SIZE, count))
+            logits[rows] = student.logits(inputs, rows).numpy()
             hidden = captured.pop() if basis is None else network.features(inputs, rows) @ basis
-            features[rows[:size]] = hidden[:size].numpy()
+            features[rows] = hidden.numpy()
     return Outputs(_finite(features), _finite(logits))
 
 

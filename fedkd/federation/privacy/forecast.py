@@ -80,6 +80,7 @@ def plan_spending(
     num_classes: int,
     remaining_fraction: float = 1.0,
     num_honest: int = 0,
+    pending: Sequence[PrivacyEvent] = (),
 ) -> Spending:
     """Calibrate a policy's mechanism so that new work fits into the remaining privacy budget.
 
@@ -95,6 +96,8 @@ def plan_spending(
             after some of its seeds have run. These count toward ``job_epsilon``.
         num_honest: The most clients among which a secure sum's noise can be divided, or 0 if the
             client adds all of it.
+        pending: What seeds that have started can still spend. It counts toward the totals, but is
+            not refused here, since the job is partly paid for.
 
     Raises:
         BudgetError: If the remaining budget or ``job_epsilon`` does not cover the work, if the
@@ -113,7 +116,7 @@ def plan_spending(
     if not num_trainings and is_void:
         return Spending(mechanism, 0.0)
     if not num_trainings:
-        return Spending(mechanism, 0.0, spent, _unmasked_epsilon(ledger.events, policy.delta))
+        return _with_totals(Spending(mechanism, 0.0), (*ledger.events, *pending), policy)
 
     event = partial(mechanism.planned_event, num_queries, num_classes)
     if isinstance(mechanism, DPSGD):
@@ -154,10 +157,11 @@ def plan_spending(
     check_unmasked_epsilon(events, policy)
     if is_void:
         return Spending(mechanism.with_noise(noise), cost)
-    unmasked = _unmasked_epsilon(events, policy.delta)
-    return Spending(mechanism.with_noise(noise), cost, total, unmasked)
+    return _with_totals(Spending(mechanism.with_noise(noise), cost), (*events, *pending), policy)
 
 
-def _unmasked_epsilon(events: Sequence[PrivacyEvent], delta: float) -> float | None:
+def _with_totals(job: Spending, events: Sequence[PrivacyEvent], policy: PrivacyPolicy) -> Spending:
+    total = compute_epsilon(events, policy.delta)
     is_shared = any(event.num_honest for event in events)
-    return compute_unmasked_epsilon(events, delta) if is_shared else None
+    unmasked = compute_unmasked_epsilon(events, policy.delta) if is_shared else None
+    return replace(job, total_epsilon=total, unmasked_epsilon=unmasked)

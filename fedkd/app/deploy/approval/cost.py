@@ -25,12 +25,14 @@ from fedkd.errors import PolicyError
 from fedkd.federation.client_settings import ClientSettings
 from fedkd.federation.privacy.config import ApprovalPolicy, PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.policy import POLICY_FILE, accepts_validation
+from fedkd.federation.privacy.public_features import NUM_LATENT_FEATURES
 from fedkd.federation.protocol.job import Job, PublicData
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.federation.topics.encoding import MAX_VOCAB_SIZE
 from fedkd.methods import parse_methods
 from fedkd.models import parse_model
+from fedkd.models.bow.model import BagOfWords
 from fedkd.pipeline.settings import MAX_ROUND_QUERIES
 from fedkd.topics.config import MAX_QUERIED_WORDS, TopicModelConfig
 
@@ -258,6 +260,24 @@ class _ClassifierJob:
             cause = f"a student with {student.weights:,.0f} weights"
             yield Demand(cause, "student", num_bytes=student.num_bytes)
             yield Demand(f"the rounds of {cause}", "rounds", seconds=student.seconds(num_passes))
+            if tokens := values.get("eval_batch_tokens"):  # Even one text is padded to a batch.
+                num_bytes = OUTPUT_BYTES * TYPICAL_WIDTH * tokens
+                yield Demand("the encoder's batches", "student.eval_batch_tokens", num_bytes)
+        if may_teach_with_dp:
+            yield self._whitening_demand(width, num_samples, num_rounds)
+
+    def _whitening_demand(self, width: float, num_samples: int, num_rounds: int) -> Demand:
+        """A teacher under DP holds all inputs of the output layer, and their covariance."""
+        student = parse_model(self.scenario.student, "student")
+        dim = student.feature_dim or width
+        num_basis_values = 0
+        if isinstance(student, BagOfWords) and not student.hidden_size:
+            dim = NUM_LATENT_FEATURES
+            num_basis_values = NUM_LATENT_FEATURES * student.num_features
+        num_values = dim * (dim + num_samples)
+        num_bytes = OUTPUT_BYTES * num_values + FEATURE_BYTES * num_basis_values
+        seconds = num_rounds * SECONDS_PER_PRODUCT * num_values * dim
+        return Demand(f"whitening {dim:,.0f} features", "student", num_bytes, seconds)
 
 
 def _topic_demands(

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import chdir
 from copy import deepcopy
 from dataclasses import dataclass, replace
@@ -55,7 +55,9 @@ from fedkd.data.types.text import Texts
 from fedkd.errors import DataError, DeployError, Notice, PolicyError
 from fedkd.federation.client_settings import PrivateFile
 from fedkd.federation.privacy import policy as policies
+from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.budget import check_coordinator_epsilon, open_budget
+from fedkd.federation.privacy.budget_split import share_noise
 from fedkd.federation.privacy.config import (
     MechanismSpec,
     PrivacyPolicy,
@@ -63,6 +65,7 @@ from fedkd.federation.privacy.config import (
     sends_only_statistics,
 )
 from fedkd.federation.privacy.forecast import plan_spending
+from fedkd.federation.privacy.ledger import LEDGER_FILE, read_ledger
 from fedkd.federation.privacy.secure_aggregation.terms import max_noise_shares, plan_tolerance
 from fedkd.federation.protocol.client_config import (
     CLIENT_CONFIG_FILE,
@@ -75,12 +78,14 @@ from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.protocol.signatures import PEERS_DIR
 from fedkd.federation.rounds import RoundsConfig
+from fedkd.federation.run_directory import run_name
 from fedkd.models import is_pretrained, is_trainable
 from fedkd.models.base import TrainableModel
 
 TEXTS_DIR = "texts"
 MECHANISM_FILE = "mechanism.json"
 _MIN_TEST_SAMPLES = 20
+_NEGLIGIBLE_SHARE = 1e-9
 # Jobs that differ only in these fields of `ClientConfig` share a teacher and its noisy releases.
 _JOB_FIELDS = {"encoding", "top_k", "bias_estimator", "num_bias_inputs", "secure_aggregation"}
 _JOB_FIELDS |= {"student", "rounds", "anchored", "runtime", "code_version"}
@@ -166,7 +171,9 @@ class JobPlan:
         limits = self.requested.epsilon, self.own_policy.approval.max_job_epsilon
         was_approved = (self.seeds[0].run_dir / CLIENT_CONFIG_FILE).is_file()
         num_enrolled = len(list((self.folder / PEERS_DIR).glob("*.pub")))
-        num_shares = max_noise_shares(self.policy, num_enrolled)
+        num_shares = (
+            max_noise_shares(self.policy, num_enrolled) if privacy.secure_aggregation else 0
+        )
         spending = plan_spending(
             self.policy,
             open_budget(self.state, "").ledger,
@@ -175,7 +182,8 @@ class JobPlan:
             num_trainings=len(new) * scenario.plan.rounds.num_trainings,
             num_classes=len(self.seeds[0].config.class_names),
             remaining_fraction=len(new) / len(self.seeds) if was_approved else 1.0,
-            num_honest=num_shares if privacy.secure_aggregation else 0,
+            num_honest=num_shares,
+            pending=list(self._pending_events(num_shares)),
         )
         if spending.job_epsilon:
             total = spending.total_epsilon or spending.job_epsilon
@@ -255,6 +263,22 @@ class JobPlan:
             accept_schema(self.schema, self.state)
         accept_classes(self.unknown_classes, self.state)
         write_json(self.state / VERSION_FILE, self.version)
+
+    def _pending_events(self, num_honest: int) -> Iterator[PrivacyEvent]:
+        """Yield what each seed can still spend after its first statistic, unless it is replayed."""
+        if not (self.teaches_privately or num_honest):
+            return
+        for seed in self.seeds:
+            if not seed.is_trained:
+                continue
+            noise = MechanismSpec(**read_json(seed.teacher_dir / MECHANISM_FILE)).resolve().scale
+            share = float(seed.setup.num_queries)
+            if (seed.run_dir / CLIENT_CONFIG_FILE).is_file():  # A deleted run would start over.
+                for entry in read_ledger(self.state / LEDGER_FILE):
+                    if entry["event"] and entry.get("run") == run_name(seed.run_dir):
+                        share -= (noise / entry["event"]["noise"]) ** 2
+            if share > _NEGLIGIBLE_SHARE:
+                yield PrivacyEvent("gaussian", share_noise(noise, share), num_honest=num_honest)
 
     def _check_policy(self, *, secure: bool) -> None:
         rules = self.own_policy.approval

@@ -1,0 +1,201 @@
+"""A coordinator crafts the students of rounds under DP, or gives the clients different ones."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+from clients.client import load_client
+from clients.evaluation import load_test_data
+from clients.public_sets import accept_generator, public_fingerprint
+from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.data.types.storage import fingerprint
+from fedkd.errors import PolicyError
+from fedkd.federation.privacy.budget_split import PASS_SHARE, STATISTICS_SHARE
+from fedkd.federation.privacy.discrete_gaussian import NoiseShare
+from fedkd.federation.privacy.secure_aggregation.terms import anchor_digest, session_name
+from fedkd.federation.protocol.messages import read_refusal
+from fedkd.federation.protocol.sampling import Template, encode_generator
+from fedkd.generators import TableKind
+from fedkd.models import parse_model
+from server.classification.client_evaluation import iter_student_chunks
+from tests.deploy import hospitals
+from tests.deploy.coordinator import ask, forge
+from tests.deploy.jobs import approve, submit
+from tests.deploy.reviews import configure
+from tests.deploy.sequences import SECURE, Session
+from tests.errors import raises
+from tests.patients import patients
+
+POLICY = "epsilon = 20\nallow_anchored_rounds = true\nallow_student_evaluation = true\n"
+# Rows of an odd width differ in their alignment, and thus in how BLAS rounds their products.
+JOB = ("privacy.epsilon=4", "rounds.count=2", "student.hidden_sizes=[13]")
+STATISTICS = {"moments": 0, "num_bins": 4}
+CANDIDATES = {"candidates": "[1, [[0, 0], [0, 0], [0, 0]], [0.5, 0.5]]"}
+VALIDATION_ROUND = 3
+TOTAL = 600
+
+
+@torch.no_grad()
+def amplify_rounding(head, seed):
+    """Search for logits that are pure rounding error, with opposite signs in adjacent rows."""
+    head.hidden[0].weight.zero_()
+    head.hidden[0].bias.fill_(1)
+    rng = np.random.default_rng(seed)
+    for _ in range(500):
+        terms = 2**33 * rng.normal(size=6)
+        head.out.weight[1] = torch.from_numpy(rng.permutation([*terms, *-terms, 0]))
+        predicted = head.out(torch.ones(256, 13)).argmax(dim=1)
+        if predicted.diff().all():
+            break
+
+
+class Coordinator:
+    """Runs single steps of a job that the hospitals in ``names`` have approved."""
+
+    def __init__(self, root, job, names):
+        self.root = root
+        self.job = job
+        self.names = names
+        self.template = Template.of(job.public[0].transfer)
+
+    @classmethod
+    def start(cls, root, names, *overrides):
+        job = submit(root, *JOB, *overrides)
+        for name in names:
+            approve(root / "clients" / name, job)
+        server = cls(root, job, names)
+        server.collect("table_statistics", STATISTICS, STATISTICS_SHARE)
+        return server
+
+    def client(self, name):
+        return load_client(self.root / "clients" / name / "state" / self.job.id / "0")
+
+    def ask(self, name, message_type, index, **fields):
+        folder = self.root / "clients" / name
+        reply = ask(folder, self.job.runs[0], message_type, round_number=index, **fields)
+        assert not read_refusal(reply)
+
+    def collect(self, statistic, parameters, share, index=0, **settings):
+        fields = parameters | {"statistic": statistic, "budget_share": share}
+        if self.client("a").config.secure_aggregation:
+            settings |= {key: fingerprint([json.dumps(value)]) for key, value in parameters.items()}
+            settings["noise_multiplier"] = 100
+            return self.upload(statistic, self.template.id, index, settings, **fields)
+        for name in self.names:
+            self.ask(name, "query.statistic", index, transfer_id=self.template.id, **fields)
+        return {}
+
+    def upload(self, subject, public_id, index, settings, **fields):
+        """Return the key in the refusal of each client that sends no masked values."""
+        name = session_name(subject, public_id, index)
+        session = Session(self.root, self.job, self.names, session=name, settings=settings)
+        session.set_up().upload(round_number=index, transfer_id=public_id, **fields)
+        return {name: refusal.key for name, refusal in session.refusals.items()}
+
+    def send_generator(self, name, class_size=1):
+        client = self.client(name)
+        kind = TableKind(2, self.template.schema, **STATISTICS)
+        parameters = {key: np.ones(shape) for key, shape in kind.parameter_shapes.items()}
+        parameters["class_counts"] *= class_size
+        fields = encode_generator(kind.build(parameters).to_bytes())
+        accept_generator(client.folder, client.config, fields)
+        return public_fingerprint(client.folder, client.config, "transfer")
+
+    def send_student(self, name, index, seed=0, message_type="train.private_student"):
+        client = self.client(name)
+        model = parse_model(client.config.private_rounds.student, "student")
+        student = model.build(2, seed=seed, public_inputs=client.public_inputs("transfer"))
+        amplify_rounding(student.module, seed)
+        student.save(folder := self.root / "student", client.config.class_names)
+        (chunk,) = iter_student_chunks(folder, 2**24)
+        self.ask(name, message_type, index, **chunk)
+        return chunk["sha256"]
+
+
+@pytest.fixture(scope="module")
+def secure(tmp_path_factory):
+    root = hospitals.deploy(tmp_path_factory.mktemp("secure"), POLICY)
+    return Coordinator.start(root, "abc", SECURE)
+
+
+@pytest.fixture
+def server(secure, tmp_path):
+    root = Path(shutil.copytree(secure.root, tmp_path / "d", symlinks=True))
+    return Coordinator(root, secure.job, secure.names)
+
+
+def test_teacher_with_another_student_or_step_is_in_no_sum(server):
+    """A huge total freezes a teacher, so that the sum would show only the others."""
+    for name, seed, total in (("c", 0, 10**15), ("b", 1, TOTAL), ("a", 0, TOTAL)):
+        queries = server.send_generator(name)
+        student = server.send_student(name, 1, seed)
+        server.ask(name, "train.private_teacher", 1, total_samples=total)
+        server.ask(name, "train.private_teacher", 1, total_samples=TOTAL)
+    settings = {"consensus": anchor_digest(student, TOTAL), "transfer_id": queries}
+    refused = server.upload("private_probabilities", queries, 1, settings)
+    assert refused == dict.fromkeys("bc", "student")
+
+
+def test_validation_of_another_student_or_with_other_queries_is_in_no_sum(server):
+    for name, seed, class_size in (("c", 0, 2), ("b", 1, 1), ("a", 0, 1)):
+        queries = server.send_generator(name, class_size)
+        student = server.send_student(name, VALIDATION_ROUND, seed)
+    given = {"consensus": student, "transfer_id": queries}
+    refused = server.collect("noisy_validation", CANDIDATES, PASS_SHARE, VALIDATION_ROUND, **given)
+    assert refused == dict.fromkeys("bc", "student")
+
+
+@pytest.mark.parametrize("num_records", [1, 21], ids=["record", "person"])
+def test_amplified_rounding_stays_within_the_sensitivity(tmp_path, monkeypatch, num_records):
+    """Hospital b lacks the first patient of a, so all its other rows have moved."""
+    root = hospitals.deploy(tmp_path, POLICY)
+    rows = patients(200).assign(outcome=["ill", "well"] * 100)
+    data = {"path": "train.csv", "test": "test.csv", "input_type": "table", "num_samples": 200}
+    data |= {"label_column": "outcome", "class_names": ["ill", "well"]}
+    if num_records > 1:
+        rows["person"] = np.maximum(rows.index, num_records - 1)
+        rows.loc[: num_records - 1, "outcome"] = "ill"
+        data |= {"group_column": "person", "num_people": 180}
+    for name, start in (("a", 0), ("b", num_records)):
+        configure(root / "clients" / name, data=data)
+        for file in ("train.csv", "test.csv"):
+            rows[start:].to_csv(root / "clients" / name / file, index=False)
+    server = Coordinator.start(root, "ab")
+    exact = []
+
+    def record(share, values, stream):
+        exact.append(values / share.sensitivity)
+        return values
+
+    monkeypatch.setattr(NoiseShare, "add_to", record)
+    for name in "ab":
+        server.send_generator(name)
+        server.send_student(name, 1)
+        server.ask(name, "train.private_teacher", 1, total_samples=TOTAL)
+        server.send_student(name, VALIDATION_ROUND)
+        server.send_student(name, 0, message_type="query.send_student")
+    server.collect("noisy_validation", CANDIDATES, PASS_SHARE, VALIDATION_ROUND)
+    gradient, validation = (np.linalg.norm(exact[i] - exact[i + 1]) for i in (0, 2))
+    # The student ignores its input, so only a row's position could change its test prediction.
+    num_distinct = len(np.unique(load_test_data(server.client("a")).predictions, axis=0))
+    assert max(gradient, validation, num_distinct) == 1
+
+
+def test_second_approval_counts_what_the_job_can_still_spend(tmp_path):
+    server = Coordinator.start(hospitals.deploy(tmp_path, POLICY), "a")
+    folder = server.root / "clients/a"
+    assert JobPlan(folder, server.job).epsilon == pytest.approx(4, rel=1e-3)
+    shutil.rmtree(server.client("a").folder)  # The job can now start over.
+    assert JobPlan(folder, server.job).epsilon > 4.5
+
+
+def test_small_student_cannot_demand_a_huge_covariance(secure):
+    job = forge(secure.job, student={"model": "mlp", "hidden_sizes": [40_000]})
+    with raises(PolicyError, key="approval.max_memory_gb"):
+        JobPlan(secure.root / "clients/d", job)
