@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import shutil
 import zipfile
 from dataclasses import replace
 from types import SimpleNamespace
@@ -12,6 +13,7 @@ import pandas as pd
 import pytest
 from huggingface_hub import ModelCard
 
+import fedkd
 from clients.classification.client import ClassifierClient
 from clients.refusals import refusal_message
 from fedkd._utils.format_version import check_version
@@ -51,6 +53,7 @@ SHAREABLE = [
     "summary.json",
     "result.json",
     "sweep.json",
+    "privacy-utility.*",
     "audit.json",
     "metrics.*",
     "README.md",
@@ -198,6 +201,17 @@ def test_sweep_shares_neither_swept_paths_nor_error_messages(tmp_path):
     assert "data.schema)" in write_sweep_page(shared, source).read_text(encoding="utf-8")
     assert not leaks(tmp_path, ["report.html"])
     assert "Quill" not in json.dumps(shared.to_dict())
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("blank_charts")
+def test_privacy_utility_plot_of_teachers_under_dp_shares_no_cell_or_path(tmp_path):
+    root = private_directory(tmp_path)
+    scenario = tables(root, **{"privacy.epsilon": 8.0, "privacy.statistics_only": False})
+    sources = [str(root / "Quill.csv"), str(shutil.copy(root / "Quill.csv", root / "Quill2.csv"))]
+    results = fedkd.sweep(scenario, {"privacy.epsilon": [8.0], "data.source": sources})
+    assert results.table.has_teachers.all()
+    assert not leaks(tmp_path, ["privacy-utility.csv", "privacy-utility.svg", "sweep.json"])
 
 
 def test_deployed_client_sends_no_path_even_if_it_cannot_load(tmp_path):
