@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import json
-import shutil
 import zipfile
 from dataclasses import replace
 from types import SimpleNamespace
@@ -208,8 +207,8 @@ def test_sweep_shares_neither_swept_paths_nor_error_messages(tmp_path):
 def test_privacy_utility_plot_of_teachers_under_dp_shares_no_cell_or_path(tmp_path):
     root = private_directory(tmp_path)
     scenario = tables(root, **{"privacy.epsilon": 8.0, "privacy.statistics_only": False})
-    sources = [str(root / "Quill.csv"), str(shutil.copy(root / "Quill.csv", root / "Quill2.csv"))]
-    results = fedkd.sweep(scenario, {"privacy.epsilon": [8.0], "data.source": sources})
+    sources = [str(root / "Quill.csv")]
+    results = fedkd.sweep(scenario, {"privacy.epsilon": [4.0, 8.0], "data.source": sources})
     assert results.table.has_teachers.all()
     assert not leaks(tmp_path, ["privacy-utility.csv", "privacy-utility.svg", "sweep.json"])
 
