@@ -17,6 +17,7 @@ from fedkd._utils.files import read_json, read_json_or_none, write_json
 from fedkd.calibration.noisy_validation import NUM_PASSES
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.budget_split import PASS_SHARE, STATISTICS_SHARE, VALIDATION_SHARE
+from fedkd.federation.privacy.secure_aggregation.terms import Terms
 from fedkd.federation.protocol.client_config import PrivateRoundsConfig
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import ROUND
@@ -72,13 +73,14 @@ class PrivateRound:
         """The hash of the round's student, which must have arrived."""
         return str(read_json(self.folder / STUDENT_METRICS_FILE)["sha256"])
 
-    def check_terms(self, settings: Fields, digest: str) -> None:
+    def check_terms(self, terms: Terms, digest: str) -> None:
         """Raise ``ReleaseError`` unless a sum's members signed this client's digest and queries.
 
         Epsilon holds in any case. But a server that froze all other members' terms with a constant
         student or a tiny step would see this client's, which secure aggregation is meant to hide.
         """
         transfer_id = public_fingerprint(self.client.folder, self.client.config, "transfer")
+        settings = terms.settings
         if (settings.get("consensus"), settings.get("transfer_id")) != (digest, transfer_id):
             raise ReleaseError("This client has another $key than its peers.", key="student")
 

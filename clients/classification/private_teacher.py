@@ -112,7 +112,7 @@ class PrivateTeacher:
             message = "This secure aggregation is for another dataset or round."
             raise ReleaseError(message, key="session")
         digest = read_arrays(self.state.folder / _TEACHER_FILE)["digest"]
-        self.state.check_terms(session.terms.settings, str(digest))
+        self.state.check_terms(session.terms, str(digest))
         session.pin("noise", chunk.origin)  # Another teacher must not get the same masks.
         probs = np.asarray(chunk.arrays["probs"], np.float64)
         return session.mask(chunk, quantize(probs, len(session.terms.members), "uniform"))

@@ -78,7 +78,7 @@ def release_masked(
     elif subject == NOISY_VALIDATION:
         index = validation_pass(client, fields)
         last = last_round(client)
-        last.check_terms(session.terms.settings, last.student_hash)
+        last.check_terms(session.terms, last.student_hash)
     else:  # A client that has not co-distilled is still at an earlier round, and must not stand in.
         index = 0 if "statistic" in fields else client.round
     if session.terms.session != session_name(subject, public_id, index):
