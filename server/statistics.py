@@ -18,7 +18,7 @@ from fedkd.errors import Notice, PolicyError, ReleaseError
 from fedkd.federation.privacy.budget_split import share_noise
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.secure_aggregation.terms import max_spare_clients
-from fedkd.federation.protocol.fields import Scalar
+from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.protocol.messages import parse_release
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases.statistic import STATISTIC_ROWS, Query, Statistic
@@ -87,6 +87,7 @@ def collect(
     secure: bool,
     budget_share: float = 1.0,
     with_parts: bool = False,
+    given: Fields | None = None,
 ) -> Total:
     """Sum a statistic over the clients. Each client's policy decides whether there is noise.
 
@@ -103,6 +104,7 @@ def collect(
         budget_share: The fraction of a statistic's privacy budget that it spends.
         with_parts: Whether to also return each client's unmasked arrays. Otherwise, the replies
             wait on disk until their weights are known, and are added one at a time.
+        given: Hashes of what the clients were sent before, for the terms of a secure sum.
 
     Raises:
         PolicyError: If a masked sum could overflow.
@@ -112,7 +114,7 @@ def collect(
     if budget_share < 1:
         fields["budget_share"] = budget_share
     if secure:
-        return _collect_masked(context, statistic, query, sizes, fields)
+        return _collect_masked(context, statistic, query, sizes, fields, given=given or {})
     limit = statistic.max_reply_bytes(query)
     requests = [
         Request(client, "query.statistic", f"{statistic.name}/{client}", fields, limit)
@@ -270,6 +272,8 @@ def _collect_masked(
     query: Query,
     sizes: Mapping[str, int],
     fields: Mapping[str, Scalar],
+    *,
+    given: Fields,
 ) -> Total:
     dispatcher = context.dispatcher
     privacy = context.plan.privacy
@@ -281,6 +285,7 @@ def _collect_masked(
     settings: dict[str, Scalar] = {
         "noise_multiplier": noise,
         **statistic.parameter_digests(query),
+        **given,
     }
     row = replace(context.transfer, query_range=STATISTIC_ROWS)
     server = SecureAggregationServer(

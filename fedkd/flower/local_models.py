@@ -104,15 +104,17 @@ class LocalModels:
         if not isinstance(weights, bytes):
             raise ReleaseError("The request has no $key.", key="weights")
         student = self._build(self.student, self.queries, seed=0)
-        own_bytes = sum(parameter.nbytes for parameter in student.parameters())
-        weights = decompress(weights, 2 * own_bytes + MAX_EXTRA_BYTES, "weights")
         if isinstance(student, ModuleClassifier):
+            own_bytes = sum(tensor.nbytes for tensor in student.weights.values())
+            weights = decompress(weights, 2 * own_bytes + MAX_EXTRA_BYTES, "weights")
             student.load_weights(read_untrusted_weights(weights, student.weights))
             return student
         with TemporaryDirectory() as name:
             folder = Path(name)
             student.save(folder, self.class_names)
             check_architecture(folder, record.get("structure"))
+            own_bytes = sum(file.stat().st_size for file in folder.rglob("*.safetensors"))
+            weights = decompress(weights, 2 * own_bytes + MAX_EXTRA_BYTES, "weights")
             load_untrusted_weights(folder, weights, self.student.vocab_weight_names)
             return load_classifier(folder)
 
