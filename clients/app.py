@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
+from fedkd._utils.cache.memory import bypass_memory_caches
 from fedkd._utils.heartbeat import ACTIVITY
 from fedkd._utils.runtime import use_runtime
 from fedkd.app.deploy.approval.ledger_entries import record_request_refusal
@@ -143,7 +144,9 @@ def _handle(handler: Handler, client: Client, fields: Fields) -> Release | Recor
         vocabulary = fields.get("vocabulary_id")
         return client.config, client.policy, client.round, client.data_hash, vocabulary
 
+    hides_timing = client.config.deployed and client.policy.protected_unit
     with (
+        bypass_memory_caches() if hides_timing else nullcontext(),
         use_runtime(client.config.runtime),
         checkpointing(client.folder, inputs),
         rescope_error_key("model", "topics.teacher" if "vocabulary_id" in fields else "teacher"),

@@ -2,7 +2,7 @@
 
 from unittest.mock import Mock
 
-from fedkd._utils.cache.memory import SizedCache
+from fedkd._utils.cache.memory import SizedCache, bypass_memory_caches
 
 
 def computed(requests: list[str], max_size: int) -> list[str]:
@@ -23,3 +23,9 @@ def test_least_recently_used_results_make_room():
 
 def test_oversized_result_is_kept_only_until_the_next():
     assert computed(["long", "long", "a", "long"], max_size=2) == ["long", "a", "long"]
+
+
+def test_bypassed_cache_does_the_same_work_for_known_and_new_requests():
+    with bypass_memory_caches():
+        assert computed(["a", "a", "b"], max_size=8) == ["a", "a", "b"]
+    assert computed(["a", "a"], max_size=8) == ["a"]

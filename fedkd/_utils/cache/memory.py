@@ -4,10 +4,23 @@ from __future__ import annotations
 
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
+_IS_BYPASSED = ContextVar("is_bypassed", default=False)
+
+
+@contextmanager
+def bypass_memory_caches() -> Iterator[None]:
+    """Compute every result anew, so that the speed of a query cannot reveal a private sample."""
+    token = _IS_BYPASSED.set(True)
+    try:
+        yield
+    finally:
+        _IS_BYPASSED.reset(token)
 
 
 class SizedCache(Generic[T]):
@@ -37,6 +50,8 @@ class SizedCache(Generic[T]):
 
     def __call__(self, *arguments: Hashable) -> T:
         """Return the function's result, computing it unless it is remembered."""
+        if _IS_BYPASSED.get():
+            return self._function(*arguments)
         with self._lock:
             if arguments in self._results:
                 self._results.move_to_end(arguments)
