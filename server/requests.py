@@ -116,6 +116,7 @@ class RequestDispatcher:
         without_size: Clients that report no training set size, since their teacher is pretrained.
         anchoring: For each client that receives students, whether its teacher starts from the
             "student" or learns a "correction", or it only takes part in "validation".
+        title_prefix: Starts every progress label, to name the round of co-distillation.
     """
 
     grid: Grid
@@ -131,6 +132,7 @@ class RequestDispatcher:
     without_statistics: set[str] = field(default_factory=set, init=False)
     without_size: set[str] = field(default_factory=set, init=False)
     anchoring: dict[str, str] = field(default_factory=dict, init=False)
+    title_prefix: str = field(default="", init=False)
 
     def __post_init__(self) -> None:
         self.registry = read_client_registry(self.folder)
@@ -160,7 +162,7 @@ class RequestDispatcher:
                 self._log_failure("unusable reply", request, _OFFLINE, attempt=0)
         waiting = [request for request in waiting if request.client in reachable]
         failures: dict[str, Failure] = {}
-        with Progress(title, len(requests)) as progress:
+        with Progress(title and self.title_prefix + title, len(requests)) as progress:
 
             def accept_one(request: Request, content: RecordDict) -> Callable[[], None] | None:
                 store = accept(request, content)

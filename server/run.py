@@ -64,6 +64,7 @@ def _run_rounds(task: ServerTask[OutcomeT], context: AnyContext) -> list[Outcome
         quorum = context.plan.clients.required_replies(len(clients), deployed=context.is_deployed)
         folder = context.folder.at_round(index) if rounds.count > 1 else context.folder
         dispatcher.folder = folder
+        dispatcher.title_prefix = f"round {index + 1}: " if rounds.count > 1 else ""
         try:
             history.append(task.run_round(ClientSample(index, clients, quorum, folder), history))
         except QuorumError as error:
@@ -85,4 +86,5 @@ def _run_rounds(task: ServerTask[OutcomeT], context: AnyContext) -> list[Outcome
                 )
                 folder.warn(Notice(message, code="early_stopping", num_rounds=len(history)))
                 break
+    dispatcher.title_prefix = ""
     return history

@@ -222,7 +222,7 @@ class GeneratorKind(ABC):
 
     def explain_budget(self) -> str:
         """Say in a sentence how the statistics share a privacy budget, and why."""
-        return f"The whole budget goes to {self.reveals}."
+        return f"The budget goes to {self.reveals}."
 
     def compute(
         self,

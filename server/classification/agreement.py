@@ -34,7 +34,8 @@ from .round import RoundOutcome
 
 _SELF_AGREEMENT = Notice(
     "Without a test set or independent teachers, `agreement` only shows that the final student "
-    "matches the selected round. Judge it by the held-out loss or the clients' own evaluation.",
+    "matches the selected round. Judge it by the clients' own evaluation (`fedkd personalize`) "
+    "or, without DP, by the held-out loss.",
     code="self_agreement",
 )
 

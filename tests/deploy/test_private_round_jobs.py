@@ -103,7 +103,21 @@ def test_client_without_consent_gives_its_statistics_the_whole_budget(tmp_path):
     for name, allowed in (("a", True), ("b", False)):
         lines = review(root / "clients" / name, *JOB)
         assert details(lines, "allow_anchored_rounds", "allowed") == {allowed}
+        assert details(lines, "allow_anchored_rounds", "required") == {True}
     approve(client, job := submit(root, *JOB))
     reply = ask_statistics(client, job, budget_share=STATISTICS_SHARE)
     assert_refused(reply, PolicyError, key="budget_share")
     assert_refused(ask(client, job.runs[0], "train.private_student", round_number=1), PolicyError)
+
+
+def test_review_forecasts_with_the_share_that_the_server_would_choose(tmp_path):
+    client = deploy(tmp_path, POLICY) / "clients/a"
+
+    def required(*changes):
+        lines = review(client, "privacy.epsilon=4", "student.hidden_sizes=[16]", *changes)
+        (size,) = details(lines, "signal", "required") | details(lines, "low_signal", "required")
+        return size
+
+    # The gradients' signal-to-noise ratio is 800 / (1.08 √(4 × 34)) = 63, so teachers are chosen.
+    with_teachers = required("privacy.statistics_only=false")
+    assert required() == with_teachers > required("privacy.statistics_only=true")

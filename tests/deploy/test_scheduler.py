@@ -186,3 +186,12 @@ def test_operator_can_finish_a_job_without_a_removed_client_or_a_quorum(queue, t
 def test_removing_a_client_cancels_its_jobs(queue):
     queue.step(ALL)
     assert step(queue, {"a": READY}) == ["canceled", "canceled"]
+
+
+@pytest.mark.parametrize("absent", [None, FULL])
+def test_running_job_names_a_client_for_as_long_as_it_cannot_answer(queue, run, absent):
+    job = queue.find(FIRST)
+    job.clients = ["north", "south"]
+    for heartbeat in (READY, absent, READY):
+        assert step(queue, {"north": READY, "south": heartbeat})[0] == "running"
+        assert ("south" in job.detail) == (heartbeat is absent) and "north" not in job.detail

@@ -209,3 +209,9 @@ def test_ledger_comparable_fields_exclude_chain_metadata_and_description(tmp_pat
             "hash",
             "description",
         }
+
+
+def test_totals_count_the_same_samples_again_in_another_round_but_not_in_a_replay(tmp_path):
+    second_round = entry(1) | {"row_range": entry(0)["row_range"]}
+    entries = [entry(0), second_round, entry(0) | {"request": "replay"}]
+    assert compare_ledgers(make_run(tmp_path, entries, entries)).totals[0].num_samples == 8

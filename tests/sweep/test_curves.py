@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
 import numpy as np
 import pandas as pd
@@ -107,3 +108,27 @@ def test_figure_marks_every_score_once_in_one_panel_per_setting():
         marked = sorted(bars.lines[0].get_ydata()[0] for bars in ax.containers)
         points = [p for p in curves.points if p.setting == setting and p.kind != "reference"]
         assert marked == sorted({point.stats.interval.mean for point in points})
+
+
+def test_markers_stand_side_by_side_even_if_their_scores_are_equal():
+    figure = make_figure(fake_curves())
+    figure.draw_without_rendering()
+    (ax,) = figure.axes
+    markers = [bars.lines[0] for bars in ax.containers]
+    pixels = sorted(ax.transData.transform(marker.get_xydata())[0, 0] for marker in markers)
+    assert min(np.diff(pixels)) > markers[0].get_markersize() * figure.dpi / 72
+    assert ax.bbox.x0 < pixels[0] and pixels[-1] < ax.bbox.x1
+
+
+@pytest.mark.parametrize(("other", "has_variant"), [("kd", False), ("lelp/server", True)])
+def test_legend_names_variants_only_to_tell_them_apart(other, has_variant):
+    curves = fake_curves()
+    names = {"knot": "lelp/client", "kd": other}
+    points = tuple(replace(p, model=names.get(p.model, p.model)) for p in curves.points)
+    label = make_figure(replace(curves, points=points)).legends[0].get_texts()[0].get_text()
+    assert label.startswith("LELP") and ("client" in label) == has_variant
+
+
+def test_figure_that_the_user_saves_has_no_type_3_fonts(tmp_path):
+    make_figure(fake_curves()).savefig(file := tmp_path / "plot.pdf")
+    assert b"/Type3" not in file.read_bytes()

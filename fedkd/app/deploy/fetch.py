@@ -66,7 +66,8 @@ def fetch_students(folder: Path, job: str) -> Iterator[Path]:
     except httpx.TransportError as error:
         raise diagnose(settings.server, error) from error
     except FedkdError as error:
-        error.hint = error.hint or "Tell the coordinator. The student was not accepted."
+        if error.code != "unfinished":  # The server has then sent nothing, and says what to do.
+            error.hint = error.hint or "Tell the coordinator. The student was not accepted."
         raise
     finally:
         http.close()

@@ -9,10 +9,9 @@ from __future__ import annotations
 import logging
 import tomllib
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from itertools import count
 from pathlib import Path
 
 from flwr.app import Context, RecordDict
@@ -201,8 +200,8 @@ class Scheduler:
         if not task.done():
             runs = (RunDirectory(self.folder / run) for run in job.runs)
             if run := next((run for run in runs if not run.done), None):
-                rounds = next(i for i in count(1) if not run.at_round(i).round_dir.is_dir())
-                self.update(job, "running", f"seed {run.root.name}, round {rounds}: {task.stage}")
+                lines = [f"seed {run.root.name}, {task.stage}", *_describe_absent(job, clients)]
+                self.update(job, "running", "\n".join(lines))
             return
         try:
             task.result()
@@ -272,6 +271,14 @@ def _describe_wait(job: JobStatus, missing_clients: str) -> str:
         "See `fedkd deploy resume --help`, or cancel it."
     )
     return "\n".join(filter(None, (job.error, retry, missing_clients)))
+
+
+def _describe_absent(job: JobStatus, clients: Heartbeats) -> Iterator[str]:
+    """Name the participants that cannot answer a running job, and why."""
+    for name, heartbeat in clients.items():
+        if name in job.participants and not (heartbeat and heartbeat.can_write):
+            state = _readiness(job.id, heartbeat)
+            yield f"{name}: {state}. A pending request waits up to {job.timeout:g} s per attempt."
 
 
 def _readiness(job: str, heartbeat: Heartbeat | None) -> str:

@@ -136,7 +136,7 @@ class ServerService:
             hint = "Ask the coordinator for the job's ID."
             raise DeployError("This client is not in job $value.", key="JOB", value=job, hint=hint)
         if status.state != "completed":
-            message = f"Job $value is {status.state}, so it has no student."
+            message = f"Job $value has no student, since its state is {status.state!r}."
             hint = "Try again once the coordinator has completed it."
             raise DeployError(message, key="JOB", value=job, code="unfinished", hint=hint)
         with self._fetch_lock:

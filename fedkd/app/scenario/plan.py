@@ -282,7 +282,7 @@ def _choose_private_rounds(draft: _Draft[ClassificationTables]) -> None:
     draft.set("rounds", rounds)
     reason = "teachers can share the budget, if it is large enough for the clients' declared sizes"
     if rounds.protocol is None:
-        reason = "the scenario asks for teachers under DP" if cause else reason
+        reason = f"`{cause}` asks for teachers under DP" if cause else reason
         draft.choose("rounds.protocol", "anchored", reason, cause)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import cycle
 from pathlib import Path
@@ -29,9 +29,9 @@ _PANEL_SIZE = (3.5, 2.6)  # inches: one column of a two-column paper
 _MAX_COLUMNS = 2
 _LEGEND_ROW_HEIGHT = 0.18
 _MAX_LABEL_LENGTH = 26
-_DODGE = 0.014  # of the axis, between the markers of methods at one epsilon
-_MARGIN = 0.07
-_GAP = 0.19  # of the axis, from the largest epsilon to the runs without DP
+_DODGE = 0.04  # of the axis, between the markers at one epsilon: a little more than their width
+_MAX_CLUSTER = 0.6  # of the distance between two budgets, so that markers stay with their own
+_PADDING = 0.03
 _PAPER_STYLE: dict[str, Any] = {
     **{"svg.fonttype": "none", "svg.hashsalt": "fedkd", "pdf.fonttype": 42, "savefig.dpi": 300},
     **{"text.parse_math": False, "font.size": 8, "axes.titlesize": 8, "axes.linewidth": 0.6},
@@ -54,22 +54,43 @@ _LABELS = {
     DP_FEDAVG: "DP-FedAvg",
     "fedavg": "FedAvg (no DP)",
     CENTRALIZED_BASELINE: "Centralized (no DP)",
-    **{"knot": "KNOT", "knot/mixture/size": "KNOT", "kd": "KD", "lelp": "LELP"},
+    **{"knot": "KNOT", "kd": "KD", "lelp": "LELP"},
     **{"feddf": "FedDF", "fedmd": "FedMD", "ds-fl": "DS-FL", "cross-entropy": "Cross-entropy"},
 }
 
 
 @dataclass(frozen=True)
 class _EpsilonAxis:
-    """Places budgets on a logarithmic scale from 0 to 1, and infinity to the right of them."""
+    """Places budgets on a logarithmic scale from 0 to 1, and infinity to the right of them.
+
+    ``num_markers`` is the most markers that stand side by side at one epsilon.
+    """
 
     budgets: Sequence[float]
+    num_markers: int
+
+    @property
+    def dodge(self) -> float:
+        gaps = np.diff([self.position(epsilon) for epsilon in self.budgets])
+        return min(_DODGE, _MAX_CLUSTER * float(gaps.min(initial=1)) / self.num_markers)
+
+    @property
+    def margin(self) -> float:
+        return self.dodge * self.num_markers / 2 + _PADDING
 
     def position(self, epsilon: float) -> float:
         if math.isinf(epsilon):
-            return 1 + _GAP
+            return 1 + 2 * self.margin
         low, high = self.budgets[0], self.budgets[-1]
         return math.log(epsilon / low) / math.log(high / low) if high > low else 0.5
+
+
+class _PaperFigure(Figure):
+    """A figure that keeps its style when saved: matplotlib's default is Type 3 fonts at 100 dpi."""
+
+    def savefig(self, *args: Any, **kwargs: Any) -> None:
+        with mpl.rc_context(_PAPER_STYLE):  # type: ignore[arg-type]
+            super().savefig(*args, **kwargs)
 
 
 def figure_size(curves: PrivacyCurves) -> tuple[float, float]:
@@ -82,7 +103,7 @@ def figure_size(curves: PrivacyCurves) -> tuple[float, float]:
 def make_figure(curves: PrivacyCurves) -> Figure:
     """Draw the curves in the style of a paper."""
     with mpl.rc_context(_PAPER_STYLE):  # type: ignore[arg-type]  # the stubs want literal keys
-        figure = Figure(figsize=figure_size(curves), layout="constrained")
+        figure = _PaperFigure(figsize=figure_size(curves), layout="constrained")
         draw_curves(figure, curves)
     return figure
 
@@ -91,9 +112,8 @@ def write_figures(curves: PrivacyCurves, folder: Path) -> None:
     """Save the figure in each of :data:`FORMATS`, without a date that would change it."""
     figure = make_figure(curves)
     undated: dict[str, Any] = {"pdf": {"CreationDate": None}, "svg": {"Date": None}}
-    with mpl.rc_context(_PAPER_STYLE):  # type: ignore[arg-type]
-        for kind in FORMATS:
-            figure.savefig(folder / f"{FIGURE_NAME}.{kind}", metadata=undated.get(kind))
+    for kind in FORMATS:
+        figure.savefig(folder / f"{FIGURE_NAME}.{kind}", metadata=undated.get(kind))
 
 
 def draw_curves(figure: Figure, curves: PrivacyCurves) -> None:
@@ -111,12 +131,20 @@ def draw_curves(figure: Figure, curves: PrivacyCurves) -> None:
     for ax in panels[:, 0]:
         ax.set_ylabel(f"Test {curves.metric.noun or curves.metric.title}")
     handles: list[Artist] = [
-        Line2D([], [], label=shorten(_LABELS.get(model, model), _MAX_LABEL_LENGTH), **style)
-        for model, style in styles.items()
+        Line2D([], [], label=_label(model, styles), **style) for model, style in styles.items()
     ]
     if any(point.kind == "method" and not point.has_teachers for point in curves.points):
         handles.append(Patch(label="No teachers trained", **_SHADE))
     figure.legend(handles=handles, loc="outside lower center", ncols=2 * columns, handlelength=2.8)
+
+
+def _label(model: str, models: Iterable[str]) -> str:
+    """Name a model as its paper does, with its variant only if another one is plotted too."""
+    name, _, variant = model.partition("/")
+    label = _LABELS.get(name, name)
+    if variant and sum(other.partition("/")[0] == name for other in models) > 1:
+        label = f"{label} ({variant})"
+    return shorten(label, _MAX_LABEL_LENGTH)
 
 
 def _grid(curves: PrivacyCurves) -> tuple[int, int]:
@@ -141,41 +169,37 @@ def _draw_panel(
 ) -> None:
     points = [point for curve in curves.values() for point in curve]
     ticks = sorted({point.epsilon for point in points if point.model != CENTRALIZED_BASELINE})
-    axis = _EpsilonAxis([epsilon for epsilon in ticks if math.isfinite(epsilon)])
     shared = {point.epsilon for point in curves.get(STATISTICS_ALONE, ())}
     # A method without teachers is the statistics alone, whose marker stands for all of them.
     merged = [
         p for p in points if p.kind == "method" and not p.has_teachers and p.epsilon in shared
     ]
-    dodged = [model for model, curve in curves.items() if curve[0].kind == "method"]
+    marked = [p for p in points if p not in merged and p.model != CENTRALIZED_BASELINE]
+    clusters = {tick: [p.model for p in marked if p.epsilon == tick] for tick in ticks}
+    axis = _EpsilonAxis(list(filter(math.isfinite, ticks)), max(map(len, clusters.values())))
     for model, curve in curves.items():
         style = styles[model]
         if model == CENTRALIZED_BASELINE:
             ax.axhline(_mean(curve[0]), **style)
             continue
-        offset = 0.0
-        if model in dodged or model == "fedavg":
-            rank = dodged.index(model) if model in dodged else len(dodged)
-            offset = _DODGE * (rank - (len(dodged) - 1) / 2)
-        elif model == DP_FEDAVG:
-            offset = -_DODGE * (len(dodged) + 1) / 2
-        xs = [_position(axis, point, 0 if point in merged else offset) for point in curve]
+        xs = [_position(axis, point, clusters[point.epsilon]) for point in curve]
         _draw_curve(ax, curve, xs, style, merged)
     ax.set_xticks(list(map(axis.position, ticks)), list(map(format_epsilon, ticks)))
-    ax.set_xlim(-_MARGIN, 1 + _MARGIN)
+    ax.set_xlim(-axis.margin, 1 + axis.margin)
     ax.margins(y=0.07)
     if math.isinf(ticks[-1]):
-        ax.axvline(1 + _MARGIN, color=MUTED_COLOR, lw=0.5, zorder=0)
-        ax.set_xlim(right=1 + 2 * _GAP - _MARGIN)
+        ax.axvline(1 + axis.margin, color=MUTED_COLOR, lw=0.5, zorder=0)
+        ax.set_xlim(right=1 + 3 * axis.margin)
     if merged:
         _mark_statistics_only(ax, axis, {point.epsilon for point in merged})
     ax.grid(axis="y", color=GRID_COLOR, lw=0.5)
     ax.set_axisbelow(True)
 
 
-def _position(axis: _EpsilonAxis, point: CurvePoint, offset: float) -> float:
-    """Spread the markers without DP further, since no line shows which is which."""
-    return axis.position(point.epsilon) + offset * (2.5 if math.isinf(point.epsilon) else 1)
+def _position(axis: _EpsilonAxis, point: CurvePoint, cluster: Sequence[str]) -> float:
+    """Center the models in ``cluster`` on their epsilon. Any other joins the statistics alone."""
+    rank = cluster.index(point.model if point.model in cluster else STATISTICS_ALONE)
+    return axis.position(point.epsilon) + axis.dodge * (rank - (len(cluster) - 1) / 2)
 
 
 def _draw_curve(
@@ -202,7 +226,7 @@ def _draw_curve(
 def _mark_statistics_only(ax: Axes, axis: _EpsilonAxis, budgets: set[float]) -> None:
     """Shade the budgets at which no teacher was trained, up to halfway to their neighbors."""
     positions = np.array([axis.position(epsilon) for epsilon in axis.budgets])
-    edges = [-_MARGIN, *(positions[1:] + positions[:-1]) / 2, 1 + _MARGIN]
+    edges = [-axis.margin, *(positions[1:] + positions[:-1]) / 2, 1 + axis.margin]
     for index, epsilon in enumerate(axis.budgets):
         if epsilon in budgets:
             ax.axvspan(edges[index], edges[index + 1], zorder=0, **_SHADE)

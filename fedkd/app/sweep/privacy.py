@@ -30,6 +30,7 @@ from fedkd.federation.privacy.guarantee import Guarantee, weakest_guarantee
 from fedkd.metrics.intervals import Interval
 
 LEAKAGE_TITLES = {"label_tv": "Label inference TV", "member_auc": "Membership AUC"}
+_MIN_SEEDS = 3  # The Student-t factor is 12.7 with two seeds, and 4.3 with three.
 _BASELINE_NOTES = {
     STATISTICS_ALONE: "spends the whole budget on statistics and trains no teacher",
     DP_FEDAVG: "has the same ε, δ, unit and noise shares. Its tuning on the clients’ validation "
@@ -87,9 +88,13 @@ def describe_curves(curves: PrivacyCurves) -> list[str]:
     if epsilons := sorted({point.epsilon for point in methods if not point.has_teachers}):
         text = (
             f"At ε = {join_words(map(format_epsilon, epsilons))}, no teacher is trained, so every "
-            f"method gives the student of {STATISTICS_ALONE}."
+            f"method gives the student of {STATISTICS_ALONE}. To compare the methods there too, "
+            "set `privacy.statistics_only = false`."
         )
         notes.append(Notice(text, code="no_teachers", epsilons=epsilons))
+    if len(curves.seeds) < _MIN_SEEDS:
+        text = f"With fewer than {_MIN_SEEDS} `seeds`, intervals are missing or very wide."
+        notes.append(Notice(text, code="few_seeds"))
     models = {point.model for point in curves.points if math.isfinite(point.epsilon)}
     for name, note in _BASELINE_NOTES.items():
         if name in models:

@@ -118,7 +118,8 @@ class BudgetSplit:
                 "The scenario asks for teachers under DP, but $value decline them. See $key.",
                 key="privacy.allow_anchored_rounds",
                 value=sorted(declining),
-                hint="Every client must allow anchored rounds, and have a trainable teacher.",
+                hint="Each needs a trainable teacher and `allow_anchored_rounds = true` in its "
+                "policy. After editing policy.toml, its operator must approve the job again.",
             )
         if declining:
             names = format_truncated(sorted(declining))
@@ -171,7 +172,7 @@ class BudgetSplit:
             return []
         text = (
             f"The teachers' gradients have a signal-to-noise ratio of {self.snr:.1f}. Below "
-            f"{MIN_GRADIENT_SNR:g}, the statistics alone may give a better student. Compare with "
-            "`privacy.statistics_only = true`, or raise `privacy.epsilon`."
+            f"{MIN_GRADIENT_SNR:g}, the statistics alone may give a better student. Raise "
+            "`privacy.epsilon`, or sweep over it to compare the two."
         )
         return [Notice(text, code="noisy_teachers", snr=self.snr)]

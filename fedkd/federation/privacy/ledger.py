@@ -332,7 +332,7 @@ class Ledger:
 
     def has_released(self, entry: LedgerEntry) -> bool:
         """Return whether any run already sent these arrays for the same samples and DP noise."""
-        return _release_identity(entry) in self._releases
+        return release_identity(entry) in self._releases
 
     @property
     def events(self) -> tuple[PrivacyEvent, ...]:
@@ -368,7 +368,7 @@ class Ledger:
         if entry["row_range"] is not None:
             row_range = (entry["row_range"][0], entry["row_range"][1])
             self.samples_released += 0 if self.has_released(entry) else row_range[1] - row_range[0]
-            self._releases.add(_release_identity(entry))
+            self._releases.add(release_identity(entry))
             public_set = (entry.get("run"), entry["kind"], str(entry["set"]))
             self.chunks.setdefault(public_set, {}).setdefault(row_range, entry)
 
@@ -449,8 +449,8 @@ def _identity(entry: LedgerEntry) -> Hashable:
     return entry.get("run"), entry.get("origin"), chunk, *entry_key(entry)
 
 
-def _release_identity(entry: LedgerEntry) -> Hashable:
-    # Repeating the same noise on the same values reveals nothing new.
+def release_identity(entry: LedgerEntry) -> Hashable:
+    """Identify a release. Repeating the same noise on the same values reveals nothing new."""
     row_range = tuple(entry["row_range"] or ())
     return entry["kind"], entry["set"], row_range, entry["sha256"], entry.get("origin")
 

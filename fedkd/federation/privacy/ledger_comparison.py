@@ -21,6 +21,7 @@ from fedkd.federation.privacy.ledger import (
     entry_key,
     get_ledger_path,
     read_ledger,
+    release_identity,
 )
 from fedkd.federation.protocol.receipts import RECEIPT, Receipt, verify_receipt
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
@@ -36,7 +37,7 @@ class ClientTotals:
     Attributes:
         num_replies: Number of replies, including those that contain only metrics.
         num_releases: Number of replies that contain predictions or other arrays.
-        num_samples: Number of samples released, counted once per release kind.
+        num_samples: Number of samples released, as ``max_queries`` counts them.
         mechanism: Comma-separated names of the mechanisms applied.
         metric_names: Names of the metrics, which are sent without noise.
         guarantee: Overall guarantee. Includes other runs if the client's ledger is available.
@@ -216,15 +217,15 @@ def _differences(
 
 
 def _total(client: str, entries: Sequence[LedgerEntry], guarantee: Guarantee) -> ClientTotals:
-    chunks = {(e["kind"], e["set"], tuple(e["row_range"])) for e in entries if e["row_range"]}
     releases = [entry for entry in entries if entry["row_range"] is not None]
+    ranges = {release_identity(entry): entry["row_range"] for entry in releases}
     covered = [entry for entry in releases if entry["epsilon_spent"] is not None]
     shared = [entry for entry in entries if "num_honest" in entry["parameters"]]
     return ClientTotals(
         client=client,
         num_replies=sum(entry["kind"] != TRAINING_KIND for entry in entries),
         num_releases=len(releases),
-        num_samples=sum(stop - start for _, _, (start, stop) in chunks),
+        num_samples=sum(stop - start for start, stop in ranges.values()),
         wire_bytes=sum(entry["wire_bytes"] for entry in entries),
         mechanism=", ".join(map(mechanism_label, dict.fromkeys(e["mechanism"] for e in releases)))
         or "none",

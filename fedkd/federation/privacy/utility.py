@@ -17,7 +17,13 @@ ASSUMED_RARITY = 0.2
 
 
 def forecast_utility(
-    plan: Plan, sizes: Sequence[int], noise: float, num_classes: int, schema: DataSchema | None
+    plan: Plan,
+    sizes: Sequence[int],
+    noise: float,
+    num_classes: int,
+    schema: DataSchema | None,
+    *,
+    counts_people: bool = False,
 ) -> Notice:
     """Compare the rarest class with the size that the noise requires of a class.
 
@@ -28,6 +34,7 @@ def forecast_utility(
         noise: Noise multiplier of one client's statistics, or of all its DP-SGD steps together.
         num_classes: Number of classes.
         schema: The input columns of a table.
+        counts_people: Whether ``sizes`` are numbers of people.
 
     Returns:
         A notice with the code "signal" if the model is likely to be useful, or else "low_signal".
@@ -47,8 +54,9 @@ def forecast_utility(
     frequency = min(declared or ASSUMED_RARITY / num_classes, 1 / num_classes)
     rarest = frequency * total
     source = "as declared" if declared else "an assumption; set `labels.min_frequency` if known"
+    units = "people" if counts_people else "samples"
     reason = (
-        f"At this noise, a class needs about {required:,} samples to keep three quarters of its "
+        f"At this noise, a class needs about {required:,} {units} to keep three quarters of its "
         f"signal, if the classes differ as much as in our benchmarks. The rarest has {rarest:,.0f} "
         f"of {total:,} ({100 * frequency:.2g}%, {source})."
     )
@@ -56,10 +64,15 @@ def forecast_utility(
         text = f"The budget is likely to give a useful model. {reason}"
         return Notice(text, code="signal", required=required, rarest=rarest)
     verdict = "DP noise is likely to drown rare classes."
+    if not declared:
+        verdict = f"DP noise is likely to drown any class rarer than {100 * required / total:.2g}%."
     if total / num_classes < required:
         verdict = "DP noise is likely to drown most classes."
-    remedy = "add clients" if privacy.protected_unit == "client" else "add samples"
+    remedies = ["Raise `privacy.epsilon`"]
     if not is_shared:
-        remedy += ", let the clients share the statistics' noise (`privacy.secure_aggregation`)"
-    text = f"{verdict} {reason} Raise `privacy.epsilon`, {remedy} or merge classes."
+        remedies.append("share the statistics' noise (`privacy.secure_aggregation`)")
+    if num_classes > 2:
+        remedies.append("merge classes")
+    more = "clients" if privacy.protected_unit == "client" else units
+    text = f"{verdict} {reason} {', '.join(remedies)} or add {more}."
     return Notice(text, code="low_signal", shareable=True, required=required, rarest=rarest)

@@ -132,7 +132,7 @@ class TableKind(TableLayout):
         """Say in a sentence how the statistics share a privacy budget, and why."""
         histograms = f"per-class histograms with about {self.num_bins} bins"
         if not self.gram.dim:
-            return f"The whole budget goes to {histograms}, since noise would drown correlations."
+            return f"The budget goes to {histograms}, since noise would drown correlations."
         share = self._moment_share
         return (
             f"{1 - share:.0%} of the budget goes to {histograms} and {share:.0%} to "

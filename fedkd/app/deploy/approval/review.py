@@ -39,6 +39,7 @@ from fedkd.federation.privacy.mechanisms.dp_sgd import DPSGD
 from fedkd.federation.privacy.utility import forecast_utility
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.sampling import Template
+from fedkd.federation.public_facts import choose_split
 from fedkd.federation.releases import EVALUATION, VALIDATION
 from fedkd.federation.releases.validation import NoisyValidation
 from fedkd.federation.requests import REQUESTS
@@ -187,8 +188,12 @@ def _describe_private_rounds(plan: JobPlan) -> Iterator[str]:
     rounds = plan.seeds[0].config.private_rounds
     if rounds is None:
         return
+    is_required = isinstance(plan.scenario, Scenario) and plan.scenario.plan.requires_teachers
+    outcome = "so the whole budget goes to the statistics"
+    if is_required:
+        outcome = "but the job requires them, so it would fail before it spends any budget"
     text = (
-        "  anchored rounds: declined, so the whole budget goes to the statistics. They need "
+        f"  anchored rounds: declined, {outcome}. They need "
         "allow_anchored_rounds = true in policy.toml and a trainable teacher, and cost no more"
     )
     if plan.teaches_privately:
@@ -198,7 +203,9 @@ def _describe_private_rounds(plan: JobPlan) -> Iterator[str]:
             f"predict up to {MAX_ROUND_QUERIES} transfer samples each from one noisy gradient at "
             f"its student, and {VALIDATION_SHARE:.0%} to {NoisyValidation.reveals}"
         )
-    yield Notice(text, code="allow_anchored_rounds", allowed=plan.teaches_privately)
+    yield Notice(
+        text, code="allow_anchored_rounds", allowed=plan.teaches_privately, required=is_required
+    )
 
 
 def _sends_test_metrics(policy: PrivacyPolicy) -> bool:
@@ -282,17 +289,35 @@ def _forecast_utility(plan: JobPlan) -> Iterator[str]:
         noise /= math.sqrt(mechanism.steps)
     elif mechanism.protection != "noisy-sums":
         return
-    if scenario.plan.requires_teachers:  # Otherwise they get a share only if the signal is strong.
-        noise = share_noise(noise, STATISTICS_SHARE)
     sizes = [config.declared_samples] * len(plan.job.clients)
     schema = Template.of(plan.job.public[config.seed].transfer).schema
     try:
-        notice = forecast_utility(scenario.plan, sizes, noise, len(config.class_names), schema)
+        noise = share_noise(noise, _statistics_share(plan, scenario, sizes, noise))
+        notice = forecast_utility(
+            scenario.plan,
+            sizes,
+            noise,
+            len(config.class_names),
+            schema,
+            counts_people=plan.policy.protected_unit == "person",
+        )
     except FedkdError as error:  # The job is untrusted, and its generator not yet planned.
         yield Notice(f"  The forecast failed: {error}", code="forecast_failed")
         return
     assumption = f"If all {len(sizes)} clients have this one's declared size and noise"
     yield Notice(f"  {assumption}: {notice}", code=notice.code, **notice.details)
+
+
+def _statistics_share(plan: JobPlan, scenario: Scenario, sizes: list[int], noise: float) -> float:
+    """Return the share of the budget that the server would give to the statistics."""
+    if not plan.teaches_privately:
+        return 1.0
+    if scenario.plan.student.model == "encoder":
+        return STATISTICS_SHARE  # Assume teachers, rather than load a model that is not approved.
+    config = plan.seeds[0].config
+    public = plan.job.public[config.seed].transfer
+    split = choose_split(scenario.plan, public, len(config.class_names), sizes, noise)
+    return split.statistics_share
 
 
 def _describe_coverage(plan: JobPlan) -> list[str]:

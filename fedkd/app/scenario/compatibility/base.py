@@ -109,7 +109,9 @@ class Conflict:
         where = f" (`{other.key}`)" if other else ""
         message = f"$key = $value cannot be combined with {rival}{where}: {rule.reason}."
         chosen = (c for c in scenario.plan.choices if (c.key, c.cause) == (self.use.key, use.key))
-        message += "".join(f" It selects {c.value!r}, because {c.reason}." for c in chosen)
+        for choice in chosen:
+            noun = choice.key.replace(".", " ")
+            message += f" It selects the {noun} {choice.value!r}, because {choice.reason}."
         return kind(message, key=use.key, value=use.value, hint=hint, code="conflict")
 
 

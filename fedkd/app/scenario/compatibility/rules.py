@@ -22,7 +22,7 @@ def derive_rules(feature: Feature) -> Iterator[Rule]:
         if mechanism is not f.NO_TEACHERS:
             reasons[mechanism] = f"the mechanism does not protect {needed}"
         elif not feature.works_without_teachers:
-            reasons[mechanism] = "the clients then train no teachers"
+            reasons[mechanism] = "the clients then train no independent teachers"
     if issubclass(release, ArrayRelease) and not (release.additive or feature.works_locally):
         reasons[f.SECURE_PREDICTIONS] = f"a sum cannot stand in for {needed}"
     for privacy, reason in reasons.items():

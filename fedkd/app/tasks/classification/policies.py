@@ -207,7 +207,10 @@ def describe_privacy_cost(
     spent = f"epsilon {per_seed:.3g}{cap}"
     noise = f"noise multiplier {event.noise:.3g}"
     if sends_only_statistics(policy):
-        yield f"{noise}; the {' and '.join(policy.released_statistics)} cost {spent}"
+        releases = " and ".join(policy.released_statistics)
+        if scenario.plan.private_rounds:
+            releases += ", with any teachers and validation,"
+        yield f"{noise}; the {releases} cost {spent}"
     elif mechanism.spends_per_release:
         text = f"{noise}; the {event.count:,} predictions of a seed cost {spent}"
         yield Notice(text, code="seed_cost", count=event.count, epsilon=per_seed)
@@ -266,7 +269,10 @@ def forecast_signal(scenario: Scenario, data: Federation, resolved: ClientPolici
     share = forecast_split(scenario, data).statistics_share
     noise = share_noise(math.hypot(*noises) / math.sqrt(len(noises)), share)
     schema = Template.of(data.transfer.inputs).schema
-    return [forecast_utility(scenario.plan, sizes, noise, len(data.class_names), schema)]
+    plan = scenario.plan
+    counts_people = plan.privacy.protected_unit == "person"
+    num_classes = len(data.class_names)
+    return [forecast_utility(plan, sizes, noise, num_classes, schema, counts_people=counts_people)]
 
 
 def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:

@@ -269,7 +269,8 @@ def describe_sampling(
         if get_mechanism(scenario.plan.privacy).unit:
             explanation = kind.explain_budget()
             if split.validates:
-                explanation += " This refers to the statistics' share."
+                share = f"The statistics' budget is {split.statistics_share:.0%} of the total."
+                explanation = f"{share} {explanation}"
             yield "budget", Notice(explanation, code="budget_split")
         declining = [name for name, policy in policies.items() if not policy.generator_statistic]
         if declining:
