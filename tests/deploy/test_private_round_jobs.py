@@ -6,6 +6,7 @@ import pytest
 
 from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.app.report.results import read_result
+from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
@@ -43,6 +44,7 @@ def finished(request, tmp_path_factory):
 def test_job_with_teachers_costs_what_the_client_forecast(finished):
     root, _, run, forecast = finished
     assert read_result(run).num_rounds == 2
+    assert details(describe_leakage([read_result(run)]), "dp_teachers", "num_rounds") == {2}
     assert spent(root / "clients/a") == pytest.approx(forecast)
     assert forecast == pytest.approx(4, rel=1e-3)
 

@@ -9,6 +9,7 @@ from fedkd._utils.files import read_jsonl
 from fedkd.app.report.formatting import format_bytes
 from fedkd.app.report.results import SeedResult, mean_bytes_sent, seed_guarantee
 from fedkd.errors import Notice
+from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.privacy.description import describe_collusion, describe_disclosure
 from fedkd.federation.privacy.guarantee import max_unmasked_epsilon, weakest_guarantee
 from fedkd.federation.privacy.ledger import LEDGER_FILE
@@ -46,8 +47,16 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
         *([] if results[0].has_teachers else [NO_TEACHERS]),
         *describe_disclosed(results),
         *(f"Chosen: {text}." for text in results[0].choices if text.startswith("privacy.")),
+        *_describe_split(results),
         *describe_audit(results),
     )
+
+
+def _describe_split(results: Sequence[SeedResult]) -> list[Notice]:
+    """Say whether teachers shared the budget, and why. Seeds may differ in that."""
+    splits = (BudgetSplit.read(result.folder.budget_split) for result in results)
+    notes = {split.num_rounds: split.describe() for split in splits if split.reason}
+    return [Notice(f"Chosen: {note}.", code=note.code, **note.details) for note in notes.values()]
 
 
 def describe_scope(results: Sequence[SeedResult]) -> Notice | None:

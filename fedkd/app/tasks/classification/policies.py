@@ -15,7 +15,7 @@ from fedkd.app.tasks.classification.communication import (
     instance_weight_bytes,
     prediction_bytes,
 )
-from fedkd.app.tasks.classification.privacy_units import client_policy, public_sizes
+from fedkd.app.tasks.classification.privacy_units import client_policy, count_people, public_sizes
 from fedkd.app.tasks.classification.synthetic import forecast_split, statistic_bytes
 from fedkd.data.federation import Federation
 from fedkd.errors import Notice, PolicyError
@@ -270,7 +270,7 @@ def forecast_signal(scenario: Scenario, data: Federation, resolved: ClientPolici
     noise = share_noise(math.hypot(*noises) / math.sqrt(len(noises)), share)
     schema = Template.of(data.transfer.inputs).schema
     plan = scenario.plan
-    counts_people = plan.privacy.protected_unit == "person"
+    counts_people = bool(count_people(scenario, data))
     num_classes = len(data.class_names)
     return [forecast_utility(plan, sizes, noise, num_classes, schema, counts_people=counts_people)]
 
