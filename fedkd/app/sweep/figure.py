@@ -19,6 +19,7 @@ from matplotlib.patches import Patch
 
 from fedkd.app.report.charts.svg import BACKGROUND_COLOR, GRID_COLOR, MUTED_COLOR, TEXT_COLOR
 from fedkd.app.report.formatting import format_epsilon, shorten
+from fedkd.app.report.metrics import Metric
 from fedkd.app.sweep.curves import STATISTICS_ALONE, CurvePoint, PrivacyCurves
 from fedkd.app.tasks.classification.baselines import CENTRALIZED_BASELINE
 from fedkd.app.tasks.classification.dp_fedavg import DP_FEDAVG
@@ -122,7 +123,7 @@ def draw_curves(figure: Figure, curves: PrivacyCurves) -> None:
     panels = figure.subplots(rows, columns, sharey=True, squeeze=False)
     styles = _styles(curves)
     for ax, (setting, guarantee) in zip(panels.flat, curves.guarantees.items(), strict=False):
-        _draw_panel(ax, curves.by_model(setting), styles)
+        _draw_panel(ax, curves.by_model(setting), styles, curves.metric)
         ax.set_xlabel(f"Privacy budget ε ({guarantee})")
         if len(curves.guarantees) > 1:
             ax.set_title(shorten(setting or "defaults", 2 * _MAX_LABEL_LENGTH), loc="left")
@@ -165,7 +166,10 @@ def _styles(curves: PrivacyCurves) -> dict[str, dict[str, Any]]:
 
 
 def _draw_panel(
-    ax: Axes, curves: Mapping[str, Sequence[CurvePoint]], styles: Mapping[str, dict[str, Any]]
+    ax: Axes,
+    curves: Mapping[str, Sequence[CurvePoint]],
+    styles: Mapping[str, dict[str, Any]],
+    metric: Metric,
 ) -> None:
     points = [point for curve in curves.values() for point in curve]
     ticks = sorted({point.epsilon for point in points if point.model != CENTRALIZED_BASELINE})
@@ -175,6 +179,8 @@ def _draw_panel(
         p for p in points if p.kind == "method" and not p.has_teachers and p.epsilon in shared
     ]
     marked = [p for p in points if p not in merged and p.model != CENTRALIZED_BASELINE]
+    # Scores improve with epsilon, so moving a better one to the right would fake a crossing.
+    marked.sort(key=_mean, reverse=bool(metric.higher_is_better))
     clusters = {tick: [p.model for p in marked if p.epsilon == tick] for tick in ticks}
     axis = _EpsilonAxis(list(filter(math.isfinite, ticks)), max(map(len, clusters.values())))
     for model, curve in curves.items():

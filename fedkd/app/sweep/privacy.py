@@ -121,7 +121,7 @@ def write_curves(results: SweepResults, curves: PrivacyCurves) -> Path:
     width, height = figure_size(curves)
     size = (width, height) if len(curves.guarantees) > 1 else (1.7 * width, 1.4 * height)
     svg = draw_svg("curves", describe_scores(curves), size, partial(draw_curves, curves=curves))
-    figure = SvgFigure("∞ is without differential privacy.", svg)
+    figure = SvgFigure("∞ is without DP. Markers at the same ε stand side by side.", svg)
     completed = [entry.trial for entry in results.trials if not entry.result.error]
     privacy = [trial_privacy(list(map(read_result, trial.folders))) for trial in completed]
     audited = any(interval for trial in privacy for interval in trial.leakage.values())
