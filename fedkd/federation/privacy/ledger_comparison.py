@@ -218,7 +218,7 @@ def _differences(
 
 def _total(client: str, entries: Sequence[LedgerEntry], guarantee: Guarantee) -> ClientTotals:
     releases = [entry for entry in entries if entry["row_range"] is not None]
-    ranges = {release_identity(entry): entry["row_range"] for entry in releases}
+    ranges = {release_identity(e): e["row_range"] for e in entries if e["row_range"]}
     covered = [entry for entry in releases if entry["epsilon_spent"] is not None]
     shared = [entry for entry in entries if "num_honest" in entry["parameters"]]
     return ClientTotals(
