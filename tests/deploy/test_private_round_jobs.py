@@ -10,6 +10,7 @@ from clients.classification.student import store_fetched_student
 from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.app.deploy.fetch import read_student_chunk
 from fedkd.app.report.results import read_result
+from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
@@ -53,6 +54,7 @@ def finished(request, tmp_path_factory):
 def test_job_with_teachers_costs_what_the_client_forecast(finished):
     root, _, run, forecast = finished
     assert read_result(run).num_rounds == 2
+    assert details(describe_leakage([read_result(run)]), "dp_teachers", "num_rounds") == {2}
     assert spent(root / "clients/a") == pytest.approx(forecast)
     assert forecast == pytest.approx(4, rel=1e-3)
 
@@ -120,7 +122,21 @@ def test_client_without_consent_gives_its_statistics_the_whole_budget(tmp_path):
     for name, allowed in (("a", True), ("b", False)):
         lines = review(root / "clients" / name, *JOB)
         assert details(lines, "allow_anchored_rounds", "allowed") == {allowed}
+        assert details(lines, "allow_anchored_rounds", "required") == {True}
     approve(client, job := submit(root, *JOB))
     reply = ask_statistics(client, job, budget_share=STATISTICS_SHARE)
     assert_refused(reply, PolicyError, key="budget_share")
     assert_refused(ask(client, job.runs[0], "train.private_student", round_number=1), PolicyError)
+
+
+def test_review_forecasts_with_the_share_that_the_server_would_choose(tmp_path):
+    client = deploy(tmp_path, POLICY) / "clients/a"
+
+    def required(*changes):
+        lines = review(client, "privacy.epsilon=4", "student.hidden_sizes=[16]", *changes)
+        (size,) = details(lines, "signal", "required") | details(lines, "low_signal", "required")
+        return size
+
+    # The gradients' signal-to-noise ratio is 800 / (1.08 √(4 × 34)) = 63, so teachers are chosen.
+    with_teachers = required("privacy.statistics_only=false")
+    assert required() == with_teachers > required("privacy.statistics_only=true")
