@@ -7,13 +7,20 @@ devices in one operation is an error, except for scalars and index tensors.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from itertools import islice
 from typing import Any
 
+import pytest
 import torch
 from torch import Tensor
+from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.utils._python_dispatch import TorchDispatchMode, return_and_correct_aliasing
 from torch.utils._pytree import tree_flatten, tree_map
+
+from fedkd.models.hf.sentence_encoder import BATCH_TOKENS
 
 SECOND = torch.device("meta")
 _INDEXED = {"index", "index_put", "index_put_", "_index_put_impl_", "_unsafe_index"}
@@ -98,3 +105,24 @@ def _check_devices(name: str, args: Any, tensors: Sequence[Tensor]) -> None:
     wrapped = [value for value in tensors if isinstance(value, DeviceTensor)]
     if wrapped and any(value.dim() for value in tensors if not isinstance(value, DeviceTensor)):
         raise SecondDeviceError(f"{name} on tensors of two devices")
+
+
+@contextmanager
+def as_default_device() -> Iterator[Counter[tuple[str, str]]]:
+    """Make it the device of whole jobs, and count the forward passes by layer and device type."""
+    passes: Counter[tuple[str, str]] = Counter()
+
+    def count(module: torch.nn.Module, _: Any) -> None:
+        for weight in islice(module.parameters(recurse=False), 1):
+            passes[type(module).__name__, weight.device.type] += 1
+
+    with pytest.MonkeyPatch.context() as patch, register_module_forward_pre_hook(count):
+        patch.delenv("FEDKD_DEVICE", raising=False)
+        patch.setattr("fedkd._utils.runtime.available_devices", lambda: [SECOND.type, "cpu"])
+        patch.setitem(BATCH_TOKENS, SECOND.type, BATCH_TOKENS["cpu"])
+        autocast = torch.autocast  # which rejects this device, even if it is disabled
+        patch.setattr(
+            torch, "autocast", lambda _=None, *a, device_type=None, **k: autocast("cpu", *a, **k)
+        )
+        with SecondDevice():
+            yield passes

@@ -50,12 +50,13 @@ class Activity:
     def busy(self) -> Iterator[None]:
         """Count the whole block as active, however long it waits for a device, lock or download."""
         self.report()
+        was_busy = self._busy
         self._busy = True
         try:
             yield
         finally:
             self.report()
-            self._busy = False
+            self._busy = was_busy
 
 
 def _idle_clock() -> float:

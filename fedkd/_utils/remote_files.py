@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import threading
 import time
 import uuid
 from collections.abc import Callable, Mapping
@@ -21,6 +22,7 @@ from fedkd._utils.files import file_lock
 T = TypeVar("T")
 CHUNK_BYTES = 64 * 2**20
 _MAX_INLINE_BYTES = 100_000  # Smaller files are not worth an object of their own.
+_LONG_POLL_SECONDS = 10.0
 Version = tuple[int, int]  # modification time in nanoseconds, and size
 Changes = dict[str, tuple[os.stat_result, list[Any] | Path] | None]  # chunks, link or deletion
 
@@ -88,20 +90,23 @@ def _write(path: Path, stat: os.stat_result, content: list[Any] | Path) -> None:
     else:
         path.touch(stat.st_mode & 0o777 | 0o200)
         with path.open("wb") as file:
-            file.writelines(c if isinstance(c, bytes) else _get(c) for c in content)
+            file.writelines(c if isinstance(c, bytes) else wait_for(c) for c in content)
     os.utime(path, ns=(stat.st_atime_ns, stat.st_mtime_ns), follow_symlinks=False)
 
 
-def _get(ref: Any) -> Any:
+def wait_for(ref: Any) -> Any:
     """Wait for an object. ``ray.get`` would release the task's CPUs, oversubscribing the node."""
     return ref.future().result()
 
 
 class DriverService:
-    """The Ray actor on the driver's node that serves its files and collects heartbeats."""
+    """The Ray actor on the driver's node that serves files, heartbeats and embedding requests."""
 
     def __init__(self) -> None:
         self._heartbeats: dict[str, tuple[str, str, float, float]] = {}
+        self._requests: dict[str, tuple[str, bytes]] = {}
+        self._replies: dict[str, list[Any]] = {}
+        self._has_requests = threading.Condition()
 
     def call(self, function: Callable[..., Any], *arguments: object) -> Any:
         """Call a function on this node."""
@@ -121,6 +126,28 @@ class DriverService:
     def heartbeats(self, tasks: list[str]) -> dict[str, tuple[str, str, float, float]]:
         """Return the node, progress, idle time and arrival time of each task's last heartbeat."""
         return {task: self._heartbeats[task] for task in tasks if task in self._heartbeats}
+
+    def put_request(self, task: str, request: str, payload: bytes) -> None:
+        """Store a serialized embedding task under the IDs of the asking task and the request."""
+        with self._has_requests:
+            self._requests[task] = request, payload
+            self._has_requests.notify()
+
+    def take_requests(self) -> dict[str, tuple[str, bytes]]:
+        """Wait a while for requests, and remove and return their IDs and payloads by task."""
+        with self._has_requests:
+            self._has_requests.wait_for(lambda: self._requests, _LONG_POLL_SECONDS)
+            requests = self._requests
+            self._requests = {}
+        return requests
+
+    def put_reply(self, request: str, references: list[Any]) -> None:
+        """Store a list with the reference to a request's outcome."""
+        self._replies[request] = references
+
+    def take_reply(self, request: str) -> list[Any]:
+        """Remove and return that list, or []. Waiting here could use up the actor's threads."""
+        return self._replies.pop(request, [])
 
 
 @dataclass
@@ -156,7 +183,7 @@ class Mirror:
 
     def call(self, function: Callable[..., Any], path: Path, *arguments: object) -> Any:
         """Call a function on the driver's node, with the original of ``path``."""
-        return _get(self.service.call.remote(function, self.to_driver(path), *arguments))
+        return wait_for(self.service.call.remote(function, self.to_driver(path), *arguments))
 
     def fetch(self, path: Path, *, read_only: bool = False) -> Path:
         """Update the copy of ``path``, once per task, and return its location."""

@@ -59,6 +59,13 @@ def use_runtime(config: RuntimeConfig) -> Iterator[None]:
         RUNTIME.reset(token)
 
 
+def available_devices() -> list[str]:
+    """Return the types of device that PyTorch can use, the preferred one first."""
+    import torch  # noqa: PLC0415 (slow to import)
+
+    return [kind for kind in ("cuda", "mps", "cpu") if getattr(torch, kind).is_available()]
+
+
 def default_device() -> torch.device:
     """Resolve ``run.device``, or raise :class:`ScenarioError` if it is unavailable."""
     import torch  # noqa: PLC0415 (slow to import)
@@ -68,7 +75,7 @@ def default_device() -> torch.device:
     if name == "auto":
         key = "FEDKD_DEVICE"
         name = os.environ.get("FEDKD_DEVICE") or name
-    available = [kind for kind in ("cuda", "mps", "cpu") if getattr(torch, kind).is_available()]
+    available = available_devices()
     # Ray's driver and CPU tasks do not see the GPUs, which are reserved for other tasks.
     on_ray = getattr(current_runtime(), "backend", None) == "ray"
     is_unreserved = on_ray and name == "cuda" and not os.environ.get("CUDA_VISIBLE_DEVICES")

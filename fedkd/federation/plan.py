@@ -76,6 +76,7 @@ class BasePlan:
         name: The scenario's name.
         rounds: The ``[rounds]`` table of several consensus rounds, or else a single round.
         sampling: How the transfer set is drawn from a generator, or None if it has real samples.
+        trains_baselines: Whether a simulation trains the student's architecture again, to compare.
         choices: The automatic choices, with their reasons.
     """
 
@@ -88,6 +89,7 @@ class BasePlan:
     rounds: RoundsConfig
     sampling: Sampling | None
     requests: RequestSettings
+    trains_baselines: bool
     choices: tuple[Choice, ...]
 
     @property
@@ -133,6 +135,7 @@ class Plan(BasePlan):
             ``has_teachers`` is then false, since there are no independent ones. Whether they do
             depends on the clients' sizes; see :func:`~fedkd.federation.public_facts.choose_split`.
         requires_teachers: Whether the scenario asks for these teachers, whatever their noise.
+        compares_sites: Whether a simulation trains each site's own model, to show what it gains.
         code_version: The user's version of custom code, for cache keys.
 
     Example:
@@ -150,6 +153,7 @@ class Plan(BasePlan):
     anchored: RoundsConfig | None
     private_rounds: RoundsConfig | None
     requires_teachers: bool
+    compares_sites: bool
     code_version: str | None
 
     @property

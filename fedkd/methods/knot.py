@@ -24,6 +24,7 @@ from fedkd.losses.kd import soften, tempered_cross_entropy
 from fedkd.losses.knot import default_ce_weight
 from fedkd.methods.base import Method, Requirements, Targets, TunableMixin, cross_entropy
 from fedkd.methods.kd import KD
+from fedkd.models.inputs import take_rows
 from fedkd.transport.base import Transport
 from fedkd.transport.ground_cost import Geometry, LabelSpace
 from fedkd.transport.solver import EntropicTransport, Solver, build_transport
@@ -235,15 +236,18 @@ class KNOT(Method, TunableMixin):
             indices: Transfer set indices of the batch, shape (batch_size,).
         """
         if not isinstance(targets, TransportTargets) or not len(logits):
-            return cross_entropy(logits, targets.probs[indices])
+            return cross_entropy(logits, take_rows(targets.probs, indices))
         student = torch.softmax(logits, dim=1)
         if targets.transport.needs_cpu:
             student = student.cpu()
-        loss = targets.transport.total_cost(student, *targets.teachers, indices) / len(logits)
-        loss = loss.to(logits.device)
+        prepared, weights = targets.teachers
+        rows = indices.to(prepared.device, non_blocking=prepared.is_cuda)
+        loss = targets.transport.total_cost(student, prepared, weights, rows) / len(logits)
+        loss = loss.to(logits.device, non_blocking=logits.is_cuda)
         if targets.ce_weight:
             temperature = self.temperature or 1.0
-            soft_loss = tempered_cross_entropy(logits, targets.soft_probs[indices], temperature)
+            soft_probs = take_rows(targets.soft_probs, indices)
+            soft_loss = tempered_cross_entropy(logits, soft_probs, temperature)
             loss = loss + targets.ce_weight * temperature**2 * soft_loss
         return loss
 

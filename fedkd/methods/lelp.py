@@ -35,6 +35,7 @@ from fedkd.methods.subclass.targets import (
     split_embeddings,
     tempered_subclasses,
 )
+from fedkd.models.inputs import take_rows
 from fedkd.models.output_layout import OutputLayout
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -246,8 +247,8 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
             return logits.sum()
         outputs = targets.layout.subclass_logits(logits)
         objective, temperature = self._losses[0]
-        p = targets.soft_probs[indices].to(outputs)
-        q = targets.subclasses[indices].to(outputs)
+        p = take_rows(targets.soft_probs, indices).to(outputs)
+        q = take_rows(targets.subclasses, indices).to(outputs)
         if targets.layout.label_head:
             class_logits = targets.layout.class_logits(logits)
             within = -(q * outputs.log_softmax(dim=3)).sum() / len(outputs)

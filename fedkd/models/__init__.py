@@ -21,6 +21,7 @@ __all__ = [
     "check_keys",
     "check_model_specs",
     "filter_settings",
+    "is_deep",
     "is_pretrained",
     "is_trainable",
     "parse_model",
@@ -99,6 +100,14 @@ def is_pretrained(kind: str) -> bool:
 def is_trainable(kind: str) -> bool:
     """Return whether the model type ``kind`` learns by gradient descent."""
     return issubclass(MODELS.find(kind) or TrainableModel, TrainableModel)
+
+
+def is_deep(spec: ModelSpec) -> bool:
+    """Return :attr:`TrainableModel.is_deep` for a table, which may be incomplete or invalid."""
+    kind = MODELS.find(spec.model)
+    if kind is None or not issubclass(kind, TrainableModel):
+        return False
+    return kind.model_construct(**spec.settings).is_deep
 
 
 def can_anchor(teacher: ModelSpec, path: str = "teacher") -> bool:

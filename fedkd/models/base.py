@@ -284,6 +284,11 @@ class TrainableModel(ModelConfig):
         return False
 
     @property
+    def is_deep(self) -> bool:
+        """Whether it trains a deep network, which makes training it again for baselines opt-in."""
+        return self.is_fine_tuned
+
+    @property
     def peak_learning_rate(self) -> float:
         """The value of ``learning_rate``, with any default that depends on the model's files."""
         return self.learning_rate

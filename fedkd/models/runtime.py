@@ -95,13 +95,18 @@ def explain_out_of_memory(key: str) -> Iterator[None]:
 
 def autocast(classifier: Classifier) -> AbstractContextManager[object]:
     """Autocast to the model's precision, by default bfloat16 on GPUs that support it natively."""
-    device = module_device(classifier.module).type
+    device = module_device(classifier.module)
     precision = classifier_option(classifier, "precision")
-    if precision is None and device == "cuda" and not current_runtime().deterministic:
+    if precision is None and device.type == "cuda" and not current_runtime().deterministic:
         precision = "bfloat16" if torch.cuda.is_bf16_supported(including_emulation=False) else None
-    if precision in (None, "float32"):
+    return autocast_to(precision, device)
+
+
+def autocast_to(precision: str | None, device: torch.device) -> AbstractContextManager[object]:
+    """Autocast to a precision such as "bfloat16". None and "float32" change nothing."""
+    if precision is None or precision == "float32":
         return nullcontext()
-    return torch.autocast(device, getattr(torch, precision))
+    return torch.autocast(device.type, getattr(torch, precision))
 
 
 def unwrap(classifier: Classifier) -> Classifier:

@@ -75,7 +75,7 @@ def tiny(folder: Path, *changes: dict[str, Any], public: bool = False) -> Scenar
 def complete(scenario: Scenario) -> RunDirectory:
     """Run the first seed with its baselines, but without the report."""
     folder = run(scenario)
-    if scenario.run.baselines:
+    if scenario.run.has_baselines:
         get_task(scenario).add_baselines(scenario, scenario.seeds[0], folder)
     return folder
 

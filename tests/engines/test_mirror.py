@@ -25,7 +25,7 @@ from tests.errors import raises
 
 @pytest.fixture
 def worker(tmp_path, monkeypatch):
-    monkeypatch.setattr(remote_files, "_get", lambda result: result)
+    monkeypatch.setattr(remote_files, "wait_for", lambda result: result)
     service = SimpleNamespace(call=SimpleNamespace(remote=remote_files.DriverService().call))
 
     @contextmanager

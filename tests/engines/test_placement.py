@@ -6,7 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from fedkd.app.engines.placement import MachineResources, find_shortage, plan_placement, ray_request
+from fedkd.app.engines.placement import (
+    MachineResources,
+    embedding_request,
+    find_shortage,
+    plan_placement,
+    ray_request,
+)
 from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.errors import EngineError, ScenarioError
 from tests.errors import raises
@@ -33,6 +39,25 @@ TABLES = {"num_cpus": 2, "teacher": {"num_gpus": 0.5}, "models": {"bow": {"num_g
 def test_most_specific_resources_apply(run, model, has_gpus, expected):
     request = ray_request(ExecutionConfig(**run), "teacher", model, has_gpus=has_gpus)
     assert [demand.amount for demand in request.values()] == expected
+
+
+@pytest.mark.parametrize(
+    ("run", "model", "own", "embedding"),
+    [
+        ({}, {"model": "encoder"}, 0, [1]),
+        ({}, {"model": "backbone"}, 0, [1]),
+        ({}, {"model": "backbone", "fine_tune": True}, 1, []),
+        ({"resources": TABLES}, {"model": "encoder"}, 0, [0.5]),
+        ({"resources": {"num_gpus": 0}}, {"model": "encoder"}, 0, []),
+        ({"device": "cpu"}, {"model": "encoder"}, 0, []),
+    ],
+)
+def test_frozen_encoders_get_their_gpu_only_for_embedding(run, model, own, embedding):
+    arguments = ExecutionConfig(**run), "teacher", model
+    assert ray_request(*arguments, has_gpus=True)["GPU"].amount == own
+    assert [
+        gpu.amount for gpu in embedding_request(*arguments, has_gpus=True).values()
+    ] == embedding
 
 
 def test_a_single_node_must_meet_all_demands():

@@ -9,6 +9,7 @@ import sys
 import time
 from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -16,6 +17,7 @@ import ray
 import torch
 
 from fedkd._utils.cache import stages
+from fedkd._utils.offload import run_embedding
 from fedkd.app.engines import ray_gpus
 from fedkd.app.engines.ray import open_ray
 from fedkd.app.engines.ray_cluster import connect
@@ -23,12 +25,14 @@ from fedkd.app.engines.tasks import ENGINE, Task, coordinate, run_tasks
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.errors import EngineError, ModelError
+from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.runtime import explain_out_of_memory
 from fedkd.models.training import trainer
 from fedkd.models.vision.backbone import BackboneModel
 from tests.errors import raises
 from tests.models.tiny_backbone import IMAGES, Y_TRUE, save_checkpoint
 from tests.system.small import same_result, small
+from tests.tiny_bert import write_tiny_bert
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_charts")]
 NUM_SLOTS = 2
@@ -126,6 +130,42 @@ def test_worker_keeps_frozen_models_but_no_state_of_a_client(tmp_path):
     seen, draws = zip(*results, strict=True)
     assert seen[0] == seen[1] == seen[2] and not seen[0]["dry run"]
     assert all(one != other for one, other in zip(draws[1], draws[2], strict=True))
+
+
+def embed(config, samples, cache_dir):
+    model = config.build(2, seed=0, public_inputs=samples, fit_inputs=samples, cache_dir=cache_dir)
+    return model.embed(samples)
+
+
+@pytest.mark.parametrize("kind", ["encoder", "backbone"])
+def test_head_uses_a_gpu_task_only_for_new_embeddings(kind, engine, tmp_path, monkeypatch):
+    if kind == "encoder":
+        samples = ["a lovely box", "a box", ""]
+        config = EncoderModel(name=write_tiny_bert(tmp_path, samples))
+    else:
+        samples = IMAGES
+        save_checkpoint(tmp_path)
+        config = BackboneModel(name=str(tmp_path))
+    submit = Mock(wraps=engine.pool.submit)
+    monkeypatch.setattr(engine.pool, "submit", submit)
+    for _ in range(2):
+        task = Task(embed, (config, samples, tmp_path / "cache"), model={"model": kind})
+        (actual,) = run_tasks([task])
+        np.testing.assert_allclose(actual, embed(config, samples, None), atol=1e-4)
+        assert submit.call_count == 1
+
+
+def test_head_that_holds_every_core_gets_embeddings_and_their_errors():
+    def head():
+        def refuse():
+            raise ModelError("No.", code="refused")
+
+        with pytest.raises(ModelError):
+            run_embedding(refuse)
+        return len(ray.get_gpu_ids()), len(run_embedding(lambda: np.ones(len(ray.get_gpu_ids()))))
+
+    with resources(num_cpus=NUM_SLOTS):
+        assert list(run_tasks([Task(head, (), model={"model": "encoder"})])) == [(0, 1)]
 
 
 def fail(attempts: Path, times: int, how: str) -> int:

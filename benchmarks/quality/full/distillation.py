@@ -18,7 +18,7 @@ from fedkd._utils.runtime import use_runtime
 from fedkd.app.experiment.runner import open_engine, run_seed
 from fedkd.app.report.results import SeedResult, read_result
 from fedkd.app.scenario.config import Scenario
-from fedkd.app.tasks.classification.sites import NATURAL_PARTITIONS
+from fedkd.app.scenario.plan import NATURAL_PARTITIONS
 from fedkd.app.tasks.task_type import get_task
 from fedkd.data.server_config import GENERATOR_BASELINE
 from fedkd.methods import parse_methods

@@ -17,8 +17,8 @@ from fedkd._utils.arrays import FloatArray, Int64Array
 from fedkd._utils.cache.stages import shared_cache_dir
 from fedkd.app.scenario.baselines import BaselineConfig
 from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.plan import NATURAL_PARTITIONS
 from fedkd.app.tasks.classification.fedavg import FedAvgTrainer
-from fedkd.app.tasks.classification.sites import NATURAL_PARTITIONS
 from fedkd.data.federation import split_federation
 from fedkd.data.samples import Samples, concat_datasets
 from fedkd.models import parse_model

@@ -21,9 +21,10 @@ import numpy as np
 from pydantic import BaseModel
 
 from fedkd._utils.files import BUNDLED_DIR, bundled_path, hash_directory, hash_file
+from fedkd._utils.offload import embedding_device_type
 from fedkd._utils.registry import patching_plugins
 from fedkd._utils.remote_files import fetch
-from fedkd._utils.runtime import current_runtime, default_device
+from fedkd._utils.runtime import current_runtime
 
 _LIBRARIES = ("torch", "numpy", "scipy", "scikit_learn", "numba", "opacus", "onnxruntime")
 _HF_LIBRARIES = ("transformers", "tokenizers", "sentence_transformers", "peft")
@@ -65,7 +66,7 @@ def environment_key(sources: tuple[str, ...] | None = None) -> str:
             By default, it depends on all of fedkd and both apps.
     """
     numerics = current_runtime().numerics
-    hardware = numerics.deterministic and (default_device().type, platform.machine())
+    hardware = numerics.deterministic and (embedding_device_type(), platform.machine())
     code = code_hash() if sources is None else [_first_hash(_PACKAGE / name) for name in sources]
     return digest([code, _library_versions(), numerics, hardware, patching_plugins()])
 

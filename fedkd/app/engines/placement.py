@@ -17,10 +17,12 @@ from fedkd._utils.files import hash_directory
 from fedkd.app.engines.tasks import TOPIC_MODEL, Role
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.execution import ExecutionConfig
+from fedkd.app.scenario.generators import frozen_encoder
 from fedkd.errors import EngineError, ScenarioError, closest
 from fedkd.federation.privacy.policy import POLICY_FILE
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.models import MODELS
+from fedkd.models import MODELS, is_deep
+from fedkd.models.spec import ModelSpec
 
 _RAY_UNITS = {"CPU": ("num_cpus", 1.0), "GPU": ("num_gpus", 1.0), "memory": ("memory_gb", 1e9)}
 _GPU_DRIVERS = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")  # NVIDIA, AMD, WSL
@@ -60,18 +62,52 @@ def ray_request(
 ) -> dict[str, Demand]:
     """Return a task's demand for "CPU", "GPU" and "memory", each from the most specific table.
 
+    A head on a frozen encoder gets no GPU. Its ``num_gpus`` is for :func:`embedding_request`.
+
     Args:
         run: The scenario's ``[run]`` table.
         role: Whether the task runs a teacher or a student.
         model: Type and settings of the model that the task runs.
         has_gpus: Whether the cluster has GPUs, which ``run.device = "auto"`` then uses.
     """
+    model_class = MODELS.find(model.get("model", "bow"))
+    is_cpu_only = model_class is not None and model_class.cpu_only
+    uses_gpu = _wants_gpu(run, has_gpus=has_gpus) and not is_cpu_only
+    request = _configured(run, role, model, uses_gpu=uses_gpu)
+    if frozen_encoder(ModelSpec(**model)):
+        request["GPU"] = Demand(request["GPU"].key, 0, 0)
+    return request
+
+
+def embedding_request(
+    run: ExecutionConfig, role: Role, model: Mapping[str, Any], *, has_gpus: bool
+) -> dict[str, Demand]:
+    """Return the "GPU" demand of a task's embedding tasks, or {} if it embeds by itself.
+
+    Any task can need them: a client with a bag of words also runs the student's encoder.
+
+    Args:
+        run: The scenario's ``[run]`` table.
+        role: Whether the task runs a teacher or a student.
+        model: Type and settings of the model that the task runs.
+        has_gpus: Whether the cluster has GPUs.
+    """
+    if run.device == "cpu" or ray_request(run, role, model, has_gpus=has_gpus)["GPU"].amount:
+        return {}
+    demand = _configured(run, role, model, uses_gpu=_wants_gpu(run, has_gpus=has_gpus))["GPU"]
+    return {"GPU": demand} if demand.amount else {}
+
+
+def _wants_gpu(run: ExecutionConfig, *, has_gpus: bool) -> bool:
+    return run.device == "cuda" or (run.device == "auto" and has_gpus)
+
+
+def _configured(
+    run: ExecutionConfig, role: Role, model: Mapping[str, Any], *, uses_gpu: bool
+) -> dict[str, Demand]:
     kind = model.get("model", "bow")
     devices = model.get("num_devices", 1)
-    model_class = MODELS.find(kind)
-    is_cpu_only = model_class is not None and model_class.cpu_only
-    wants_gpu = run.device == "cuda" or (run.device == "auto" and has_gpus)
-    num_gpus = devices if wants_gpu and not is_cpu_only else 0
+    num_gpus = devices if uses_gpu else 0
     defaults = {"CPU": max(devices, run.threads or 1), "GPU": num_gpus, "memory": 0}
     by_role = run.resources.teacher if role == "teacher" else run.resources.student
     tables = {
@@ -106,7 +142,7 @@ def client_task_options(
     role = "teacher"
     if isinstance(scenario, TopicScenario):
         model = TOPIC_MODEL
-    elif message_type in ("query.send_student", "train.round_student"):
+    elif _runs_student(scenario, scenario.teacher.for_client(index, names[index]), message_type):
         role = "student"
         model = scenario.student.settings
     else:
@@ -116,6 +152,13 @@ def client_task_options(
         key = repr((model.get("url"), model.get("name")))
     files = {"reads": [folder.public], "writes": [state]}
     return {"name": name, "role": role, "model": model, "key": key, **files}
+
+
+def _runs_student(scenario: Scenario, teacher: ModelSpec, message_type: str) -> bool:
+    """Tell whether a request's main work is the student's, as when a head corrects a deep one."""
+    if message_type == "train.anchored":
+        return is_deep(scenario.student) and frozen_encoder(teacher) is not None
+    return message_type in ("query.send_student", "train.round_student")
 
 
 def find_shortage(
@@ -200,6 +243,8 @@ def _check_fits(scenario: AnyScenario, machine: MachineResources) -> None:
         models += [("teacher", teacher.settings | t.settings) for t in (teacher, *teacher.override)]
     for role, model in models:
         request = ray_request(scenario.run, role, model, has_gpus=bool(machine.gpus))
+        if frozen_encoder(ModelSpec(**model)):
+            request |= embedding_request(scenario.run, role, model, has_gpus=bool(machine.gpus))
         if shortage := find_shortage(request, [node]):
             raise ScenarioError(
                 f"$key is $value, but this machine has {machine.cores} cores, {node['GPU']} GPUs "

@@ -1,6 +1,7 @@
 """The Ray engine: client requests, students and baselines run as stateless Ray tasks.
 
-Those that use a GPU run in the long-lived workers of :mod:`~fedkd.app.engines.ray_gpus`.
+Those that use a GPU run in the long-lived workers of :mod:`~fedkd.app.engines.ray_gpus`. The others
+can send their frozen encoder's inputs there, through :mod:`~fedkd.app.engines.ray_embedding`.
 
 Seeds and sweep trials only coordinate, so they are threads of the driver. These threads take turns
 whenever one waits for Ray, because PyTorch's random state and thread limits are process-wide.
@@ -33,9 +34,10 @@ from fedkd._utils.heartbeat import INTERVAL_SECONDS
 from fedkd._utils.progress import log_status
 from fedkd._utils.remote_files import DriverService
 from fedkd.app.engines import ray_worker
-from fedkd.app.engines.placement import find_shortage, ray_request, relative_cost
+from fedkd.app.engines.placement import embedding_request, find_shortage, ray_request, relative_cost
 from fedkd.app.engines.ray_cluster import connect, live_nodes
-from fedkd.app.engines.ray_gpus import CRASHES, MAX_RETRIES, Call, GpuPool, Reservation
+from fedkd.app.engines.ray_embedding import EmbeddingRelay
+from fedkd.app.engines.ray_gpus import MAX_RETRIES, Call, GpuPool, Reservation
 from fedkd.app.engines.tasks import ENGINE, GRACE_SECONDS, Result, Task, use_engine
 from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.errors import EngineError
@@ -64,11 +66,12 @@ class RayEngine:
     plugins: tuple[str, ...]
     driver: ray_worker.DriverInfo
     has_gpus: bool
+    pool: GpuPool
+    relay: EmbeddingRelay
     turn: threading.Semaphore = field(default_factory=lambda: threading.Semaphore(0))
     stopped: threading.Event = field(default_factory=threading.Event)
     running_keys: set[Hashable] = field(default_factory=set)
     used_nodes: set[str] = field(default_factory=set)
-    pool: GpuPool = field(default_factory=GpuPool)
 
     def run(self, tasks: Iterable[Task[Result]]) -> Iterator[Result]:
         """Run tasks, the most expensive models first, and yield their results in order."""
@@ -82,7 +85,7 @@ class RayEngine:
                 self._submit(queue, running)
                 for item in self._wait(running):
                     running.remove(item)
-                    self.running_keys.discard(item.task.key)
+                    self._release(item)
                     results[item.index] = self._result(item.call.result, item.task)
                 if time.monotonic() - last_check > INTERVAL_SECONDS:
                     for item in list(self._find_stalled(running)):
@@ -129,9 +132,11 @@ class RayEngine:
 
     def _wait(self, running: list[_Submitted]) -> list[_Submitted]:
         """Let other threads run until there is news, and return the tasks that have ended."""
-        self.pool.update()
+        self.relay.update()
         references = [item.call.result for item in running if item.call.result is not None]
         references += self.pool.pending
+        if running:
+            references += self.relay.pending
         with self._yield_turn():
             if references:
                 ray.wait(references, timeout=INTERVAL_SECONDS)
@@ -139,7 +144,7 @@ class RayEngine:
                 time.sleep(0.05)
         if self.stopped.is_set():
             raise CancelledError
-        self.pool.update()
+        self.relay.update()
         items = {item.call.result: item for item in running if item.call.result is not None}
         return [items[ref] for ref in ray.wait(list(items), num_returns=len(items), timeout=0)[0]]
 
@@ -150,35 +155,49 @@ class RayEngine:
             if task.key is not None and task.key in self.running_keys:
                 blocked.append((index, task))
                 continue
-            request = ray_request(self.config, task.role, task.model, has_gpus=self.has_gpus)
-            cpus, gpus, memory = (demand.amount for demand in request.values())
-            cache_setting = os.environ.get(CACHE_VARIABLE, "")
-            job = (replace(task, runtime=self.config), cache_setting)
-            arguments = (self.driver, self.plugins, ray_worker.serialize_task(job))
-            call = Call(Reservation(cpus, gpus, int(memory)), arguments)
-            is_pooled = bool(gpus) and self.config.device != "cpu"
-            if is_pooled:
-                self.pool.submit(call)
-            else:
-                call.result = _remote_function(call.reservation).remote(call.id, *arguments)
-                call.arguments = ()  # Ray keeps its own copy.
-            running.append(_Submitted(index, task, call, is_pooled))
+            running.append(self._start(index, task))
             self.running_keys.add(task.key)
         queue.extend(reversed(blocked))
+
+    def _start(self, index: int, task: Task[Any]) -> _Submitted:
+        request = ray_request(self.config, task.role, task.model, has_gpus=self.has_gpus)
+        cpus, gpus, memory = (demand.amount for demand in request.values())
+        embedding = embedding_request(self.config, task.role, task.model, has_gpus=self.has_gpus)
+        payload = ray_worker.Payload(
+            replace(task, runtime=self.config),
+            os.environ.get(CACHE_VARIABLE, ""),
+            offloads=bool(embedding),
+        )
+        shared = (self.driver, self.plugins)
+        arguments = (*shared, ray_worker.serialize_task(payload))
+        call = Call(Reservation(cpus, gpus, int(memory)), arguments)
+        if embedding:
+            self.relay.register(call.id, Call(Reservation(0, embedding["GPU"].amount, 0), shared))
+        is_pooled = bool(gpus) and self.config.device != "cpu"
+        if is_pooled:
+            self.pool.submit(call)
+        else:
+            call.result = _remote_function(call.reservation).remote(call.id, *arguments)
+            call.arguments = ()  # Ray keeps its own copy.
+        return _Submitted(index, task, call, is_pooled)
+
+    def _release(self, item: _Submitted) -> None:
+        self.relay.forget(item.call.id)
+        self.running_keys.discard(item.task.key)
 
     def _cancel(self, item: _Submitted) -> None:
         if item.is_pooled:
             self.pool.cancel(item.call)
         elif ray.is_initialized():  # An abandoned iterator may outlive the connection.
             ray.cancel(item.call.result, force=True)
-        self.running_keys.discard(item.task.key)
+        self._release(item)
 
     def _result(self, ref: Any, task: Task[Any]) -> Any:
         try:
             outcome = ray.get(ref)
         except exceptions.RayError as error:
             missing_module = "ModuleNotFoundError" in str(error)
-            if isinstance(error, CRASHES) and not missing_module:
+            if isinstance(error, ray_worker.CRASHES) and not missing_module:
                 request = ray_request(self.config, task.role, task.model, has_gpus=self.has_gpus)
                 raise EngineError(
                     f"The worker for {task.name} died repeatedly, probably from a lack of memory.",
@@ -202,13 +221,14 @@ class RayEngine:
     def _find_stalled(self, running: list[_Submitted]) -> Iterator[_Submitted]:
         """Show the progress of running tasks, and yield those that have exceeded their timeout."""
         nodes = live_nodes()
-        beats = ray.get(self.driver.service.heartbeats.remote([item.call.id for item in running]))
+        calls = [self.relay.awaited_by(item.call.id) or item.call for item in running]
+        beats = ray.get(self.driver.service.heartbeats.remote([call.id for call in calls]))
         waiting = set()
-        for item in running:
-            node, progress, idle, arrival = beats.get(item.call.id, ("", "", 0.0, 0.0))
+        for item, call in zip(running, calls, strict=True):
+            node, progress, idle, arrival = beats.get(call.id, ("", "", 0.0, 0.0))
             if node not in nodes:  # Queued, or being rescheduled after its node died.
                 self._check_feasible(item, nodes.values())
-                waiting.add(item.call.reservation)
+                waiting.add(call.reservation)
                 continue
             item.last_feasible = time.monotonic()
             log_status(item.task.name, progress)
@@ -219,7 +239,8 @@ class RayEngine:
 
     def _check_feasible(self, item: _Submitted, nodes: Iterable[dict[str, float]]) -> None:
         """Give the autoscaler ``run.timeout`` seconds to add a node that fits a pending task."""
-        request = ray_request(self.config, item.task.role, item.task.model, has_gpus=self.has_gpus)
+        resolve = embedding_request if self.relay.awaited_by(item.call.id) else ray_request
+        request = resolve(self.config, item.task.role, item.task.model, has_gpus=self.has_gpus)
         shortage = find_shortage(request, nodes)
         if shortage is None:
             item.last_feasible = time.monotonic()
@@ -252,7 +273,9 @@ def open_ray(config: ExecutionConfig, plugins: tuple[str, ...] = ()) -> Iterator
         session = uuid.uuid4().hex
         service = _on_node(DriverService, node, max_concurrency=64).remote()
         driver = ray_worker.DriverInfo(session, node, service, code_hash(), Path.cwd(), Path.home())
-        engine = RayEngine(config, plugins, driver, any("GPU" in n for n in live_nodes().values()))
+        has_gpus = any("GPU" in resources for resources in live_nodes().values())
+        pool = GpuPool()
+        engine = RayEngine(config, plugins, driver, has_gpus, pool, EmbeddingRelay(service, pool))
         try:
             with use_engine(engine):
                 yield

@@ -19,18 +19,12 @@ import ray
 from ray import exceptions
 
 from fedkd.app.engines.ray_cluster import live_nodes
-from fedkd.app.engines.ray_worker import GpuWorker
+from fedkd.app.engines.ray_worker import CRASHES, GpuWorker
 
 MAX_RETRIES = 3  # after the death of a worker or node
 MAX_STARTING = 64  # per reservation; the autoscaler adds nodes for those that do not fit
 MAX_IDLE_SECONDS = 120.0
 MAX_UNNEEDED_START_SECONDS = 20.0  # enough to finish starting, if a slot was free
-CRASHES = (
-    exceptions.WorkerCrashedError,
-    exceptions.RayActorError,
-    exceptions.OutOfMemoryError,
-    exceptions.NodeDiedError,
-)
 
 
 class Reservation(NamedTuple):
@@ -39,6 +33,14 @@ class Reservation(NamedTuple):
     num_cpus: float
     num_gpus: float
     memory: int
+
+    def can_run(self, needed: Reservation) -> bool:
+        """Tell whether a worker with these resources takes a call that has ``needed``.
+
+        An embedding needs only a GPU, so it does not make another kind of worker restart.
+        """
+        needs_only_gpu = not (needed.num_cpus or needed.memory)
+        return needed == self or (needs_only_gpu and needed.num_gpus <= self.num_gpus)
 
 
 @dataclass(eq=False)
@@ -138,7 +140,7 @@ class GpuPool:
 
     def _take(self, reservation: Reservation) -> Call | None:
         for index, call in enumerate(self._queue):
-            if call.reservation == reservation:
+            if reservation.can_run(call.reservation):
                 return self._queue.pop(index)
         return None
 

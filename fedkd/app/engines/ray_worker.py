@@ -12,6 +12,8 @@ import random
 import shutil
 import sys
 import tempfile
+import time
+import uuid
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
@@ -21,18 +23,31 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import ray
-from ray import cloudpickle
+from ray import cloudpickle, exceptions
 
+from fedkd._utils.arrays import Float32Array
 from fedkd._utils.cache.keys import code_hash
-from fedkd._utils.cache.stages import CACHE_VARIABLE
+from fedkd._utils.cache.stages import CACHE_VARIABLE, USED_DEVICES
 from fedkd._utils.files import file_lock
 from fedkd._utils.garbage_collection import tune_gc
-from fedkd._utils.heartbeat import ACTIVITY, heartbeats
+from fedkd._utils.heartbeat import ACTIVITY, INTERVAL_SECONDS, heartbeats
 from fedkd._utils.mapped_files import reduce_mapped
+from fedkd._utils.offload import OFFLOAD, Embed
 from fedkd._utils.progress import disable_progress
 from fedkd._utils.registry import load_plugins
-from fedkd._utils.remote_files import MIRROR, Mirror, fetch, publish
+from fedkd._utils.remote_files import MIRROR, Mirror, fetch, publish, wait_for
+from fedkd._utils.runtime import current_runtime
+from fedkd.app.engines.tasks import Task
 from fedkd.errors import EngineError, FedkdError
+
+CRASHES = (
+    exceptions.WorkerCrashedError,
+    exceptions.RayActorError,
+    exceptions.OutOfMemoryError,
+    exceptions.NodeDiedError,
+)
+FIRST_POLL_SECONDS = 0.005
+POLL_BACKOFF = 1.1  # Polling adds at most a tenth to the time of an embedding.
 
 
 @dataclass(frozen=True)
@@ -45,6 +60,14 @@ class DriverInfo:
     code_hash: str
     working_dir: Path
     home: Path
+
+
+class Payload(NamedTuple):
+    """A task, the driver's cache setting, and whether the task may ask for embedding tasks."""
+
+    task: Task[Any]
+    cache: str
+    offloads: bool = False
 
 
 class Outcome(NamedTuple):
@@ -134,7 +157,7 @@ def execute(task_id: str, driver: DriverInfo, plugins: tuple[str, ...], payload:
         task_id: Identifies the task in its heartbeats.
         driver: The submitting process, which serves the task's files and receives its heartbeats.
         plugins: Plugin files to import before the task is unpickled.
-        payload: The pickled task and the driver's cache setting.
+        payload: The pickled :class:`Payload`.
     """
     tune_gc()
     _reseed()
@@ -143,7 +166,8 @@ def execute(task_id: str, driver: DriverInfo, plugins: tuple[str, ...], payload:
         _check_code(driver.code_hash)
         with _driver_files(driver, node), disable_progress():
             load_plugins(plugins)
-            task, cache = pickle.loads(payload)
+            task, cache, offloads = pickle.loads(payload)
+            OFFLOAD.set(partial(_embed_on_gpu, driver, task_id, cache) if offloads else None)
             os.environ[CACHE_VARIABLE] = cache if cache in ("", "off") else str(_load_path(cache))
             for path in task.writes:
                 fetch(path)
@@ -157,6 +181,46 @@ def execute(task_id: str, driver: DriverInfo, plugins: tuple[str, ...], payload:
             return Outcome(node, serialize(result))
     except FedkdError as error:  # If raised, Ray would add a traceback to its message.
         return Outcome(node, error)
+
+
+def _embed_on_gpu(driver: DriverInfo, task_id: str, cache: str, embed: Embed) -> Float32Array:
+    """Have the driver run ``embed`` as a GPU task; see :mod:`~fedkd.app.engines.ray_embedding`."""
+    from fedkd.models.runtime import num_threads  # noqa: PLC0415  # imports PyTorch
+
+    runtime = current_runtime().model_copy(update={"threads": num_threads()})
+    payload = serialize_task(Payload(Task(_with_devices, (embed,), runtime=runtime), cache))
+    request = uuid.uuid4().hex
+    wait_for(driver.service.put_request.remote(task_id, request, payload))
+    outcome = _await_outcome(driver, request)
+    if isinstance(outcome.result, FedkdError):
+        raise outcome.result
+    vectors, devices = pickle.loads(outcome.result)
+    USED_DEVICES.get(set()).update(devices)
+    return np.asarray(vectors)
+
+
+def _with_devices(embed: Embed) -> tuple[Float32Array, set[str]]:
+    USED_DEVICES.set(set())
+    return embed(), USED_DEVICES.get()
+
+
+def _await_outcome(driver: DriverInfo, request: str) -> Outcome:
+    delay = FIRST_POLL_SECONDS
+    references: list[Any] = []
+    with ACTIVITY.busy():  # The driver watches the embedding task instead.
+        while not references:
+            time.sleep(delay)
+            delay = min(POLL_BACKOFF * delay, INTERVAL_SECONDS)
+            references = wait_for(driver.service.take_reply.remote(request))
+    try:
+        outcome: Outcome = wait_for(references[0])
+    except CRASHES as error:
+        raise EngineError(
+            "The GPU worker of a frozen encoder died repeatedly, probably from a lack of memory.",
+            code="worker_died",
+            hint="Lower the model's `eval_batch_tokens` or `eval_batch_size`.",
+        ) from error
+    return outcome
 
 
 def _check_code(expected: str) -> None:

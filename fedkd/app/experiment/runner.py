@@ -92,7 +92,7 @@ def _update_report(task: TaskType[AnyScenario], base: Path) -> Path:
 def pending_seeds(scenario: AnyScenario) -> list[int]:
     """Return the seeds that lack their students or any requested baselines."""
     task = get_task(scenario)
-    baselines = scenario.run.baselines
+    baselines = scenario.run.has_baselines
     folders = {seed: RunDirectory(scenario.folder(seed)) for seed in scenario.seeds}
     return [
         seed
@@ -108,7 +108,7 @@ def _finish_seed(scenario: AnyScenario, seed: int, grid_for: GridFactory, log: L
         run_seed(scenario, seed, grid_for)
     elif read_scenario_values(folder.scenario).get("run", {}).get("baselines") is False:
         log("         ran without run.baselines; use --fresh to evaluate the teachers too")
-    if scenario.run.baselines:
+    if scenario.run.has_baselines:
         with folder.stage("baselines"):
             get_task(scenario).add_baselines(scenario, seed, folder)
 

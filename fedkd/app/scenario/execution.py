@@ -26,7 +26,8 @@ class ModelResources(BaseConfig):
     num_gpus: Annotated[float, Field(ge=0)] | None = Field(
         None,
         description="GPUs per model: 0.25 puts four on one GPU. If the cluster has GPUs, the "
-        "default is 1, except for bow, mlp, endpoint and predictions models.",
+        "default is 1, except for bow, mlp, endpoint and predictions models. Frozen encoders "
+        "only hold theirs while they embed.",
     )
     memory_gb: PositiveFloat | None = Field(None, description="Memory per model, in GB.")
 
@@ -82,10 +83,11 @@ class ExecutionConfig(RuntimeConfig):
         description="Seconds that a client may stay silent or idle before its request fails. It "
         "does not limit the duration of training.",
     )
-    baselines: bool = Field(
-        True,
-        description="Evaluate baselines: each teacher on the test set, and students trained on "
-        "true labels. With thousands of clients, these take most of the run time.",
+    baselines: bool | None = Field(
+        None,
+        description="Evaluate baselines: each teacher on the test set, students trained on true "
+        "labels and each site's own model. The default is all of them, except those that train a "
+        "deep model again. With thousands of clients, they take most of the run time.",
     )
     num_workers: PositiveInt = Field(
         1,
@@ -98,6 +100,11 @@ class ExecutionConfig(RuntimeConfig):
         "are only reused for the same version. By default, `fedkd.run` assumes they have changed.",
     )
     resources: ResourcesConfig = ResourcesConfig()
+
+    @property
+    def has_baselines(self) -> bool:
+        """Whether any baselines are evaluated. The plan says which."""
+        return self.baselines is not False
 
     @model_validator(mode="after")
     def _check_workers(self) -> Self:

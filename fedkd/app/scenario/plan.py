@@ -23,10 +23,12 @@ from fedkd.federation.releases import CLASS_SUMS, TOPIC_STATISTICS, WORD_ANSWERS
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.generators import GENERATORS
 from fedkd.methods import parse_methods
-from fedkd.models import can_anchor
+from fedkd.models import can_anchor, is_deep
 from fedkd.models.spec import ModelSpec, TeacherSpec
 
 CONSENSUS_METHODS = ("fedmd", "feddf", "ds-fl")
+NATURAL_PARTITIONS = ("source", "domain")
+MAX_COMPARED_SITES = 100  # Each one trains several models.
 _CANNOT_ANCHOR = "pretrained, or an estimator without a regressor that takes sample weights"
 TablesT = TypeVar("TablesT", bound=BaseScenario)
 
@@ -38,6 +40,8 @@ class _Draft(Generic[TablesT]):
         privacy = PrivacyConfig.from_base(scenario.privacy)
         self.tables = scenario.model_copy(update={"privacy": privacy})
         self.choices: list[Choice] = []
+        self.trains_baselines = scenario.run.has_baselines
+        self.compares_sites = False
 
     @property
     def privacy(self) -> PrivacyConfig:
@@ -96,8 +100,9 @@ class _Draft(Generic[TablesT]):
             "privacy": self.privacy,
             "rounds": rounds,
             "requests": RequestSettings(
-                run.chunk_size, run.max_retries, run.timeout, run.backoff, run.baselines
+                run.chunk_size, run.max_retries, run.timeout, run.backoff, run.has_baselines
             ),
+            "trains_baselines": self.trains_baselines,
             "choices": tuple(self.choices),
         }
 
@@ -122,6 +127,7 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
         anchored=draft.tables.rounds if draft.is_anchored and not draft.is_private else None,
         private_rounds=draft.tables.rounds if draft.is_private else None,
         requires_teachers=draft.is_private and bool(_key_asking_for_teachers(scenario)),
+        compares_sites=draft.compares_sites,
         code_version=scenario.run.code_version,
     )
 
@@ -347,12 +353,17 @@ def _reason_for_one_round(tables: ClassificationTables) -> str:
     return f"`{written[0]}` configures independent teachers" if written else ""
 
 
-def _anchoring_by_table(teacher: TeacherSpec) -> dict[str, bool]:
-    """Return whether the model of ``[teacher]``, and of each override, can be anchored."""
+def _teacher_tables(teacher: TeacherSpec) -> dict[str, ModelSpec]:
+    """Return the model of ``[teacher]``, and of each override, by its key."""
     tables = {"teacher": teacher.settings}
     for index, override in enumerate(teacher.override):
         tables[f"teacher.override.{index}"] = teacher.settings | override.settings
-    return {key: can_anchor(ModelSpec(**settings), key) for key, settings in tables.items()}
+    return {key: ModelSpec(**settings) for key, settings in tables.items()}
+
+
+def _anchoring_by_table(teacher: TeacherSpec) -> dict[str, bool]:
+    """Return whether the model of each of those tables can be anchored."""
+    return {key: can_anchor(model, key) for key, model in _teacher_tables(teacher).items()}
 
 
 def _explain_one_round_teachers(draft: _Draft[ClassificationTables]) -> None:
@@ -425,6 +436,25 @@ def _choose_cell_repair(draft: _Draft[ClassificationTables]) -> None:
         draft.choose("data.on_bad_cells", "repair", reason, "privacy.epsilon")
 
 
+def _choose_baselines(draft: _Draft[ClassificationTables]) -> None:
+    """Train deep models again only on request, since that costs several times the job itself."""
+    tables = draft.tables
+    run = tables.run
+    clients = tables.clients
+    is_natural = clients.partition.by in NATURAL_PARTITIONS
+    has_sites = is_natural and 1 < clients.count <= MAX_COMPARED_SITES
+    draft.compares_sites = run.has_baselines and has_sites
+    if run.baselines is not None or run.backend == "remote" or not tables.data.has_test_set:
+        return
+    reason = "they would train a deep model again; `run.baselines = true` adds them"
+    if is_deep(tables.student) and not tables.baseline:
+        draft.trains_baselines = False
+        draft.choices.append(Choice("supervised baselines", "are skipped", reason))
+    if has_sites and any(map(is_deep, _teacher_tables(tables.teacher).values())):
+        draft.compares_sites = False
+        draft.choices.append(Choice("the sites' own models", "are skipped", reason))
+
+
 def _choose_documents(draft: _Draft[TopicTables]) -> None:
     """Declare the statistics of word queries, and treat no document as public by default."""
     topics = draft.tables.topics
@@ -469,4 +499,5 @@ _CLASSIFICATION_STEPS: tuple[Callable[[_Draft[ClassificationTables]], None], ...
     _explain_defenses,
     _choose_client_evaluation,
     _choose_cell_repair,
+    _choose_baselines,
 )

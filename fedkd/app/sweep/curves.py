@@ -109,7 +109,7 @@ class PrivacyCurves:
 
 
 def plan_budgets(trials: Sequence[Trial]) -> tuple[BudgetRuns, ...]:
-    """Add the baselines and a reference to each trial with DP, unless ``run.baselines`` is off."""
+    """Add the baselines and a reference to each trial with DP, if its plan trains baselines."""
     private = [trial for trial in trials if trial.scenario.plan.privacy.uses_dp]
     asks_for_reference = len(private) < len(trials)
     mask = PathMask(trials[0].scenario.run.input_dir)  # The plot is made to be shared.
@@ -117,7 +117,7 @@ def plan_budgets(trials: Sequence[Trial]) -> tuple[BudgetRuns, ...]:
     for trial in private:
         setting = format_params(mask.apply(_without_epsilon(trial.params)))
         runs = BudgetRuns(setting, trial, None, None)
-        has_baselines = trial.scenario.run.baselines
+        has_baselines = trial.scenario.plan.trains_baselines
         if has_baselines and trial.scenario.plan.privacy.epsilon is not None:
             runs = replace(runs, trial=_with_dp_fedavg(trial), statistics=_statistics_alone(trial))
         if has_baselines or asks_for_reference:

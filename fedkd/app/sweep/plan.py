@@ -60,7 +60,7 @@ class SweepPlan:
     def size(self) -> str:
         """A description of the number of trials, seeds and runs."""
         size = describe_size(self.settings.grid, len(self.scenario.seeds))
-        has_baselines = self.budgets and self.scenario.run.baselines
+        has_baselines = self.budgets and self.scenario.plan.trains_baselines
         return f"{size}, and those of the baselines" if has_baselines else size
 
 

@@ -95,7 +95,9 @@ def describe_curves(curves: PrivacyCurves) -> list[str]:
         if name in models:
             notes.append(f"{name} {note}.")
         else:
-            text = f"{name} is missing: `run.baselines` is off, or it cannot use these models."
+            text = (
+                f"{name} is missing: it needs `run.baselines = true`, or cannot use these models."
+            )
             notes.append(Notice(text, code="missing_baseline", baseline=name))
     return notes
 

@@ -76,7 +76,7 @@ class EncoderModel(ShallowModel):
     eval_batch_tokens: PositiveInt | None = Field(
         None,
         description="Tokens per batch of the encoder, including padding. The default is 256 on the "
-        "CPU and 1024 on a GPU. Raise it for large datasets on a large GPU.",
+        "CPU, 1024 on MPS and 4096 on CUDA. Raise it for large datasets on a large GPU.",
     )
 
     @model_validator(mode="before")
@@ -147,7 +147,9 @@ class EncoderModel(ShallowModel):
         """
         metadata = read_metadata(folder)
         bundled = folder / "encoder"
-        name = str(bundled) if bundled.is_dir() else str(metadata.values.get("encoder"))
+        name = str(metadata.values.get("encoder"))
+        if bundled.is_dir():
+            name = call_on_driver(str, bundled)  # An embedding task may run on another node.
         if is_copy := metadata.values.get("encoder") == MODULES_DIR:
             # A warm start saves this name.
             name = call_on_driver(str, folder.resolve() / MODULES_DIR)

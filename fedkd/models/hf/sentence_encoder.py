@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property, lru_cache
+from functools import cached_property, lru_cache, partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
-from torch.nn import functional as F
 
-from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
+from fedkd._utils.arrays import Float32Array, Float64Array, Int32Array, Int64Array
 from fedkd._utils.cache.texts import cached_embeddings
 from fedkd._utils.files import modification_stamp, read_json_or_none
+from fedkd._utils.offload import OFFLOAD, embedding_device_type, run_embedding
 from fedkd._utils.progress import track
 from fedkd._utils.runtime import current_runtime, default_device
 from fedkd.models.base import Precision
@@ -31,17 +31,19 @@ from fedkd.models.hf.encoder_info import (
     write_info,
 )
 from fedkd.models.hf.hub import find_base_model, model_files, model_load_error, resolve_model_dir
-from fedkd.models.hf.tokenization import static_tokenizer
+from fedkd.models.hf.tokenization import TokenInputs, static_tokenizer
 from fedkd.models.inputs import eval_batches
 from fedkd.models.pipeline import collect_rows, to_device
 from fedkd.models.runtime import use_hardware
 
 EVAL_BATCH_SIZE = 64
-# Incomplete batches are filled with repeated texts, so a larger token budget would make small
-# inputs up to twice as slow while barely speeding up large ones.
-BATCH_TOKENS = {"cpu": 256, "cuda": 1024, "mps": 1024}
+# Incomplete batches are filled with repeated texts, so a larger token budget slows small inputs.
+# CUDA needs a few thousand tokens before a small encoder's kernels outlast their launches.
+BATCH_TOKENS = {"cpu": 256, "cuda": 4096, "mps": 1024}
 MAX_LABEL_TOKENS = 128
 MODEL2VEC = "model2vec"
+Collate = Callable[[Int64Array, int], dict[str, Any]]
+"""Maps sample indices, shape (batch_size,), and a padded length to the network's input."""
 
 
 @dataclass(frozen=True)
@@ -106,14 +108,9 @@ class SentenceEncoder:
         """The model's default prompt, which precedes every text."""
         return self.network.prompts.get(self.network.default_prompt_name) or ""
 
-    def preprocess(self, texts: Sequence[str], length: int | None = None) -> dict[str, Any]:
-        """Return the library's input features, padded to ``length`` or the longest text."""
-        features = dict(self.network.preprocess(texts, self.prompt))
-        for key, value in features.items():
-            if length and getattr(value, "ndim", 0) == 2:
-                fill = self.tokenizer.pad_token_id if key == "input_ids" else 0
-                features[key] = F.pad(value.long(), (0, length - value.shape[1]), value=fill)
-        return features
+    def preprocess(self, texts: Sequence[str]) -> dict[str, Any]:
+        """Return the library's input features, padded to the longest text."""
+        return dict(self.network.preprocess(texts, self.prompt))
 
     def with_precision(self, precision: Precision | None) -> SentenceEncoder:
         """Return an encoder that runs in the given floating-point precision."""
@@ -128,18 +125,27 @@ class SentenceEncoder:
         Without it, rounding depends on the batch, but a single text is about ten times faster.
         """
         if cache_dir is None:
-            lengths = self._count_tokens(texts)
-            size = EVAL_BATCH_SIZE
-            if self.batch_tokens:
-                size = max(1, self.batch_tokens // int(lengths.max(initial=1)))
-            batches = eval_batches(np.arange(len(texts)), lengths, size)
-            return self._embed(texts, lengths, list(batches))
+            return self._dispatch(SentenceEncoder._embed_sorted, texts)
         threads = current_runtime().numerics.threads  # like the device, they affect rounding
-        identity = f"{self.fingerprint} {self._device} {threads} {self.batch_tokens}"
+        device = "cpu" if self.is_static else embedding_device_type()
+        identity = f"{self.fingerprint} {device} {threads} {self.batch_tokens}"
         key = hashlib.sha256(identity.encode()).hexdigest()
-        return cached_embeddings(
-            cache_dir, key, texts, self.embedding_dim, self.embed_batch_invariant, sources=SOURCES
-        )
+        embed = partial(self._dispatch, SentenceEncoder.embed_batch_invariant)
+        return cached_embeddings(cache_dir, key, texts, self.embedding_dim, embed, sources=SOURCES)
+
+    def _dispatch(self, method: Callable[..., Float32Array], texts: Sequence[str]) -> Float32Array:
+        """Call an embedding method here, or in a GPU task that loads the encoder by its name."""
+        if self.is_static or OFFLOAD.get() is None:
+            return method(self, texts)
+        return run_embedding(partial(method, replace(self, loaded=None), list(texts)))
+
+    def _embed_sorted(self, texts: Sequence[str]) -> Float32Array:
+        lengths, collate = self._tokenize(texts)
+        size = EVAL_BATCH_SIZE
+        if self.batch_tokens:
+            size = max(1, self.batch_tokens // int(lengths.max(initial=1)))
+        batches = eval_batches(np.arange(len(texts)), lengths, size)
+        return self._embed(collate, lengths, list(batches))
 
     def embed_batch_invariant(self, texts: Sequence[str]) -> Float32Array:
         """Embed texts so that each result is bitwise independent of the other texts.
@@ -147,32 +153,47 @@ class SentenceEncoder:
         The summation order of a matrix product depends on its shape, so both the padded length and
         the batch size are derived only from the length of the text.
         """
-        lengths = np.minimum(padded_lengths(self._count_tokens(texts)), self.max_tokens)
+        lengths, collate = self._tokenize(texts)
+        lengths = np.minimum(padded_lengths(lengths), self.max_tokens)
         batches = fixed_shape_batches(lengths, self.batch_tokens or BATCH_TOKENS[self._device.type])
-        return self._embed(texts, lengths, list(batches))
+        return self._embed(collate, lengths, list(batches))
 
     @property
     def _device(self) -> torch.device:
         return torch.device("cpu") if self.is_static else default_device()
 
-    def _count_tokens(self, texts: Sequence[str]) -> Int64Array:
+    def _tokenize(self, texts: Sequence[str]) -> tuple[Int64Array, Collate]:
+        """Tokenize each text once. Return the lengths, shape (num_texts,), and a batch builder."""
         lengths = np.ones(len(texts), np.int64)
-        if not self.is_static:  # which needs no padding
-            for rows in eval_batches(np.arange(len(texts)), None, EVAL_BATCH_SIZE):
-                lengths[rows] = self.preprocess([texts[i] for i in rows])["attention_mask"].sum(1)
-        return lengths.clip(min=1)
+        if self.is_static:  # which needs no padding
+            return lengths, lambda rows, _: self.preprocess([texts[i] for i in rows])
+        fields: dict[str, list[Int32Array]] = {}
+        constants = {}  # such as the length of the prompt
+        for rows in eval_batches(np.arange(len(texts)), None, EVAL_BATCH_SIZE):
+            features = self.preprocess([texts[i] for i in rows])
+            mask = features.pop("attention_mask").numpy().astype(bool)
+            lengths[rows] = mask.sum(axis=1)
+            for name, value in features.items():
+                if getattr(value, "ndim", 0) == 2:
+                    unpadded = value.numpy()[mask].astype(np.int32)
+                    ends = lengths[rows].cumsum()
+                    fields.setdefault(name, []).extend(np.split(unpadded, ends[:-1]))
+                else:
+                    constants[name] = value
+        tokens = TokenInputs(fields, lengths, self.tokenizer.pad_token_id or 0)
+        return lengths.clip(min=1), lambda rows, length: constants | tokens.batch(rows, length)
 
     def _embed(
-        self, texts: Sequence[str], lengths: Int64Array, batches: list[Int64Array]
+        self, collate: Collate, lengths: Int64Array, batches: list[Int64Array]
     ) -> Float32Array:
         """Embed batches of sample indices, each padded to the largest of its ``lengths``."""
-        vectors = np.empty((len(texts), self.embedding_dim), np.float32)
+        vectors = np.empty((len(lengths), self.embedding_dim), np.float32)
         device = self._device
         dtype = getattr(torch, self.precision or "bfloat16")
         autocast = torch.autocast(device.type, dtype, self.precision is not None)
 
         def embed(indices: Int64Array) -> tuple[Int64Array, torch.Tensor]:
-            inputs = self.preprocess([texts[i] for i in indices], int(lengths[indices].max()))
+            inputs = collate(indices, int(lengths[indices].max()))
             batch = {
                 k: to_device(v, device) if torch.is_tensor(v) else v for k, v in inputs.items()
             }

@@ -19,7 +19,6 @@ from tokenizers import (
     trainers,
 )
 from torch import Tensor, nn
-from torch.nn.utils.rnn import pad_sequence
 
 from fedkd._utils.arrays import Int32Array, Int64Array
 from fedkd._utils.progress import track
@@ -47,22 +46,27 @@ class TokenInputs:
     def __len__(self) -> int:
         return len(self.lengths)
 
-    def batch(self, indices: Int64Array) -> dict[str, Tensor]:
-        """Return the fields and their ``attention_mask``, padded to the longest text.
+    def batch(self, indices: Int64Array, length: int | None = None) -> dict[str, Tensor]:
+        """Return the fields and their ``attention_mask``, padded to one length.
 
         Args:
             indices: Sample indices, shape (batch_size,).
+            length: Number of tokens, by default that of the longest text.
 
         Returns:
             Int64 tensors of shape (batch_size, num_tokens), by field name.
         """
-        batch = {k: [torch.tensor(rows[i]) for i in indices] for k, rows in self.fields.items()}
-        batch["attention_mask"] = [torch.ones_like(ids) for ids in batch["input_ids"]]
-        fill = {"input_ids": self.pad_token_id}
-        return {
-            name: pad_sequence(rows, True, fill.get(name, 0), self.padding_side).long()
-            for name, rows in batch.items()
-        }
+        rows = {name: [field[i] for i in indices] for name, field in self.fields.items()}
+        lengths = np.array([len(ids) for ids in rows["input_ids"]])
+        mask = np.arange(length or lengths.max()) < lengths[:, None]
+        if self.padding_side == "left":
+            mask = mask[:, ::-1]
+        batch = {}
+        for name, values in rows.items():
+            padded = np.full(mask.shape, self.pad_token_id if name == "input_ids" else 0, np.int64)
+            padded[mask] = np.concatenate(values)
+            batch[name] = torch.from_numpy(padded)
+        return batch | {"attention_mask": torch.from_numpy(mask.astype(np.int64))}
 
 
 def tokenize(tokenizer: Any, texts: Sequence[str], max_tokens: int) -> TokenInputs:

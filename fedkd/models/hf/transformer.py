@@ -151,6 +151,11 @@ class Transformer(TrainableModel):
         return self
 
     @property
+    def is_deep(self) -> bool:
+        """True, whether it is pretrained or not."""
+        return True
+
+    @property
     def is_fine_tuned(self) -> bool:
         """Whether ``name`` is set."""
         return self.name is not None

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Literal
 
@@ -20,6 +19,7 @@ from fedkd._utils.arrays import Float32Array, Int64Array
 from fedkd._utils.cache.texts import cached_embeddings
 from fedkd._utils.files import hash_directory, read_json_or_none
 from fedkd._utils.imports import import_optional
+from fedkd._utils.offload import OFFLOAD, embedding_device_type, run_embedding
 from fedkd._utils.progress import track
 from fedkd._utils.runtime import default_device
 from fedkd._utils.seeds import derive_seed
@@ -39,7 +39,7 @@ from fedkd.models.features import FeatureClassifier, Head
 from fedkd.models.hf import hub, loading
 from fedkd.models.inputs import eval_batches
 from fedkd.models.pipeline import collect_rows, to_device
-from fedkd.models.runtime import use_hardware
+from fedkd.models.runtime import autocast_to, use_hardware
 from fedkd.models.vision.classifier import MAX_IMAGE_SIZE, ImageClassifier, load_pixels
 
 EVAL_BATCH_SIZE = 16
@@ -157,6 +157,7 @@ class Backbone(nn.Module):
         super().__init__()
         self.name = name
         self.fingerprint = fingerprint
+        self.arguments = name, size, fingerprint  # with which another process loads it
         folder = hub.locate(name)
         if "pretrained_cfg" in (read_json_or_none(folder / "config.json") or {}):
             import_optional("timm", "images")
@@ -205,16 +206,43 @@ class Backbone(nn.Module):
 _shared_backbone = lru_cache(maxsize=2)(Backbone)
 
 
-def _autocast(dtype: Precision | None, device: torch.device) -> AbstractContextManager[object]:
-    if dtype is None or dtype == "float32":
-        return nullcontext()
-    return torch.autocast(device.type, getattr(torch, dtype))
-
-
 def _fingerprint(name: str) -> str:
     folder = hub.locate(name)
     weights = list(folder.glob("*.safetensors")) or folder.glob("*.bin")
     return hash_directory(folder, *(file.name for file in (*weights, *folder.glob("*config.json"))))
+
+
+@dataclass(frozen=True)
+class _Embedder:
+    """How a frozen backbone is run. Rounding depends on the batch size, so a cache fills them."""
+
+    batch_size: int
+    dtype: Precision | None
+    fills_batches: bool
+
+    def load_and_embed(self, arguments: tuple[Any, ...], images: Images) -> Float32Array:
+        return self.embed(_shared_backbone(*arguments), images)
+
+    def embed(self, backbone: Backbone, images: Images) -> Float32Array:
+        device = default_device()
+        vectors = np.empty((len(images), backbone.dim), np.float32)
+        with use_hardware(backbone.to(device), "model.eval_batch_size"), torch.no_grad():
+            collect_rows(self._embed_batches(backbone, images, device), vectors)
+        return vectors
+
+    def _embed_batches(
+        self, backbone: Backbone, images: Images, device: torch.device
+    ) -> Iterator[tuple[Int64Array, Tensor]]:
+        """Yield the indices of each batch and its embeddings, which stay on the device."""
+        size = self.batch_size
+        batches = list(eval_batches(np.arange(len(images)), None, size))
+        loaded = load_pixels(images, backbone.shape, batches)
+        for indices, pixels in zip(track(batches, "Embedding images"), loaded, strict=True):
+            is_padded = self.fills_batches and len(indices) < size
+            batch = np.resize(pixels, (size, *pixels.shape[1:])) if is_padded else pixels
+            with autocast_to(self.dtype, device):
+                vectors = backbone(to_device(torch.from_numpy(batch), device))
+            yield indices, vectors[: len(indices)]
 
 
 @dataclass(frozen=True)
@@ -230,39 +258,25 @@ class FrozenClassifier(FeatureClassifier):
         """Embed images, reusing cached embeddings."""
         backbone = self.backbone
         keys = samples.content_keys()
-        device = default_device()
-        default_size = FROZEN_CUDA_BATCH_SIZE if device.type == "cuda" else EVAL_BATCH_SIZE
+        device_type = embedding_device_type()
+        default_size = FROZEN_CUDA_BATCH_SIZE if device_type == "cuda" else EVAL_BATCH_SIZE
         size = self.embedding_batch_size or default_size
+        embedder = _Embedder(size, self.dtype, fills_batches=self.cache_dir is not None)
         rows = {key: row for row, key in enumerate(keys)}
 
         def compute(missing: Sequence[str]) -> Float32Array:
             images = samples[[rows[key] for key in missing]]
-            vectors = np.empty((len(images), backbone.dim), np.float32)
-            with use_hardware(backbone.to(device), "model.eval_batch_size"), torch.no_grad():
-                collect_rows(self._embed_batches(images, size, device), vectors)
-            return vectors
+            if OFFLOAD.get() is None:
+                return embedder.embed(backbone, images)
+            return run_embedding(partial(embedder.load_and_embed, backbone.arguments, images))
 
         if self.cache_dir is None:
             return compute(keys)
         settings = self.dtype or "float32", size, samples.pixel_range
-        identity = backbone.fingerprint, backbone.shape, device.type, *settings
+        identity = backbone.fingerprint, backbone.shape, device_type, *settings
         return cached_embeddings(
             self.cache_dir, identity, keys, backbone.dim, compute, sources=_SOURCES
         )
-
-    def _embed_batches(
-        self, images: Images, size: int, device: torch.device
-    ) -> Iterator[tuple[Int64Array, Tensor]]:
-        """Yield the indices of each batch and its embeddings, which stay on the device."""
-        batches = list(eval_batches(np.arange(len(images)), None, size))
-        loaded = load_pixels(images, self.backbone.shape, batches)
-        for indices, pixels in zip(track(batches, "Embedding images"), loaded, strict=True):
-            # Rounding depends on the batch size, so cached results use full batches.
-            is_padded = self.cache_dir is not None and len(indices) < size
-            batch = np.resize(pixels, (size, *pixels.shape[1:])) if is_padded else pixels
-            with _autocast(self.dtype, device):
-                vectors = self.backbone(to_device(torch.from_numpy(batch), device))
-            yield indices, vectors[: len(indices)]
 
     def export_spec(self) -> ExportSpec:
         """Return the ONNX export specification of the backbone and head."""

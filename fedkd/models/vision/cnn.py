@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from copy import deepcopy
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Literal
@@ -12,6 +13,7 @@ import torch
 from pydantic import Field
 from torch import Tensor, nn
 
+from fedkd._utils.arrays import Int64Array
 from fedkd._utils.runtime import default_device
 from fedkd._utils.seeds import derive_seed
 from fedkd.config import PositiveInt
@@ -19,6 +21,8 @@ from fedkd.models import serialization as files
 from fedkd.models.allocation import limit_to
 from fedkd.models.base import Epochs, LearningRate, StepConfig, TrainableModel
 from fedkd.models.determinism import fork_rng
+from fedkd.models.inputs import ModelInputs
+from fedkd.models.pipeline import to_device
 from fedkd.models.shallow import DenseNetwork
 from fedkd.models.vision.classifier import MAX_IMAGE_SIZE, ImageClassifier
 
@@ -42,6 +46,11 @@ class CNN(TrainableModel):
     image_size: PositiveInt = Field(
         64, le=MAX_IMAGE_SIZE, description="Maximum input height and width in pixels."
     )
+
+    @property
+    def is_deep(self) -> bool:
+        """True, since all layers are trained."""
+        return True
 
     @property
     def feature_dim(self) -> int:
@@ -119,11 +128,20 @@ class CNNClassifier(ImageClassifier):
     """The network that :class:`CNN` builds."""
 
     def as_dense(self) -> DenseNetwork:
-        """Return the linear layers for DP training on the CPU. The convolutions stay frozen."""
+        """Return the linear layers for DP training on the CPU, where the noise is drawn.
+
+        The convolutions stay frozen, so a copy of them computes the features on the device.
+        """
         layers = list(self.module.cpu())
-        embed: Callable[[Tensor], Tensor] = torch.no_grad()(nn.Sequential(*layers[:-3]).forward)
-        head = nn.Sequential(*layers[-3:])
-        return DenseNetwork(head, lambda inputs, rows: embed(inputs.batch(rows)["images"]))
+        device = default_device()
+        convolutions = deepcopy(nn.Sequential(*layers[:-3])).to(device)
+
+        @torch.no_grad()
+        def features(inputs: ModelInputs, rows: Int64Array) -> Tensor:
+            vectors: Tensor = convolutions(to_device(inputs.batch(rows)["images"], device))
+            return vectors.cpu()
+
+        return DenseNetwork(nn.Sequential(*layers[-3:]), features)
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the weights, class names and a model card."""

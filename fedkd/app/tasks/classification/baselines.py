@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array
-from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
+from fedkd._utils.files import read_arrays, read_json, read_json_or_none, write_arrays, write_json
 from fedkd.app.engines.tasks import Task, run_tasks
 from fedkd.app.report.results import read_result
 from fedkd.app.report.summary import MEAN_BASELINE
@@ -54,6 +54,7 @@ CENTRALIZED_BASELINE = "centralized"
 LINEAR_BASELINE = "centralized-linear"
 AVERAGING_BASELINES = ("fedavg", DP_FEDAVG, "fedprox")
 LINEAR_MODEL = {"model": "sklearn", "estimator": "LogisticRegression"}
+_FINISHED_FILE = "finished.json"
 
 
 def check_baselines(scenario: Scenario) -> None:
@@ -75,39 +76,12 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     """
     if not scenario.data.has_test_set:
         return
-    transfer = folder.public_inputs("transfer")
     with np.load(folder.test_labels, allow_pickle=False) as arrays:
-        labels, y_true, owner = (arrays[n].astype(np.int64) for n in ("transfer", "test", "client"))
-    configs = {str(config.name): config for config in scenario.baseline}
-    averaging = {key: config for key, config in configs.items() if key in AVERAGING_BASELINES}
-    privacy = {DP_FEDAVG: AveragingPrivacy.of(scenario)} if DP_FEDAVG in configs else {}
-    pooled = pool_private_data(folder, scenario.clients.count)
-    owners = np.array(pooled.domain if LOCAL_BASELINE in configs else ())
-    local = {f"local-{k}": pooled.select(np.flatnonzero(owners == k)) for k in np.unique(owners)}
-    datasets = dict.fromkeys((*averaging, CENTRALIZED_BASELINE), pooled)
-    labels = labels[: len(labels) - folder.read_manifest().num_augmented]
-    if (labels >= 0).all():
-        groups = folder.transfer_groups()
-        ids = () if groups is None else groups[: len(labels)].astype(str).tolist()
-        labeled = Samples.of(transfer[: len(labels)], labels, ids)
-        datasets = {TRANSFER_BASELINE: labeled, **datasets}
-    linear = _linear_baseline(scenario.student, pooled)
-    datasets |= dict.fromkeys(linear, pooled)
-    models = dict.fromkeys(datasets | local, scenario.student) | linear
-    tasks = (
-        Task(
-            train_baseline,
-            (models[key], seed, folder, key, data, averaging.get(key), privacy.get(key)),
-            name=f"seed {seed}, {key}",
-            model=models[key].settings,
-            reads=[folder.manifest, folder.public, folder.test_labels],
-            key=(seed, key, repr(models[key])),
-        )
-        for key, data in (datasets | local).items()
-    )
-    list(run_tasks(tasks))
-    files = {key: folder.baselines / f"{key}.npz" for key in datasets | local}
-    baselines = {key: read_arrays(files[key])["test"].astype(np.float64) for key in datasets}
+        y_true, owner = (arrays[name].astype(np.int64) for name in ("test", "client"))
+    is_wanted = scenario.plan.trains_baselines
+    shared, local = _train_baselines(scenario, seed, folder) if is_wanted else ([], [])
+    files = {key: folder.baselines / f"{key}.npz" for key in (*shared, *local)}
+    baselines = {key: read_arrays(files[key])["test"].astype(np.float64) for key in shared}
     predictions = read_arrays(folder.predictions_file)
     for key, probs in baselines.items():
         predictions[f"probs/{key}"] = probs.astype(np.float16)
@@ -153,11 +127,62 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
             positive=result.positive,
         )
         scores[key] = metrics | decision_scores(probs, y_true, cost) | errors[key]
-        if key in averaging:
+        if key in AVERAGING_BASELINES:
             scores[key] = {**scores[key], **read_json(folder.baselines / f"{key}.json")}
         per_class[key] = per_class_scores(y_true, probs.argmax(axis=1), result.class_names)
     sites = compare_sites(scenario, folder, result)
     replace(result, baselines=scores, per_class=per_class, sites=sites).write()
+    write_json(folder.baselines / _FINISHED_FILE, {"sites": scenario.plan.compares_sites})
+
+
+def has_baselines(scenario: Scenario, folder: RunDirectory) -> bool:
+    """Return whether the result includes the plan's baselines. A rerun can ask for more."""
+    if not scenario.data.has_test_set:
+        return True  # there is nothing to evaluate them on
+    plan = scenario.plan
+    finished = read_json_or_none(folder.baselines / _FINISHED_FILE)
+    if finished is None or not folder.result.is_file():
+        return False
+    if plan.compares_sites and not finished.get("sites"):
+        return False
+    return not plan.trains_baselines or CENTRALIZED_BASELINE in read_result(folder).baselines
+
+
+def _train_baselines(
+    scenario: Scenario, seed: int, folder: RunDirectory
+) -> tuple[list[str], list[str]]:
+    """Save their test predictions; return the names of the shared and of the local-only models."""
+    transfer = folder.public_inputs("transfer")
+    labels = read_arrays(folder.test_labels)["transfer"].astype(np.int64)
+    configs = {str(config.name): config for config in scenario.baseline}
+    averaging = {key: config for key, config in configs.items() if key in AVERAGING_BASELINES}
+    privacy = {DP_FEDAVG: AveragingPrivacy.of(scenario)} if DP_FEDAVG in configs else {}
+    pooled = pool_private_data(folder, scenario.clients.count)
+    owners = np.array(pooled.domain if LOCAL_BASELINE in configs else ())
+    local = {f"local-{k}": pooled.select(np.flatnonzero(owners == k)) for k in np.unique(owners)}
+    datasets = dict.fromkeys((*averaging, CENTRALIZED_BASELINE), pooled)
+    labels = labels[: len(labels) - folder.read_manifest().num_augmented]
+    if (labels >= 0).all():
+        groups = folder.transfer_groups()
+        ids = () if groups is None else groups[: len(labels)].astype(str).tolist()
+        labeled = Samples.of(transfer[: len(labels)], labels, ids)
+        datasets = {TRANSFER_BASELINE: labeled, **datasets}
+    linear = _linear_baseline(scenario.student, pooled)
+    datasets |= dict.fromkeys(linear, pooled)
+    models = dict.fromkeys(datasets | local, scenario.student) | linear
+    tasks = (
+        Task(
+            train_baseline,
+            (models[key], seed, folder, key, data, averaging.get(key), privacy.get(key)),
+            name=f"seed {seed}, {key}",
+            model=models[key].settings,
+            reads=[folder.manifest, folder.public, folder.test_labels],
+            key=(seed, key, repr(models[key])),
+        )
+        for key, data in (datasets | local).items()
+    )
+    list(run_tasks(tasks))
+    return list(datasets), list(local)
 
 
 def _linear_baseline(student: ModelSpec, pooled: Samples) -> dict[str, ModelSpec]:

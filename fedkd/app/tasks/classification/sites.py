@@ -40,9 +40,6 @@ from fedkd.models.teachers.base import (
 )
 from fedkd.models.training.trainer import predict_proba
 
-NATURAL_PARTITIONS = ("source", "domain")
-MAX_SITES = 100  # Each one trains several models.
-
 
 @dataclass(frozen=True)
 class Site:
@@ -137,12 +134,11 @@ class Site:
 
 
 def compare_sites(scenario: Scenario, folder: RunDirectory, result: SeedResult) -> dict[str, Any]:
-    """Return ``SeedResult.sites`` for the first method, or {} unless the clients are real sites.
+    """Return ``SeedResult.sites`` for the first method, or {} unless the plan compares sites.
 
     Clients with their own label sets are left out, since their models solve another task.
     """
-    is_natural = scenario.clients.partition.by in NATURAL_PARTITIONS
-    if not is_natural or not 1 < scenario.clients.count <= MAX_SITES:
+    if not scenario.plan.compares_sites:
         return {}
     method = next(iter(result.methods))
     student = folder.student(method)

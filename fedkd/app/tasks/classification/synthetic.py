@@ -277,7 +277,7 @@ def describe_sampling(
             yield "declined", Notice(note, code="statistics_declined", clients=declining)
     if scenario.plan.anchored:
         text += "; the student's weights in each round"
-    is_simulated = scenario.run.backend != "remote" and scenario.run.baselines
+    is_simulated = scenario.run.backend != "remote" and scenario.run.has_baselines
     is_independent = scenario.plan.has_teachers and not scenario.plan.starts_from_statistics
     if is_simulated and scenario.data.has_test_set and is_independent:
         text += "; only in a simulation, teachers also read the test set, for the baselines"

@@ -11,7 +11,7 @@ from rich.cells import cell_len
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.text import sanitize
 from fedkd.app.report.formatting import pad
-from fedkd.app.report.results import load_results, read_result
+from fedkd.app.report.results import load_results
 from fedkd.app.report.summary import (
     DECISION_SPECS,
     METRIC_SPECS,
@@ -24,9 +24,9 @@ from fedkd.app.report.summary_text import headline, print_results
 from fedkd.app.scenario.compatibility import check_conflicts
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.baselines import (
-    CENTRALIZED_BASELINE,
     add_baselines,
     check_baselines,
+    has_baselines,
 )
 from fedkd.app.tasks.classification.deployment import ClassifierClientSetup, server_setup
 from fedkd.app.tasks.classification.dry_run import dry_run
@@ -36,7 +36,6 @@ from fedkd.app.tasks.classification.selection import evaluate_students, selectio
 from fedkd.app.tasks.classification.unlabeled import check_classes
 from fedkd.data.types.base import Inputs
 from fedkd.distillation.classifier import TrainedClassifier
-from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import check_model_specs
 
 
@@ -49,6 +48,7 @@ class ClassificationTask:
     dry_run = staticmethod(dry_run)
     input_hashes = staticmethod(input_hashes)
     prepare = staticmethod(prepare)
+    has_baselines = staticmethod(has_baselines)
     add_baselines = staticmethod(add_baselines)
     selection_metrics = staticmethod(selection_metrics)
     evaluate = staticmethod(evaluate_students)
@@ -66,12 +66,6 @@ class ClassificationTask:
         scenario.check_metrics(METRIC_SPECS | RISK_SPECS | DECISION_SPECS | REGRESSION_SPECS)
         if deployed and not scenario.data.labeled:
             check_classes(scenario.labels.keep or ())
-
-    def has_baselines(self, scenario: Scenario, folder: RunDirectory) -> bool:
-        """Return whether the result already includes the supervised baselines."""
-        if not scenario.data.has_test_set:
-            return True  # there is nothing to evaluate them on
-        return folder.result.is_file() and CENTRALIZED_BASELINE in read_result(folder).baselines
 
     def write_report(self, folder: Path) -> Path:
         """Write ``summary.json`` and ``report.html``."""
