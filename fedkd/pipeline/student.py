@@ -243,7 +243,7 @@ def start_from_prototypes(setup: StudentSetup, queries: Queries) -> Classifier |
     return student if is_same else None
 
 
-def _continues_rounds(method: Method) -> bool:
+def continues_rounds(method: Method) -> bool:
     """Return whether a method's loss can train the student that anchored teachers start from."""
     requirements = method.requirements
     return requirements.one_output_per_class and not requirements.follow_ups
@@ -259,7 +259,7 @@ def round_method(method: Method) -> Method:
     >>> round_method(KD()).key, round_method(LELP()).key
     ('kd/2', 'kd/2')
     """
-    if not _continues_rounds(method):
+    if not continues_rounds(method):
         return KD(temperature=ANCHOR_TEMPERATURE)
     candidates = method.tuning_candidates if isinstance(method, TunableMixin) else (method,)
     matching = (c for c in candidates if dict(c).get("temperature") == ANCHOR_TEMPERATURE)
@@ -312,12 +312,11 @@ def train_student(
         ModelError: If the student cannot be built or trained.
     """
     is_continued = predictions.soft_labels is not None and setup.init_from is not None
-    if is_continued and _continues_rounds(method):
+    if is_continued and continues_rounds(method):
         method = round_method(method)
         setup = setup.for_round()
     candidates = method.tuning_candidates if isinstance(method, TunableMixin) else (method,)
-    can_tune = setup.model.uses_gradients  # Otherwise the loss has no effect.
-    scores = _tuning_scores(method, predictions, space, setup) if can_tune else ()
+    scores = _tuning_scores(method, predictions, space, setup)
     tuned = candidates[int(np.argmin(scores)) if scores else 0]
     targets = checked_targets(tuned, predictions, space)
     student, history = fit_student(tuned, targets, predictions, space, setup)
@@ -365,6 +364,16 @@ def _calibrate(
     return replace(trained, rule=replace(rule, positive=setup.positive))
 
 
+def num_tuning_trials(method: Method, model: TrainableModel, num_samples: int) -> int:
+    """Return how many trial students select a method's hyperparameters on a transfer set."""
+    if not isinstance(method, TunableMixin) or len(method.tuning_candidates) == 1:
+        return 0
+    if not model.uses_gradients:  # The loss has no effect.
+        return 0
+    is_worthwhile = model.cheap_training and num_samples >= MIN_QUICK_TUNING_SAMPLES
+    return len(method.tuning_candidates) if is_worthwhile or not method.quick_tuning else 0
+
+
 def _tuning_scores(
     method: Method, predictions: Ensemble, space: LabelSpace, setup: StudentSetup
 ) -> tuple[float, ...]:
@@ -372,12 +381,10 @@ def _tuning_scores(
 
     Trials hold out the reserved validation samples, or else a quarter of the transfer set.
     """
-    if not isinstance(method, TunableMixin) or len(method.tuning_candidates) == 1:
-        return ()
     num_original = predictions.num_samples - predictions.num_augmented
-    is_worthwhile = setup.model.cheap_training and num_original >= MIN_QUICK_TUNING_SAMPLES
-    if method.quick_tuning and not is_worthwhile:
+    if not num_tuning_trials(method, setup.model, num_original):
         return ()
+    assert isinstance(method, TunableMixin)
     train, val = setup.samples.split(predictions)
     if not len(val):
         train, val = (

@@ -17,10 +17,11 @@ from tests.tiny_bert import write_tiny_bert
 NUM_SAMPLES = 400  # The clients must hold out enough for anchored rounds.
 CNN = {"model": "cnn", "channels": [2], "hidden_size": 8, "max_steps": 2}
 COMMON = {"clients.count": 2, "rounds.count": 2}
+NO_BOW = {"teacher.num_features": None, "student.num_features": None}
 
 
 def models(**settings):
-    return {"teacher": settings | {"max_steps": 2}, "student": settings | {"max_steps": 2}}
+    return NO_BOW | {"teacher": settings | {"max_steps": 2}, "student": settings | {"max_steps": 2}}
 
 
 def images(folder):
@@ -100,7 +101,7 @@ def test_dp_sgd_keeps_the_convolutions_on_the_device(tmp_path):
     privacy = {"epsilon": 8.0, "mechanism": {"name": "dp-sgd", "steps": 2}}
     changes = images(tmp_path) | {"teacher": {"model": "cnn"}, "student": CNN, "privacy": privacy}
     with as_default_device() as passes:
-        assert complete(tiny(tmp_path, changes, public=True)).done
+        assert complete(tiny(tmp_path, NO_BOW, changes, public=True)).done
     assert passes["Conv2d", SECOND.type] and not passes["Conv2d", "cpu"]
 
 

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import torch
 
 from fedkd._utils.files import hash_directory
+from fedkd._utils.memory_limit import memory_limit
 from fedkd.app.engines.tasks import TOPIC_MODEL, Role
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.execution import ExecutionConfig
@@ -36,6 +37,10 @@ class MachineResources:
     gpus: tuple[str, ...]
     memory: float
 
+    def as_node(self) -> dict[str, float]:
+        """Return the amounts under Ray's names."""
+        return {"CPU": self.cores, "GPU": len(self.gpus), "memory": self.memory}
+
 
 class Demand(NamedTuple):
     """The need for one resource: its scenario key, its value and the amount in Ray's units."""
@@ -46,14 +51,14 @@ class Demand(NamedTuple):
 
 
 def detect_resources() -> MachineResources:
-    """Detect the resources available to this process, respecting container CPU limits."""
+    """Detect the resources available to this process, respecting a container's limits."""
     import joblib  # noqa: PLC0415  # slow to import
 
     count = torch.cuda.device_count() if any(Path(file).exists() for file in _GPU_DRIVERS) else 0
     return MachineResources(
         cores=joblib.cpu_count(),
         gpus=tuple(torch.cuda.get_device_name(index) for index in range(count)),
-        memory=float(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")),
+        memory=memory_limit(),
     )
 
 
@@ -234,8 +239,21 @@ def plan_placement(scenario: AnyScenario, machine: MachineResources | None = Non
     return f"as many models as fit on {hardware}"
 
 
+def num_local_workers(scenario: AnyScenario) -> int | None:
+    """Return how many teachers this machine's workers run at once, or None without workers."""
+    run = scenario.run
+    if run.backend != "ray":
+        return run.num_workers if run.num_workers > 1 else None
+    if cluster_address(run.resources.address):
+        return 0
+    node = detect_resources().as_node()
+    model = scenario.teacher.settings if isinstance(scenario, Scenario) else TOPIC_MODEL
+    request = ray_request(run, "teacher", model, has_gpus=bool(node["GPU"]))
+    return int(min(node[name] / need.amount for name, need in request.items() if need.amount))
+
+
 def _check_fits(scenario: AnyScenario, machine: MachineResources) -> None:
-    node = {"CPU": machine.cores, "GPU": len(machine.gpus), "memory": machine.memory}
+    node = machine.as_node()
     models: list[tuple[Role, dict[str, Any]]] = [("student", TOPIC_MODEL), ("teacher", TOPIC_MODEL)]
     if isinstance(scenario, Scenario):
         teacher = scenario.teacher

@@ -10,13 +10,13 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Literal
 
-import psutil
 import torch
 from pydantic import Field
 from safetensors import safe_open
 
 from fedkd._utils.files import read_json_or_none
 from fedkd._utils.imports import import_optional
+from fedkd._utils.memory_limit import memory_limit
 from fedkd._utils.runtime import default_device
 from fedkd.config import BaseConfig, PositiveInt
 from fedkd.errors import ModelError
@@ -206,7 +206,7 @@ def limit_memory(folder: Path, name: str, dtype: torch.dtype = torch.float32) ->
     with wrap_load_errors(name, SAFETENSORS_FILES[0]):
         num_weights = sum(map(_count_weights, files))
     needed = dtype.itemsize * num_weights
-    memory = psutil.virtual_memory().total
+    memory = memory_limit()
     if needed > memory:
         raise ModelError(
             f"The model $value needs {needed / 1e9:.1f} GB of memory, but this machine has "

@@ -8,17 +8,29 @@ rough, and leaves out what the operator chose: the size of the teacher and of pr
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
 from pathlib import Path
-from statistics import fmean
-from typing import Any, NamedTuple
 
+from fedkd.app.forecast.sizes import (
+    AUGMENTED_IMAGE_SIZE,
+    CHARACTER_BYTES,
+    FEATURE_BYTES,
+    OUTPUT_BYTES,
+    PIXEL_BYTES,
+    TYPICAL_EPOCHS,
+    TYPICAL_HIDDEN_SIZE,
+    TYPICAL_IMAGE_SIZE,
+    TYPICAL_WIDTH,
+    Demand,
+    Network,
+    dense,
+    drawn_bytes,
+    max_features,
+    network_size,
+    text_length,
+)
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
-from fedkd.data.schema import Column
-from fedkd.data.schema.draft import MAX_INTEGER_CODES, MAX_WORDS, max_categories
-from fedkd.data.types.base import Inputs
 from fedkd.data.types.image import Images
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import PolicyError
@@ -33,49 +45,6 @@ from fedkd.methods import parse_methods
 from fedkd.models import parse_model
 from fedkd.pipeline.settings import MAX_ROUND_QUERIES
 from fedkd.topics.config import MAX_QUERIED_WORDS, TopicModelConfig
-
-# In bytes, with the copies that exist at the same time.
-OUTPUT_BYTES = 32  # per sample and class
-WEIGHT_BYTES = 16  # with its gradient and the optimizer's state
-FEATURE_BYTES = 8
-CHARACTER_BYTES = 16  # with its share of the tokens and n-grams
-PIXEL_BYTES = 2
-
-SECONDS_PER_SAMPLE = 2e-5  # for one pass through the smallest model
-SECONDS_PER_PRODUCT = 3e-10  # forward and backward, on one core
-
-# Stand-ins for what the client's own settings decide.
-TYPICAL_EPOCHS = 20
-TYPICAL_HIDDEN_SIZE = 128
-TYPICAL_WIDTH = 1024  # of an embedding, or of a pseudo-text in characters
-TYPICAL_BATCH_SIZE = 1024
-TYPICAL_IMAGE_SIZE = 64
-AUGMENTED_IMAGE_SIZE = 224
-
-
-class Demand(NamedTuple):
-    """One part of a job's cost for one seed, and the scenario's setting that lowers it."""
-
-    cause: str
-    key: str
-    num_bytes: float = 0.0
-    seconds: float = 0.0
-
-
-class _Network(NamedTuple):
-    """The size of a model. Products and activations are per sample."""
-
-    weights: float
-    products: float
-    activations: float
-
-    def seconds(self, num_passes: float) -> float:
-        return num_passes * (SECONDS_PER_SAMPLE + SECONDS_PER_PRODUCT * self.products)
-
-    @property
-    def num_bytes(self) -> float:
-        activations = FEATURE_BYTES * TYPICAL_BATCH_SIZE * self.activations
-        return WEIGHT_BYTES * self.weights + activations
 
 
 @dataclass(frozen=True)
@@ -168,7 +137,7 @@ class _ClassifierJob:
 
         width, inputs = self._inputs(num_public)
         yield inputs
-        teacher = _dense([width, TYPICAL_HIDDEN_SIZE, num_classes])
+        teacher = dense([width, TYPICAL_HIDDEN_SIZE, num_classes])
         yield from self._teacher_demands(teacher, num_public)
         yield from self._student_demands(width)
 
@@ -190,7 +159,7 @@ class _ClassifierJob:
             augmented = math.prod(transfer.typical_shape(AUGMENTED_IMAGE_SIZE))
             num_bytes = PIXEL_BYTES * (width * num_public + augmented * public.num_augmented)
         elif texts := transfer.as_text():
-            width = _text_length(texts)
+            width = text_length(texts)
             others = (*public.test.as_text(), *public.labeled.as_text())
             num_derived = num_public - len(others)
             num_bytes = CHARACTER_BYTES * (width * num_derived + sum(map(len, others)))
@@ -199,16 +168,16 @@ class _ClassifierJob:
     def _table_inputs(self, rows: TableRows, num_public: int) -> tuple[float, Demand]:
         """The job's schema also decides what the client's own rows expand to."""
         columns = to_data_schema(rows.schema).fields
-        width = sum(_num_features(column, len(rows)) for column in columns)
+        width = sum(max_features(column, len(rows)) for column in columns)
         num_samples = num_public + self.num_private
         num_bytes = FEATURE_BYTES * width * num_samples
         if self.scenario.plan.sampling:  # An approval holds rows for all seeds at once.
-            row_bytes = sum(map(_drawn_bytes, columns))
+            row_bytes = sum(map(drawn_bytes, columns))
             num_bytes += row_bytes * self._num_queries * (1 + len(self.scenario.seeds))
         cause = f"{width:,} features × {num_samples:,} rows"
         return width, Demand(cause, "data.schema", num_bytes)
 
-    def _teacher_demands(self, teacher: _Network, num_public: int) -> Iterator[Demand]:
+    def _teacher_demands(self, teacher: Network, num_public: int) -> Iterator[Demand]:
         mechanism = get_mechanism(self.policy)
         rounds = self.scenario.plan.rounds
         training = teacher.seconds(TYPICAL_EPOCHS * (self.num_private + num_public))
@@ -233,7 +202,7 @@ class _ClassifierJob:
         splits = [split for method in methods for _, split in method.requirements.follow_ups]
         if splits:
             counts = [len(self.public.class_names) * split.subclasses for split in splits]
-            fitting = _dense([TYPICAL_HIDDEN_SIZE, sum(counts)])
+            fitting = dense([TYPICAL_HIDDEN_SIZE, sum(counts)])
             yield Demand(
                 f"{sum(counts):,} pseudo-subclasses",
                 "method.num_subclasses",
@@ -254,7 +223,9 @@ class _ClassifierJob:
             num_passes += num_rounds * TYPICAL_EPOCHS * num_samples
         if num_passes:
             values = parse_model(self.scenario.student, "student").model_dump()
-            student = _student(values, self.public.transfer, width, len(self.public.class_names))
+            student = network_size(
+                values, self.public.transfer, width, len(self.public.class_names)
+            )
             cause = f"a student with {student.weights:,.0f} weights"
             yield Demand(cause, "student", num_bytes=student.num_bytes)
             yield Demand(f"the rounds of {cause}", "rounds", seconds=student.seconds(num_passes))
@@ -271,7 +242,7 @@ def _topic_demands(
     cause = f"{len(documents):,} documents"
     yield Demand(cause, "data.transfer.max_samples", CHARACTER_BYTES * sum(map(len, documents)))
 
-    model = _dense([num_words, num_topics or TYPICAL_HIDDEN_SIZE])
+    model = dense([num_words, num_topics or TYPICAL_HIDDEN_SIZE])
     num_passes = TYPICAL_EPOCHS * num_private + topics.upload.num_posterior_samples * len(documents)
     seconds = model.seconds(scenario.plan.rounds.count * num_passes)
     yield Demand("the topic model and its rounds", "topics", model.num_bytes, seconds)
@@ -280,57 +251,3 @@ def _topic_demands(
     if kind == "lsa" and dim.isdigit():
         num_values = int(dim) * (len(documents) + num_private + num_words)
         yield Demand("the documents' embeddings", "topics.encoder", FEATURE_BYTES * num_values)
-
-
-def _dense(sizes: Sequence[float]) -> _Network:
-    """Return the size of fully connected layers, from the input to the output."""
-    weights = sum(inputs * outputs for inputs, outputs in pairwise(sizes))
-    return _Network(weights, weights, sum(sizes[1:]))
-
-
-def _student(values: Mapping[str, Any], inputs: Inputs, width: float, num_classes: int) -> _Network:
-    """Return the size of the layers that a student's settings ask for."""
-    hidden = [size for size in values.get("hidden_sizes", [values.get("hidden_size")]) if size]
-    head = _dense([width, *hidden, num_classes])
-    if values["model"] == "bow":  # A text touches only the rows of its own n-grams.
-        return head._replace(weights=_dense([values["num_features"], *hidden, num_classes]).weights)
-    if values["model"] == "cnn" and isinstance(inputs, Images) and inputs:
-        height, image_width, depth = inputs.typical_shape(values["image_size"])
-        area = height * image_width
-        parts = [_Network(0, 0, area * depth)]
-        for channels in values["channels"]:
-            area = math.ceil(area / 4)
-            weights = 9 * depth * channels
-            parts.append(_Network(weights, area * weights, area * channels))
-            depth = channels
-        parts.append(_dense([area * depth, *hidden, num_classes]))
-        return _Network(*map(sum, zip(*parts, strict=True)))
-    return head
-
-
-def _num_features(column: Column, num_public: int) -> int:
-    """Return the most features that a column becomes."""
-    if column.is_numeric:
-        return 2 + (MAX_INTEGER_CODES if column.type == "integer" else 1)
-    if column.kind == "text":
-        words = MAX_WORDS if column.vocabulary is None else len(column.vocabulary)
-        return 1 + words + len(column.levels or ())
-    return 1 + (max_categories(num_public) if column.levels is None else len(column.levels))
-
-
-def _drawn_bytes(column: Column) -> int:
-    """Return the size of the largest cell that a generator can draw."""
-    words = sum(len(word) + FEATURE_BYTES for word in column.vocabulary or ())
-    return FEATURE_BYTES + words + max(map(len, column.levels or ("",)))
-
-
-def _text_length(texts: Sequence[str]) -> float:
-    """Return the mean length of texts, or of random ones from their words if those are longer."""
-    words: set[str] = set()
-    num_words = 0
-    for text in texts:
-        split = text.split()
-        words.update(split)
-        num_words += len(split)
-    random_length = num_words / len(texts) * fmean(map(len, words or {""}))
-    return max(fmean(map(len, texts)), random_length)

@@ -167,7 +167,7 @@ def _train_baselines(
         ids = () if groups is None else groups[: len(labels)].astype(str).tolist()
         labeled = Samples.of(transfer[: len(labels)], labels, ids)
         datasets = {TRANSFER_BASELINE: labeled, **datasets}
-    linear = _linear_baseline(scenario.student, pooled)
+    linear = linear_baseline(scenario.student, pooled)
     datasets |= dict.fromkeys(linear, pooled)
     models = dict.fromkeys(datasets | local, scenario.student) | linear
     tasks = (
@@ -185,7 +185,7 @@ def _train_baselines(
     return list(datasets), list(local)
 
 
-def _linear_baseline(student: ModelSpec, pooled: Samples) -> dict[str, ModelSpec]:
+def linear_baseline(student: ModelSpec, pooled: Samples) -> dict[str, ModelSpec]:
     """Return a logistic regression by its name, for a table whose student is not one already."""
     is_linear = student.settings.get("estimator") == LINEAR_MODEL["estimator"]
     if is_linear or not isinstance(pooled.inputs, TableRows):

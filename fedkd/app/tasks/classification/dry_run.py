@@ -8,6 +8,7 @@ from statistics import fmean
 import numpy as np
 
 from fedkd.app.engines.placement import plan_placement
+from fedkd.app.forecast.memory import forecast_memory
 from fedkd.app.report.formatting import format_bytes
 from fedkd.app.report.terminal.dry_run import (
     DryRun,
@@ -23,6 +24,7 @@ from fedkd.app.tasks.classification.communication import (
     prediction_bytes,
     release_bytes,
 )
+from fedkd.app.tasks.classification.fits import count_fits
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces, describe_labels
 from fedkd.app.tasks.classification.policies import (
     ClientPolicies,
@@ -141,6 +143,8 @@ def dry_run(scenario: Scenario) -> DryRun:
         num_transfer=num_original,
         num_test=num_test,
         clients=clients,
+        peak_memory_bytes=forecast_memory(scenario, federation).num_bytes,
+        fits=count_fits(scenario, federation, anchored, len(weighted)),
         data=(
             ("engine", f"{run.backend}: {placement}"),
             ("classes", describe_labels(spaces[scenario.labels.geometry])),

@@ -12,6 +12,8 @@ from fedkd._utils.cache.stages import shared_cache_dir
 from fedkd._utils.files import hash_files, list_files
 from fedkd._utils.registry import plugin_modules
 from fedkd._utils.seeds import teacher_seed
+from fedkd.app.forecast.memory import forecast_memory
+from fedkd.app.forecast.peak import check_readable
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.coverage import check_federation
 from fedkd.app.tasks.classification.label_sets import drop_unknown_classes, resolve_label_sets
@@ -204,6 +206,7 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
 
 
 def _load_federation(scenario: Scenario, seed: int) -> Federation:
+    check_readable(scenario)
     if not scenario.data.has_source:
         federation = build_empty_federation(scenario, seed)
     elif scenario.data.labeled:
@@ -215,6 +218,8 @@ def _load_federation(scenario: Scenario, seed: int) -> Federation:
     if scenario.plan.sampling:
         federation = draft_missing_domains(federation, scenario)
     notes = (*schema_warnings(scenario), *check_columns(federation, scenario))
+    # Before any sample is drawn or model built, either of which could exhaust the memory.
+    notes += forecast_memory(scenario, federation).check(scenario)
     federation = replace(federation, warnings=(*federation.warnings, *notes))
     return add_placeholders(federation, scenario) if scenario.plan.sampling else federation
 

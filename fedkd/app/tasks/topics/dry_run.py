@@ -8,6 +8,8 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from fedkd.app.engines.placement import plan_placement
+from fedkd.app.forecast.peak import check_readable
+from fedkd.app.forecast.topics import count_fits, forecast_memory
 from fedkd.app.report.formatting import format_bytes
 from fedkd.app.report.terminal.dry_run import (
     DryRun,
@@ -75,6 +77,7 @@ def dry_run(scenario: TopicScenario) -> DryRun:
     rounds = scenario.plan.rounds
     run = scenario.run
     engine = plan_placement(scenario)
+    check_readable(scenario)
     corpus, documents = _load_corpus(scenario, seed)
     clients: tuple[PlannedClient, ...] = ()
     vocab_size = len(corpus.vocabulary)
@@ -101,6 +104,8 @@ def dry_run(scenario: TopicScenario) -> DryRun:
             ("vocabulary", f"{'' if is_exact else 'at most '}{vocab_size:,} words are shared"),
             *(("text", note) for note in federation.text_loss),
         )
+    memory = forecast_memory(scenario, corpus.texts, len(corpus.vocabulary))
+    warnings += memory.check(scenario)
     if topics.queries_words:
         releases = word_plan.describe_releases(scenario)
         students = word_plan.describe_students(scenario)
@@ -118,6 +123,8 @@ def dry_run(scenario: TopicScenario) -> DryRun:
         num_transfer=len(documents.public),
         num_test=len(documents.test),
         clients=clients,
+        peak_memory_bytes=memory.num_bytes,
+        fits=count_fits(scenario),
         data=(
             ("engine", f"{run.backend}: {engine}"),
             (
