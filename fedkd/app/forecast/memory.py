@@ -1,7 +1,8 @@
 """The peak memory of a classification run.
 
 The main process keeps the dataset, the transfer set and the test predictions. Each model adds its
-samples, features, outputs and weights while it is trained. The clients' replies wait on disk.
+samples, features, outputs and weights while it is trained. The clients' statistics and
+independent predictions wait on disk.
 """
 
 from __future__ import annotations
@@ -31,10 +32,12 @@ from fedkd.data.types.image import Images
 from fedkd.data.types.table import TableRows
 from fedkd.metrics import bootstrap
 from fedkd.models import ModelConfig, parse_model, parse_teachers
+from fedkd.models.bow.ngrams import MAX_CACHED_NGRAMS
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.models.vision.classifier import MAX_DECODED_BYTES
 
 MAX_MEASURED_SAMPLES = 2000
+NGRAM_CACHE_BYTES = 2 * FEATURE_BYTES * MAX_CACHED_NGRAMS  # for counts and for TF-IDF
 TRANSFER_KEY = "data.transfer.max_samples"
 
 
@@ -69,6 +72,11 @@ class _Run:
         num_bytes = OUTPUT_BYTES * num_outputs + (FLOAT_BYTES + FEATURE_BYTES) * num_weights
         cause = f"scoring {num_test:,} test samples × {num_classes:,} classes"
         yield Demand(cause, "data.source", num_bytes)
+
+        if "bow" in (self.scenario.teacher.model, self.scenario.student.model):
+            num_characters = self._width * (self._num_private + num_test + self._num_queries)
+            num_bytes = min(CHARACTER_BYTES * num_characters, NGRAM_CACHE_BYTES)
+            yield Demand("cached n-grams", "data.max_samples", num_bytes)
 
     def tasks(self) -> Iterator[list[Demand]]:
         """Yield the demands of each model that this machine trains."""
@@ -111,7 +119,8 @@ class _Run:
         elif isinstance(examples, Images):
             features = min(count * self._width, MAX_DECODED_BYTES)
         elif isinstance(examples, TableRows):
-            features = count * FEATURE_BYTES * self._width
+            is_coded = model.model == "mlp"  # It expands categories one batch at a time.
+            features = count * FEATURE_BYTES * (len(examples.columns) if is_coded else self._width)
         else:
             features = count * CHARACTER_BYTES * self._width
         others = self._sample_bytes + OUTPUT_BYTES * len(self.data.class_names)
