@@ -8,7 +8,6 @@ from statistics import fmean
 import numpy as np
 
 from fedkd.app.engines.placement import plan_placement
-from fedkd.app.forecast.memory import forecast_memory
 from fedkd.app.report.formatting import format_bytes
 from fedkd.app.report.terminal.dry_run import (
     DryRun,
@@ -26,6 +25,7 @@ from fedkd.app.tasks.classification.communication import (
 )
 from fedkd.app.tasks.classification.fits import count_fits
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces, describe_labels
+from fedkd.app.tasks.classification.memory import forecast_memory
 from fedkd.app.tasks.classification.policies import (
     ClientPolicies,
     build_policies,

@@ -12,12 +12,12 @@ from fedkd._utils.cache.stages import shared_cache_dir
 from fedkd._utils.files import hash_files, list_files
 from fedkd._utils.registry import plugin_modules
 from fedkd._utils.seeds import teacher_seed
-from fedkd.app.forecast.memory import forecast_memory
 from fedkd.app.forecast.peak import check_readable
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.coverage import check_federation
 from fedkd.app.tasks.classification.label_sets import drop_unknown_classes, resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
+from fedkd.app.tasks.classification.memory import forecast_memory
 from fedkd.app.tasks.classification.policies import build_policies, forecast_signal
 from fedkd.app.tasks.classification.pretrained import check_pretrained_clients
 from fedkd.app.tasks.classification.privacy_units import group_privacy_warnings

@@ -9,7 +9,6 @@ import numpy as np
 
 from fedkd.app.engines.placement import plan_placement
 from fedkd.app.forecast.peak import check_readable
-from fedkd.app.forecast.topics import count_fits, forecast_memory
 from fedkd.app.report.formatting import format_bytes
 from fedkd.app.report.terminal.dry_run import (
     DryRun,
@@ -20,6 +19,7 @@ from fedkd.app.report.terminal.dry_run import (
 from fedkd.app.scenario.config import TopicScenario
 from fedkd.app.tasks.topics import word_plan
 from fedkd.app.tasks.topics.advice import advise
+from fedkd.app.tasks.topics.forecast import count_fits, forecast_memory
 from fedkd.app.tasks.topics.prepare import (
     CorpusSplit,
     baseline_warnings,

@@ -17,9 +17,9 @@ from fedkd._utils.files import (
 from fedkd._utils.seeds import make_rng
 from fedkd._utils.text import normalize_text
 from fedkd.app.forecast.peak import check_readable
-from fedkd.app.forecast.topics import forecast_memory
 from fedkd.app.scenario.config import TopicScenario
 from fedkd.app.tasks.topics.advice import advise
+from fedkd.app.tasks.topics.forecast import forecast_memory
 from fedkd.app.tasks.topics.scoring import REFERENCE_FILE
 from fedkd.data.federation import ClientDataset, Federation, source_names
 from fedkd.data.partition import partition

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import math
 
-from fedkd.app.forecast.topics import count_fits, forecast_memory
 from fedkd.app.report.terminal.dry_run import DryRun, PlanItem
 from fedkd.app.scenario.config import TopicScenario
+from fedkd.app.tasks.topics.forecast import count_fits, forecast_memory
 from fedkd.app.tasks.topics.prepare import DEFAULT_CLASS_NAME, baseline_warnings, check_lsa_corpus
 from fedkd.data.federation import Federation
 from fedkd.errors import DataError, PolicyError

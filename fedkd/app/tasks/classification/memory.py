@@ -1,8 +1,7 @@
 """The peak memory of a classification run.
 
 The main process keeps the dataset, the transfer set and the test predictions. Each model adds its
-samples, features, outputs and weights while it is trained. The clients' statistics and
-independent predictions wait on disk.
+samples, features, outputs and weights while it is trained. The clients' replies wait on disk.
 """
 
 from __future__ import annotations
@@ -25,6 +24,7 @@ from fedkd.app.forecast.sizes import (
     Demand,
 )
 from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.classification.baselines import linear_baseline
 from fedkd.config import client_key_path
 from fedkd.data.federation import Federation
 from fedkd.data.types.base import Inputs
@@ -37,7 +37,7 @@ from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.models.vision.classifier import MAX_DECODED_BYTES
 
 MAX_MEASURED_SAMPLES = 2000
-NGRAM_CACHE_BYTES = 2 * FEATURE_BYTES * MAX_CACHED_NGRAMS  # for counts and for TF-IDF
+NGRAM_CACHE_BYTES = 2 * FEATURE_BYTES * MAX_CACHED_NGRAMS  # two caches
 TRANSFER_KEY = "data.transfer.max_samples"
 
 
@@ -87,7 +87,9 @@ class _Run:
         if scenario.run.backend == "remote":
             return
         if scenario.plan.trains_baselines and scenario.data.has_test_set:
-            yield self._student(student, self._num_private, "run.baselines")
+            linear = linear_baseline(scenario.student, self.data.transfer).values()
+            for model in (student, *(parse_model(spec, "student") for spec in linear)):
+                yield self._student(model, self._num_private, "run.baselines")
         names = [client.name for client in self.data.clients]
         for index, teacher in enumerate(parse_teachers(scenario.teacher, names)):
             yield [*self._teacher(teacher, index)]
@@ -118,9 +120,10 @@ class _Run:
             features: float = count * FEATURE_BYTES * embedding_dim(model)
         elif isinstance(examples, Images):
             features = min(count * self._width, MAX_DECODED_BYTES)
+        elif isinstance(examples, TableRows) and model.model == "mlp":
+            features = count * FEATURE_BYTES * len(examples.columns)  # One-hot only in a batch.
         elif isinstance(examples, TableRows):
-            is_coded = model.model == "mlp"  # It expands categories one batch at a time.
-            features = count * FEATURE_BYTES * (len(examples.columns) if is_coded else self._width)
+            features = count * (FLOAT_BYTES + FEATURE_BYTES) * self._width  # with a float64 copy
         else:
             features = count * CHARACTER_BYTES * self._width
         others = self._sample_bytes + OUTPUT_BYTES * len(self.data.class_names)
