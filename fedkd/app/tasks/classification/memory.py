@@ -37,7 +37,8 @@ from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.models.vision.classifier import MAX_DECODED_BYTES
 
 MAX_MEASURED_SAMPLES = 2000
-NGRAM_CACHE_BYTES = 2 * FEATURE_BYTES * MAX_CACHED_NGRAMS  # two caches
+NGRAM_CACHE_BYTES = 3 * FEATURE_BYTES * MAX_CACHED_NGRAMS  # of tokens, common n-grams and TF-IDF
+PREPARED_COPIES = 3  # of the dataset: as read, as partitioned, and pooled for the checks
 TRANSFER_KEY = "data.transfer.max_samples"
 
 
@@ -49,7 +50,9 @@ def forecast_memory(scenario: Scenario, federation: Federation) -> PeakMemory:
         federation: Its data. Synthetic and augmented samples need not have been drawn yet.
     """
     run = _Run(scenario, federation)
-    return PeakMemory.of(scenario, [*run.resident()], [*run.tasks()])
+    preparing = PeakMemory([run.dataset(PREPARED_COPIES)])
+    training = PeakMemory.of(scenario, [*run.resident()], [*run.tasks()])
+    return max(preparing, training, key=lambda stage: stage.num_bytes)
 
 
 @dataclass(frozen=True)
@@ -57,12 +60,16 @@ class _Run:
     scenario: Scenario
     data: Federation
 
+    def dataset(self, copies: int) -> Demand:
+        """Return the memory of all clients' training and test samples."""
+        count = sum(len(client.train) + len(client.test) for client in self.data.clients)
+        return Demand(f"{count:,} samples", "data.max_samples", copies * count * self._sample_bytes)
+
     def resident(self) -> Iterator[Demand]:
         """Yield what the main process keeps, or frees without returning it to the system."""
         num_classes = len(self.data.class_names)
         num_test = sum(len(client.test) for client in self.data.clients)
-        count = self._num_private + num_test
-        yield Demand(f"{count:,} samples", "data.max_samples", count * self._sample_bytes)
+        yield self.dataset(1)
         count = self._num_queries
         num_bytes = count * (self._sample_bytes + OUTPUT_BYTES * num_classes)
         yield Demand(f"{count:,} transfer samples", self._transfer_key, num_bytes)
