@@ -7,10 +7,11 @@ samples, features, outputs and weights while it is trained. The clients' replies
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from statistics import fmean
+from typing import Any
 
 from fedkd.app.forecast import sizes
 from fedkd.app.forecast.models import Workload, embedding_dim, model_demands
@@ -76,7 +77,7 @@ class _Run:
 
         num_outputs = (len(self.scenario.method) * num_test + num_classes) * num_classes
         num_weights = min(num_test * bootstrap.NUM_RESAMPLES, bootstrap.MAX_FLOATS)
-        num_bytes = OUTPUT_BYTES * num_outputs + (FLOAT_BYTES + FEATURE_BYTES) * num_weights
+        num_bytes = OUTPUT_BYTES * num_outputs + FLOAT_BYTES * num_weights
         cause = f"scoring {num_test:,} test samples × {num_classes:,} classes"
         yield Demand(cause, "data.source", num_bytes)
 
@@ -127,10 +128,8 @@ class _Run:
             features: float = count * FEATURE_BYTES * embedding_dim(model)
         elif isinstance(examples, Images):
             features = min(count * self._width, MAX_DECODED_BYTES)
-        elif isinstance(examples, TableRows) and model.model == "mlp":
-            features = count * FEATURE_BYTES * len(examples.columns)  # One-hot only in a batch.
         elif isinstance(examples, TableRows):
-            features = count * (FLOAT_BYTES + FEATURE_BYTES) * self._width  # with a float64 copy
+            features = count * _row_feature_bytes(values, len(examples.columns), self._width)
         else:
             features = count * CHARACTER_BYTES * self._width
         others = self._sample_bytes + OUTPUT_BYTES * len(self.data.class_names)
@@ -181,3 +180,14 @@ class _Run:
         if isinstance(examples, TableRows):
             return SAMPLE_BYTES + FEATURE_BYTES * len(examples.columns)
         return SAMPLE_BYTES + (0 if isinstance(examples, Images) else self._width)
+
+
+def _row_feature_bytes(model: Mapping[str, Any], num_columns: int, width: float) -> float:
+    """Return the size of a row's ``width`` features, for a model with these settings."""
+    coded = FEATURE_BYTES * num_columns
+    if model["model"] == "mlp":  # It expands the categories of one batch at a time.
+        return coded
+    estimator = model.get("estimator")  # A student has its settings, and a teacher its name.
+    is_sparse = isinstance(estimator, dict) and estimator.get("estimator") == "LogisticRegression"
+    # Each float64 value comes with its index, or with its float32 original.
+    return coded + (FEATURE_BYTES + FLOAT_BYTES) * (num_columns if is_sparse else width)
