@@ -18,6 +18,7 @@ from fedkd.app.forecast.sizes import (
     FEATURE_BYTES,
     OUTPUT_BYTES,
     PIXEL_BYTES,
+    SECONDS_PER_PRODUCT,
     TYPICAL_EPOCHS,
     TYPICAL_HIDDEN_SIZE,
     TYPICAL_IMAGE_SIZE,

@@ -22,8 +22,9 @@ def forecast_memory(scenario: TopicScenario, texts: Sequence[str], num_words: in
         models += [("teacher", teacher)] * scenario.clients.count
     tasks = []
     for role, model in models:
-        network = dense([num_words, *model.hidden_sizes, model.num_topics, num_words])
-        name = "num_topics" if model.num_topics >= sum(model.hidden_sizes) else "hidden_sizes"
+        hidden = model.hidden_sizes or ()
+        network = dense([num_words, *hidden, model.num_topics, num_words])
+        name = "num_topics" if model.num_topics >= sum(hidden) else "hidden_sizes"
         cause = f"a topic model on {num_words:,} words"
         tasks.append([Demand(cause, f"topics.{role}.{name}", network.num_bytes)])
     return PeakMemory.of(scenario, [corpus], tasks)
