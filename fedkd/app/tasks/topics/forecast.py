@@ -22,7 +22,7 @@ def forecast_memory(scenario: TopicScenario, texts: Sequence[str], num_words: in
         models += [("teacher", teacher)] * scenario.clients.count
     tasks = []
     for role, model in models:
-        hidden = model.hidden_sizes or ()
+        hidden = model.hidden_sizes or (num_words,)
         network = dense([num_words, *hidden, model.num_topics, num_words])
         name = "num_topics" if model.num_topics >= sum(hidden) else "hidden_sizes"
         cause = f"a topic model on {num_words:,} words"
