@@ -1,193 +1,185 @@
-"""Measure how CPU time, memory and disk usage scale with clients, samples and classes.
+"""Measure CPU time and peak memory with millions of rows and hundreds of clients.
 
-    python -m benchmarks.speed.scale [--only clients samples classes] [--repeats N] [--json FILE]
-    python -m benchmarks.speed.scale --one CLIENTS SAMPLES TRANSFER CLASSES [--workers N]
+    python -m benchmarks.speed.scale [reading] [million] [five-million] [text-clients]
 
-Each run executes a complete scenario in a separate process, with bag-of-words models, cross-entropy
-and no baselines. Each client trains on SAMPLES private samples and predicts on TRANSFER public
-ones. Times are median CPU seconds, and the exponent is the slope of a log-log fit. Set SCALE_FOLDER
-to a RAM disk such as /dev/shm to exclude disk I/O from the wall time.
+Each case runs in its own single-threaded process, without the cache, and replaces its entry in
+``benchmarks/results/scale.json``. The tables are generated: four sites with one CSV file each, 15
+numeric and 5 categorical columns, and two classes. Whole runs use the default settings, and their
+times include imports. ``text-clients`` needs ``amazon_domains/`` under ``FEDKD_DATA``.
 """
 
+# ruff: noqa: PLC0415  # Only the measured processes import fedkd.
 from __future__ import annotations
 
 import argparse
 import json
+import multiprocessing
 import os
+import platform
 import resource
-import statistics
-import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass
+import timeit
+from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
+import pandas as pd
+import pyarrow as pa
+import pyarrow.csv
 
-from benchmarks.speed.engines import environment, table
-from fedkd._utils.files import read_json
-from fedkd._utils.progress import disable_progress
-from fedkd.app.experiment.runner import run_scenario
-from fedkd.app.scenario.load import parse_scenario
-
-ROOT = Path(__file__).resolve().parents[2]
-NUM_TEST, WORDS = 200, 12
-HEADERS = ("clients × samples", "transfer × classes", "CPU s", "GB memory", "GB disk", "files")
+RESULTS = Path(__file__).resolve().parents[1] / "results" / "scale.json"
+NUM_ROWS = {"reading": 10**6, "million": 10**6, "five-million": 5 * 10**6}
+CASES = (*NUM_ROWS, "text-clients")
+NUM_SITES = 4
+NUM_NUMERIC = 15
+NUM_LEVELS = (2, 3, 5, 12, 50)  # of each categorical column
+MISSING_RATE = 0.05  # in the first numeric column
+NUM_TEXT_CLIENTS = 300
+NUM_READS = 3
 Metrics = dict[str, Any]
+T = TypeVar("T")
 
 
-@dataclass(frozen=True)
-class Size:
-    """Numbers of clients, private samples per client, transfer samples and classes."""
-
-    clients: int
-    samples: int
-    transfer: int
-    classes: int
-
-
-SERIES = {
-    "clients": [Size(clients, 200, 1000, 5) for clients in (100, 316, 1000)],
-    "samples": [
-        Size(20, 200, samples, 20) for samples in (10_000, 31_623, 100_000, 316_228, 1_000_000)
-    ],
-    "classes": [Size(20, 200, 10_000, classes) for classes in (5, 15, 50, 150)],
-}
-
-
-def write_corpus(folder: Path, size: Size) -> dict[str, str]:
-    """Write 12-word texts with three class-specific words each, and return the paths by split."""
+def write_sites(folder: Path, num_rows: int) -> list[str]:
+    """Write ``num_rows`` rows from a logistic model, and return the path of each site's file."""
     rng = np.random.default_rng(0)
-    files = {}
-    splits = {"train": size.clients * size.samples + size.transfer, "test": NUM_TEST}
-    for split, samples in splits.items():
-        file = folder / f"{split}.jsonl"
-        with file.open("w", encoding="utf-8") as target:
-            for start in range(0, samples, 100_000):
-                count = min(100_000, samples - start)
-                label = rng.integers(0, size.classes, count)
-                words = rng.integers(0, 20_000, (count, WORDS))
-                words[:, :3] = 20_000 + 40 * label[:, None] + rng.integers(0, 40, (count, 3))
-                target.writelines(
-                    json.dumps({"text": " ".join(f"w{w}" for w in row), "label": f"label {k}"})
-                    + "\n"
-                    for row, k in zip(words.tolist(), label.tolist(), strict=True)
-                )
-        files[split] = str(file)
-    return files
+    weights = rng.normal(0, 0.4, NUM_NUMERIC)
+    effects = [rng.normal(0, 0.4, count) for count in NUM_LEVELS]
+    size = num_rows // NUM_SITES
+    paths = []
+    for site in range(NUM_SITES):
+        numbers = rng.normal(0.1 * site, 1, (NUM_NUMERIC, size)).round(3)
+        logits = weights @ numbers + numbers[1] * numbers[2]
+        columns = {f"x{index}": pa.array(values) for index, values in enumerate(numbers)}
+        columns["x0"] = pa.array(numbers[0], mask=rng.random(size) < MISSING_RATE)
+        for index, effect in enumerate(effects):
+            codes = rng.integers(len(effect), size=size)
+            columns[f"c{index}"] = pa.array([f"v{code}" for code in range(len(effect))]).take(codes)
+            logits += effect[codes]
+        columns["label"] = pa.array(np.where(logits > rng.logistic(size=size), "yes", "no"))
+        paths.append(str(folder / f"site{site}.csv"))
+        options = pyarrow.csv.WriteOptions(quoting_style="none")
+        pyarrow.csv.write_csv(pa.table(columns), paths[-1], options)
+    return paths
 
 
-def scenario(folder: Path, size: Size, workers: int) -> Metrics:
-    run: Metrics = {"output_dir": str(folder / "runs"), "baselines": False}
-    if workers > 1:
-        run["num_workers"] = workers
+def measure_reading(paths: list[str]) -> Metrics:
+    """Time reading, type inference and validation against ``pandas.read_csv``."""
+    from fedkd.data.config import DataConfig
+    from fedkd.data.readers.conforming import conform_sources
+    from fedkd.data.readers.sources import read_source, resolve_sources
+    from fedkd.data.readers.tables import ColumnNames
+
+    data = DataConfig.model_validate({"source": paths, "input_type": "table"})
+
+    def read() -> object:
+        columns = ColumnNames.of(data)
+        sources = [read_source(source, columns, ["train"]) for source in resolve_sources(paths)]
+        return conform_sources(sources, data)
+
+    seconds = _best_cpu_seconds(read)
+    result = {"cpu_seconds": seconds, "peak_gb": _peak_gb()}
+    reference = _best_cpu_seconds(lambda: [pd.read_csv(path) for path in paths])
+    return result | {"pandas_cpu_seconds": reference, "ratio": seconds / reference}
+
+
+def measure_run(settings: dict[str, Any], folder: Path) -> Metrics:
+    """Run a scenario to its report in ``folder``, and return what this process has used."""
+    from fedkd._utils.files import read_json
+    from fedkd._utils.progress import disable_progress
+    from fedkd.app.experiment.runner import run_scenario
+    from fedkd.app.scenario.load import parse_scenario
+
+    run = {"output_dir": str(folder / "runs"), "num_workers": 1}
+    with disable_progress():
+        finished = run_scenario(
+            parse_scenario(
+                {
+                    "name": "scale",
+                    "seeds": [0],
+                    "method": [{"name": "knot"}],
+                    "run": run,
+                    **settings,
+                }
+            )
+        )
+    (scores,) = read_json(finished.seeds[0].result)["methods"].values()
     return {
-        "name": "scale",
-        "seeds": [0],
-        "data": {
-            "source": write_corpus(folder, size),
-            "transfer": {"from": "train", "max_samples": size.transfer},
-        },
-        "clients": {"count": size.clients},
-        "teacher": {"model": "bow"},
-        "student": {"model": "bow"},
-        "method": [{"name": "cross-entropy"}],
-        "run": run,
+        "cpu_seconds": time.process_time(),
+        "peak_gb": _peak_gb(),
+        "accuracy": scores["accuracy"],
     }
 
 
-def run_one(size: Size, workers: int) -> Metrics:
-    """Run one scenario in this process and return its resource usage."""
-    with tempfile.TemporaryDirectory(dir=os.environ.get("SCALE_FOLDER")) as directory:
-        parsed = parse_scenario(scenario(Path(directory), size, workers))
-        start, wall_start = cpu_seconds(), time.perf_counter()
-        with disable_progress():
-            finished = run_scenario(parsed)
-        used, seconds = cpu_seconds() - start, time.perf_counter() - wall_start
-        result = read_json(finished.seeds[0].result)
-        files = [file for file in finished.folder.rglob("*") if file.is_file()]
-        peaks = [resource.getrusage(who).ru_maxrss for who in (0, resource.RUSAGE_CHILDREN)]
-        return {
-            **asdict(size),
-            "cpu": used,
-            "seconds": seconds,
-            "memory": sum(peaks) * 1024 / 1e9,
-            "disk": sum(file.stat().st_size for file in files) / 1e9,
-            "files": len(files),
-            "accuracy": result["methods"]["cross-entropy"]["accuracy"],
-            "stages": result["seconds"],
-        }
+def table_settings(paths: list[str]) -> dict[str, Any]:
+    """Return the default scenario with one client per file."""
+    return {
+        "data": {"source": paths, "input_type": "table", "domain_column": "source"},
+        "clients": {"count": NUM_SITES, "partition": {"by": "domain"}},
+        "teacher": {"model": "mlp"},
+        "student": {"model": "mlp"},
+    }
 
 
-def cpu_seconds() -> float:
-    """Return the CPU seconds used by this process and its terminated children."""
-    usages = [resource.getrusage(who) for who in (0, resource.RUSAGE_CHILDREN)]
-    return sum(usage.ru_utime + usage.ru_stime for usage in usages)
+def text_settings() -> dict[str, Any]:
+    """Return the default bag-of-words scenario with Amazon's reviews spread over many clients."""
+    return {
+        "data": {"source": str(Path(os.environ["FEDKD_DATA"], "amazon_domains"))},
+        "clients": {"count": NUM_TEXT_CLIENTS},
+        "teacher": {"model": "bow"},
+        "student": {"model": "bow"},
+    }
 
 
-def measure(size: Size, repeats: int, workers: int = 1) -> Metrics:
-    """Repeat a run in separate processes and return the one with the median CPU time."""
-    command = [sys.executable, "-m", "benchmarks.speed.scale", "--workers", str(workers), "--one"]
-    command += map(str, asdict(size).values())
-    variables = {**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}
-    runs = [
-        json.loads(
-            subprocess.run(command, check=True, stdout=subprocess.PIPE, env=variables).stdout
-        )
-        for _ in range(repeats)
-    ]
-    median = statistics.median_low(run["cpu"] for run in runs)
-    return next(run for run in runs if run["cpu"] == median) | {"repeats": repeats}
+def measure(case: str) -> Metrics:
+    """Prepare the data of one of ``CASES``, and measure it in a new process."""
+    with tempfile.TemporaryDirectory() as directory:
+        folder = Path(directory)
+        if case == "text-clients":
+            size = {"clients": NUM_TEXT_CLIENTS}
+            return size | _in_subprocess(measure_run, text_settings(), folder)
+        # A child starts with its parent's peak memory, so the parent must stay small.
+        paths = _in_subprocess(write_sites, folder, NUM_ROWS[case])
+        size = {"rows": NUM_ROWS[case], "clients": NUM_SITES}
+        if case == "reading":
+            return size | _in_subprocess(measure_reading, paths)
+        return size | _in_subprocess(measure_run, table_settings(paths), folder)
 
 
-def exponent(runs: Sequence[Metrics], key: str) -> float:
-    """Estimate the power-law exponent of CPU time as a function of ``key``."""
-    x, y = (np.log([run[name] for run in runs]) for name in (key, "cpu"))
-    return float(np.polyfit(x, y, 1)[0])
+def _in_subprocess(function: Callable[..., T], *arguments: object) -> T:
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as executor:
+        return executor.submit(function, *arguments).result()
 
 
-def lines(runs: Sequence[Metrics]) -> Iterator[tuple[str, ...]]:
-    for run in runs:
-        yield (
-            f"{run['clients']:,} × {run['samples']:,}",
-            f"{run['transfer']:,} × {run['classes']}",
-            f"{run['cpu']:.1f}",
-            f"{run['memory']:.2f}",
-            f"{run['disk']:.2f}",
-            f"{run['files']:,}",
-        )
+def _best_cpu_seconds(function: Callable[[], object]) -> float:
+    return min(timeit.repeat(function, timer=time.process_time, repeat=NUM_READS, number=1))
+
+
+def _peak_gb() -> float:
+    unit = 1 if sys.platform == "darwin" else 1024
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit / 1e9
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", choices=SERIES, nargs="+", default=list(SERIES))
-    parser.add_argument("--repeats", type=int, default=3)
-    parser.add_argument("--workers", type=int, default=1)
-    parser.add_argument("--one", type=int, nargs=4, metavar="N")
-    parser.add_argument("--json", type=Path, help="results file to create or resume")
+    parser.add_argument("cases", nargs="*", help=f"any of {', '.join(CASES)} (default: all)")
+    parser.add_argument("--json", type=Path, default=RESULTS, help="results file to update")
     arguments = parser.parse_args()
-    if arguments.one:
-        print(json.dumps(run_one(Size(*arguments.one), arguments.workers)))
-        return
-    file: Path | None = arguments.json
-    previous = json.loads(file.read_text()) if file is not None and file.is_file() else {}
-    result: Metrics = previous | {"environment": environment()}
-    for name in arguments.only:
-        runs = result.setdefault(name, {"runs": []})["runs"]
-        for size in SERIES[name]:
-            if any(asdict(size).items() <= run.items() for run in runs):
-                continue
-            runs.append(measure(size, arguments.repeats))
-            runs.sort(key=lambda run: [run[key] for key in asdict(size)])
-            if len(runs) > 1:
-                result[name]["exponent"] = exponent(runs, {"samples": "transfer"}.get(name, name))
-            if file is not None:
-                file.write_text(json.dumps(result, indent=1) + "\n", encoding="utf-8")
-        print(table(HEADERS, list(lines(runs))))
-        print(f"CPU time scales as {name}^{result[name]['exponent']:.2f}\n", flush=True)
+    if unknown := set(arguments.cases) - set(CASES):
+        parser.error(f"unknown cases: {', '.join(sorted(unknown))}")
+    os.environ.update(OMP_NUM_THREADS="1", FEDKD_CACHE="off")
+    machine = f"{platform.system()} {platform.machine()}, Python {platform.python_version()}"
+    for case in arguments.cases or CASES:
+        metrics = {key: round(value, 3) for key, value in measure(case).items()}
+        print(case, metrics, flush=True)
+        results = json.loads(arguments.json.read_text()) if arguments.json.is_file() else {}
+        results[case] = metrics | {"machine": machine}
+        results = {name: results[name] for name in CASES if name in results}
+        arguments.json.write_text(json.dumps(results, indent=1) + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -276,11 +276,16 @@ def read_jsonl(path: Path) -> Iterator[dict[str, Any]]:
 
 def write_rows(path: Path, columns: Mapping[str, Sequence[Any]]) -> None:
     """Write columns of equal length as JSON Lines, one row per line."""
-    names = list(columns)
     encode = json.JSONEncoder(ensure_ascii=False).encode
-    rows = zip(*columns.values(), strict=True)
-    lines = (encode(dict(zip(names, row, strict=True))) for row in rows)
-    write_text(path, "".join(f"{line}\n" for line in lines))
+    fields = (encode(name).replace("%", "%%") + ": %s" for name in columns)
+    template = "{" + ", ".join(fields) + "}\n"
+    # For an integer, `encode` would set up a whole encoder.
+    texts = (map(str if {*map(type, c)} == {int} else encode, c) for c in columns.values())
+    lines = map(template.__mod__, zip(*texts, strict=True))
+    with atomic_open(path) as file:
+        while chunk := "".join(islice(lines, ROW_CHUNK_SIZE)):
+            file.write(chunk.encode())
+        _write_and_sync(file, b"")
 
 
 def count_rows(path: Path) -> int:

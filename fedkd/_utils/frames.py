@@ -6,6 +6,8 @@ import sys
 from importlib import import_module
 from typing import Any
 
+from fedkd._utils.columns import to_cells
+
 
 def to_pandas(table: Any) -> Any:
     """Convert a polars or Arrow table to a pandas DataFrame, and return anything else unchanged."""
@@ -31,4 +33,6 @@ def is_dataframe(value: Any) -> bool:
 def to_columns(table: Any) -> dict[str, Any]:
     """Return the cells of a DataFrame, an Arrow table or a mapping by column name."""
     columns = to_pandas(table).items()
-    return {str(name): list(cells) if hasattr(cells, "iloc") else cells for name, cells in columns}
+    return {
+        str(name): to_cells(cells) if hasattr(cells, "iloc") else cells for name, cells in columns
+    }

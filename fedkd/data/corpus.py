@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import repeat
 
 import numpy as np
 
 from fedkd._utils.arrays import BoolArray, Int64Array
+from fedkd._utils.columns import factorize
 from fedkd.data import quality_checks
 from fedkd.data.class_names import (
     filter_class_names,
@@ -20,7 +22,6 @@ from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.readers.conforming import conform_sources, lenient_columns
 from fedkd.data.readers.sources import Source, read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
-from fedkd.data.records import encode_groups
 from fedkd.data.samples import (
     Samples,
     concat_datasets,
@@ -239,7 +240,7 @@ def _to_datasets(
     index = {name: label for label, name in enumerate(names)}
     splits = {}
     for split, table in source.tables.items():
-        label = np.array([index.get(name, -1) for name in table.label or ()], np.int64)
+        label = np.fromiter(map(index.get, table.label or (), repeat(-1)), np.int64)
         domain = (source.name,) * len(label) if data.domain_column == "source" else table.domain
         inputs = spec.conform(table.inputs, table.origin)
         samples = Samples(inputs, label, domain, table.group, target=table.target)
@@ -282,8 +283,7 @@ def _add_test_splits(
 
 def _hold_out(keys: Sequence[str], label: Int64Array, fraction: float, seed: int) -> BoolArray:
     """Mark the samples of a fraction of the keys, each stratified by its smallest label."""
-    distinct = list(dict.fromkeys(keys))
-    group = encode_groups(keys)
+    distinct, group = factorize(keys)
     labels = np.full(len(distinct), label.max(initial=0))
     held_out = np.zeros(len(distinct), bool)
     np.minimum.at(labels, group, label)

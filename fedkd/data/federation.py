@@ -10,6 +10,7 @@ from pathlib import Path
 
 import numpy as np
 
+from fedkd._utils.columns import Coded
 from fedkd._utils.session import current_session
 from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.config import DataConfig, LabelsConfig
@@ -26,6 +27,8 @@ from fedkd.data.types.base import Inputs
 from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import Texts
 from fedkd.errors import DataError, Notice, rescope_error_key
+
+MAX_CACHED_SAMPLES = 100_000
 
 
 @dataclass(frozen=True)
@@ -98,7 +101,7 @@ class Federation:
 
         def convert(samples: Samples) -> Samples:
             assert isinstance(samples.inputs, TableRows)
-            return replace(samples, inputs=samples.inputs.apply(schema)[0])
+            return replace(samples, inputs=samples.inputs.apply(schema)[0].sharing(samples.inputs))
 
         server = self.server
         if server is not None:
@@ -157,6 +160,12 @@ def split_federation(
     tables = (data, labels_config, clients, server)
     texts = tuple(None if t is None else t.model_dump_json(by_alias=True) for t in tables)
     return _split(texts, seed, environment)
+
+
+def forget_large_splits(federation: Federation) -> None:
+    """Empty the cache of :func:`split_federation` if it would keep much memory during a run."""
+    if sum(len(client.train) for client in federation.clients) > MAX_CACHED_SAMPLES:
+        _split.cache_clear()
 
 
 @lru_cache(maxsize=4)
@@ -235,13 +244,16 @@ def _shift_labels(client: ClientDataset, shift: int, num_classes: int) -> Client
 
 def _group_by_site(corpus: Corpus, data: DataConfig) -> dict[str, Samples]:
     """Group the samples by domain. Random partitions differ by design, so they count as one."""
-    samples = concat_datasets(corpus.splits.values())
     first, *others = resolve_sources(data.source)
     default = "the labeled data" if others else first.name
-    rows: dict[str, list[int]] = {}
-    for row, domain in enumerate(samples.domain):
-        rows.setdefault(domain or default, []).append(row)
-    return {name: samples.select(rows[name]) for name in sorted(rows)}
+    parts: dict[str, list[Samples]] = {}
+    for samples in corpus.splits.values():
+        domains = Coded.of_strings(samples.domain)
+        sites = domains.rename(domain or default for domain in domains.values)
+        blocks = np.split(np.argsort(sites.codes, kind="stable"), sites.counts().cumsum())
+        for name, rows in zip(sites.values, blocks[:-1], strict=True):
+            parts.setdefault(name, []).append(samples.select(rows))
+    return {name: concat_datasets(parts.pop(name)) for name in sorted(parts)}
 
 
 def source_names(data: DataConfig, private: Samples) -> tuple[str, ...]:

@@ -11,6 +11,7 @@ from hashlib import sha256
 import numpy as np
 
 from fedkd._utils.arrays import Int64Array
+from fedkd._utils.columns import Coded
 from fedkd._utils.files import truncate_name
 from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.partitioners import partition_indices
@@ -152,10 +153,12 @@ def _by_domain(
     else:
         groups = _merge_domains(sizes, min(clients.count, len(sizes)))
     partitions = []
+    train_domains = Coded.of_strings(private.domain)
+    test_domains = Coded.of_strings(test.domain)
     num_clients = _split_domains(sizes, clients.count)
     for name, domains in zip(_client_names(groups), groups, strict=True):
-        train = np.flatnonzero([domain in domains for domain in private.domain])
-        pool = np.flatnonzero([domain in domains for domain in test.domain])
+        train = np.flatnonzero(train_domains.apply(domains.__contains__, bool))
+        pool = np.flatnonzero(test_domains.apply(domains.__contains__, bool))
         count = num_clients[domains[0]]
         if count == 1:
             partitions.append(ClientPartition(name, train, pool))

@@ -9,6 +9,7 @@ from itertools import chain, combinations
 
 import numpy as np
 
+from fedkd._utils.columns import factorize
 from fedkd._utils.text import NA_MARKERS, normalize_text
 from fedkd.data.config import LabelsConfig
 from fedkd.data.readers.cleaning import to_class_name
@@ -138,25 +139,23 @@ def find_unused_splits(
 
 def find_duplicates(train: Samples) -> list[str]:
     """Warn if many training samples are duplicated or have conflicting labels."""
-    keys = train.inputs.content_keys()
     warnings: list[str] = []
     if isinstance(train.inputs, TableRows):
         if train.group:
             return []  # The groups tell whose rows are equal.
-        count = len(set(train.record_keys)) - len(set(keys))
-        keys = train.record_keys
+        distinct, codes = factorize(train.record_keys)
+        count = len(distinct) - len(set(train.inputs.hashes.tolist()))
         if count > _MAX_DUPLICATE_RATE * len(train):
             message = (
                 f"{count} of {len(train)} training rows equal another row. With so few possible "
                 "rows, they count as different people. If they are not, set `data.group_column`."
             )
             warnings.append(Notice(message, code="equal_rows", shareable=True, count=count))
-    labels: dict[str, int] = {}
-    conflicting = {
-        text
-        for text, label in zip(keys, train.label.tolist(), strict=True)
-        if labels.setdefault(text, label) != label
-    }
+    else:
+        distinct, codes = factorize(train.inputs.content_keys())
+    labels = np.empty(len(distinct), np.int64)
+    labels[codes] = train.label  # any one of each sample's labels
+    conflicting = np.unique(codes[labels[codes] != train.label])
     count = len(train) - len(labels)
     if count > _MAX_DUPLICATE_RATE * len(train):
         message = (

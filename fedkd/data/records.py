@@ -12,6 +12,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from fedkd._utils.arrays import BoolArray, Int64Array
+from fedkd._utils.columns import factorize
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import fingerprint
 from fedkd.data.types.table import TableRows
@@ -50,9 +51,13 @@ def record_keys(inputs: Inputs, order: Int64Array | None = None) -> tuple[str, .
 def _can_coincide(rows: TableRows) -> BoolArray:
     """Mark the rows that another person could share, if the columns were independent."""
     expected_matches = np.full(len(rows), float(len(rows)))
-    for column in (*rows.numbers.T, *rows.categories.T):
+    for column in rows.numbers.T:
         _, codes, counts = np.unique(column, return_inverse=True, return_counts=True)
         expected_matches *= (counts[codes] - 1) / len(rows)
+        if expected_matches.max(initial=0) < MIN_EXPECTED_MATCHES:  # Each column only lowers it.
+            break
+    for cells in rows.strings:
+        expected_matches *= (cells.coded.counts().take(cells.coded.codes) - 1) / len(rows)
     return expected_matches >= MIN_EXPECTED_MATCHES
 
 
@@ -63,5 +68,4 @@ def encode_groups(groups: Sequence[str]) -> Int64Array:
         >>> encode_groups(["P7", "P2", "P7"]).tolist()
         [0, 1, 0]
     """
-    codes: dict[str, int] = {}
-    return np.array([codes.setdefault(group, len(codes)) for group in groups], np.int64)
+    return factorize(groups)[1].astype(np.int64)

@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
+from fedkd._utils.columns import Coded
 from fedkd._utils.seeds import derive_seed
 from fedkd.data.records import record_keys
 from fedkd.data.types import concat_inputs, to_inputs
@@ -63,7 +64,7 @@ class Samples:
             label: Their class indices, shape (num_samples,). The default is -1, meaning unlabeled.
             group: The ID of each sample's person, if known.
         """
-        labels = np.asarray([-1] * len(inputs) if label is None else label, np.int64)
+        labels = np.asarray(np.full(len(inputs), -1) if label is None else label, np.int64)
         return cls(inputs, labels, ("",) * len(inputs), tuple(group))
 
     @property
@@ -78,7 +79,7 @@ class Samples:
 
     def with_record_keys(self) -> Samples:
         """Fix the record keys of a whole file, so that they remain comparable between subsets."""
-        order = np.lexsort((np.array(self.domain, str), self.label))
+        order = np.lexsort((Coded.of_strings(self.domain).codes, self.label))
         return replace(self, record=record_keys(self.inputs, order))
 
     def overlaps(self, other: Samples) -> BoolArray:
@@ -111,8 +112,9 @@ class Samples:
     def select(self, indices: Int64Array | Sequence[int]) -> Samples:
         """Return the samples at ``indices``, shape (num_selected,), in that order."""
         rows = np.asarray(indices, dtype=np.int64)
+        positions = rows.tolist()
         domain, group, record = (
-            tuple([column[row] for row in rows.tolist()]) if column else ()
+            tuple(map(column.__getitem__, positions)) if column else ()
             for column in (self.domain, self.group, self.record)
         )
         target = None if self.target is None else self.target[rows]
@@ -142,8 +144,8 @@ def concat_datasets(parts: Iterable[Samples]) -> Samples:
 def hash_texts(texts: Iterable[str], seed: int, purpose: str) -> AnyArray:
     """Return 64 bits of the SHA-256 hash of each text, salted with ``seed`` and ``purpose``."""
     prefix = str(derive_seed(seed, "", 0, purpose)).encode()
-    hashes = b"".join([hashlib.sha256(prefix + text.encode()).digest() for text in texts])
-    return np.frombuffer(hashes, ">u8")[::4].astype(np.uint64)
+    hashes = np.fromiter((hashlib.sha256(prefix + text.encode()).digest() for text in texts), "S8")
+    return hashes.view(">u8").astype(np.uint64)
 
 
 def hash_order(dataset: Samples, seed: int, purpose: str) -> Int64Array:
@@ -152,16 +154,14 @@ def hash_order(dataset: Samples, seed: int, purpose: str) -> Int64Array:
     The resulting order is independent of the input order, since ties between equal inputs are
     broken by label and domain. Each ``purpose`` gives a different permutation.
     """
-    keys = dataset.inputs.content_keys()
-    if dataset.record and isinstance(dataset.inputs, TableRows):
-        keys = dataset.record  # Otherwise, all people with equal rows would be adjacent.
+    # By their content, all people with equal rows would be adjacent.
+    by_record = dataset.record and isinstance(dataset.inputs, TableRows)
+    keys = dataset.record if by_record else dataset.inputs.content_keys()
     hashes = hash_texts(keys, seed, purpose)
     order = np.argsort(hashes)
     if np.diff(hashes[order]).all():  # no ties
         return order
-    ranks = {name: rank for rank, name in enumerate(sorted(set(dataset.domain)))}
-    domain = np.array([ranks[name] for name in dataset.domain], np.int64)
-    return np.lexsort((domain, dataset.label, hashes))
+    return np.lexsort((Coded.of_strings(dataset.domain).codes, dataset.label, hashes))
 
 
 def largest_remainder(total: int, weights: Sequence[int]) -> list[int]:

@@ -7,6 +7,7 @@ import re
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import repeat
 
 import numpy as np
 
@@ -192,7 +193,7 @@ class Categories(Cells):
         """Return the cell of each parsed value, shape (num_samples,)."""
         cells = {level: cell for cell, level in enumerate((*self.levels, ""))}
         unknown = cells.get(OTHER, cells[""])
-        return np.array([cells.get(value, unknown) for value in values.tolist()], np.int64)
+        return np.fromiter(map(cells.get, values.tolist(), repeat(unknown)), np.int64, len(values))
 
     def decode(self, cells: Int64Array, uniforms: Float64Array) -> AnyArray:
         """Pick a value within each of ``cells`` by ``uniforms``, both of shape (num_samples,)."""

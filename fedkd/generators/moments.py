@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 import numpy as np
@@ -58,9 +59,16 @@ class GramCode:
             features: Shape (num_samples, dim). Sums of their products must stay below 2⁵³.
             weights: Shape (num_samples,). The sensitivity holds if all are 1.
         """
-        values = features.astype(np.float64)  # exact, and much faster than an integer product
-        values /= self.steps or 1
-        upper = ((values.T * weights) @ values)[np.triu_indices(self.dim)]
+        return self.encode_blocks([(features, weights)])
+
+    def encode_blocks(self, blocks: Iterable[tuple[Int64Array, Float64Array]]) -> Float64Array:
+        """Like :meth:`encode`, given its arguments for one block of samples after another."""
+        gram = np.zeros((self.dim, self.dim))
+        for features, weights in blocks:
+            values = features.astype(np.float64)  # exact, and much faster than an integer product
+            values /= self.steps or 1
+            gram += (values.T * weights) @ values
+        upper = gram[np.triu_indices(self.dim)]
         return np.asarray((upper + self.divisor // 2) // self.divisor)
 
     def decode(self, values: Float64Array) -> Float64Array:

@@ -13,7 +13,7 @@ from torch.nn import functional as F
 
 from fedkd._utils.arrays import Float32Array, Int64Array
 from fedkd.data.types.embedded import Embedded
-from fedkd.models.inputs import VectorInputs
+from fedkd.models.inputs import LazyRows, VectorInputs
 from fedkd.models.shallow import DenseNetwork
 
 
@@ -65,7 +65,7 @@ class FeatureClassifier(ABC):
         return self.module.out.out_features
 
     @abstractmethod
-    def embed(self, samples: Any) -> Float32Array:
+    def embed(self, samples: Any) -> Float32Array | LazyRows:
         """Return the frozen features of the samples, shape (num_samples, dim)."""
 
     def featurize(self, samples: Any, /) -> VectorInputs:

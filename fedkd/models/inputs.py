@@ -35,11 +35,23 @@ class ModelInputs(Protocol):
         """
 
 
+class LazyRows(Protocol):
+    """A matrix that is too large to store densely. Indexing returns dense rows."""
+
+    @property
+    def shape(self) -> tuple[int, int]:
+        """The numbers of rows and columns."""
+
+    def __len__(self) -> int: ...
+
+    def __getitem__(self, rows: slice | Int64Array, /) -> Float32Array: ...
+
+
 @dataclass(frozen=True)
 class VectorInputs:
-    """Dense float32 features or embeddings, shape (num_samples, num_features)."""
+    """Float32 features or embeddings, shape (num_samples, num_features)."""
 
-    values: Float32Array
+    values: Float32Array | LazyRows
 
     lengths: None = None
 

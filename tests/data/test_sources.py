@@ -54,7 +54,7 @@ def test_all_file_formats_load_identical_tables(tmp_path: Path, write) -> None:
     for folder in ("csv", *folders[:-1], "shards", "saved", "splits"):
         table = read(str(tmp_path / folder)).tables["train"]
         assert (table.inputs, table.label) == tuple(zip(*words, strict=True)), folder
-        assert table.row_numbers == (1, 2, 3), folder
+        assert tuple(table.row_numbers) == (1, 2, 3), folder
 
 
 @pytest.mark.parametrize(

@@ -21,9 +21,9 @@ from fedkd.app.experiment.results import find_student_dir
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.data.readers.files import read_files
 from fedkd.data.readers.tables import ColumnNames
+from fedkd.data.schema.inference import parse_column
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import decode_inputs, encode_inputs
-from fedkd.data.types.table import parse_column
 from fedkd.errors import DataError, StructuredError
 from fedkd.models.classifier import load_classifier
 from fedkd.models.onnx_export import export_onnx

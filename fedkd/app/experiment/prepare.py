@@ -22,7 +22,7 @@ from fedkd.app.tasks.classification.label_spaces import build_label_spaces
 from fedkd.app.tasks.classification.privacy_units import count_people
 from fedkd.app.tasks.task_type import get_task
 from fedkd.data.config import LabelsConfig
-from fedkd.data.federation import Federation, PublicSets
+from fedkd.data.federation import Federation, PublicSets, forget_large_splits
 from fedkd.data.records import encode_groups
 from fedkd.data.samples import Samples
 from fedkd.data.schema.common_values import find_common_values
@@ -59,6 +59,7 @@ def prepare_run(scenario: AnyScenario, seed: int) -> RunDirectory:
     if not folder.manifest.is_file():
         federation = get_task(scenario).prepare(scenario, seed, folder)
         write_federation(scenario, seed, federation, folder)
+        forget_large_splits(federation)
     return folder
 
 
@@ -189,7 +190,7 @@ def _common_values(data: Federation | PublicSets, tests: Sequence[Samples]) -> d
     assert isinstance(rows, TableRows)
     groups = [group for part in parts for group in part.group]
     groups = groups if len(groups) == len(rows) else []
-    return find_common_values(to_data_schema(rows.schema), rows.arrays(), groups)
+    return find_common_values(to_data_schema(rows.schema), rows.cells(), groups)
 
 
 def build_client_config(

@@ -18,6 +18,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import read_json_or_none, read_jsonl, read_text_or_none, write_json
 from fedkd._utils.format_version import FORMAT_VERSION
+from fedkd.data.types.storage import serialized_size
 from fedkd.errors import DataError, Notice
 from fedkd.federation.privacy.guarantee import Guarantee, guarantees_by_client, weakest_guarantee
 from fedkd.federation.run_directory import POOL_FILE, TEMPLATE_FILE, RunDirectory, completed_seeds
@@ -135,9 +136,7 @@ class SeedResult:
         # Every client needs a copy of the transfer set, unless it draws the samples itself.
         sampled = TEMPLATE_FILE if self.is_synthetic else POOL_FILE
         transfer = self.folder.public / (sampled if self.is_sampled else "transfer.jsonl")
-        transfer = transfer.with_suffix(".inputs")
-        transfer = transfer if transfer.is_file() else transfer.with_suffix(".jsonl")
-        totals = {"up": 0, "down": transfer.stat().st_size * len(self.clients)}
+        totals = {"up": 0, "down": serialized_size(transfer) * len(self.clients)}
         for record in self.folder.records("wire"):
             if "bytes" in record and not _EVALUATION_REQUEST.match(record["request"]):
                 totals[record["direction"]] += record["bytes"]

@@ -15,6 +15,7 @@ from statistics import median
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array
+from fedkd._utils.columns import row_blocks
 from fedkd.data.coverage.columns import IQR_PER_STD, MAX_CODES, MIN_ROWS, ColumnSummary, value_name
 
 MIN_UNIT_RATIO = 1.8  # below pounds per kilogram, with room for different populations
@@ -163,16 +164,26 @@ def correlate(
         The correlations, which are 0 within a column or where undefined, and their numbers of rows,
         both of shape (num_features, num_features).
     """
-    matrix = np.column_stack([_feature(columns[name], value) for name, value in features])
-    present = np.isfinite(matrix).astype(np.float64)
-    values = np.where(present, matrix, 0)
-    counts = present.sum(axis=0).clip(1)
-    centered = (values - values.sum(axis=0) / counts) * present
-    std = np.sqrt((centered**2).sum(axis=0) / counts)
-    scores = (centered / np.where(std > 1e-12, std, np.inf)).clip(-5, 5)  # tames outliers
-    num_rows = present.T @ present
+    scores = np.empty((len(features), len(columns[features[0][0]])))
+    is_present = np.empty(scores.shape, bool)
+    for index, (name, value) in enumerate(features):
+        values = _feature(columns[name], value)
+        is_present[index] = np.isfinite(values)
+        scores[index] = _standardize(values, is_present[index])
+    num_rows = np.zeros((len(features), len(features)))
+    for block in row_blocks(scores.shape[1]):
+        present = is_present[:, block].astype(np.float64)
+        num_rows += present @ present.T
     names = np.array([name for name, _ in features])
-    return scores.T @ scores / num_rows.clip(1) * (names[:, None] != names), num_rows
+    return scores @ scores.T / num_rows.clip(1) * (names[:, None] != names), num_rows
+
+
+def _standardize(values: Float64Array, is_present: AnyArray) -> Float64Array:
+    """Return z-scores that are 0 where missing, and clipped to tame outliers."""
+    count = max(1, np.count_nonzero(is_present))
+    centered = np.where(is_present, values - values[is_present].sum() / count, 0)
+    std = float(np.sqrt(centered @ centered / count))
+    return np.clip(centered / (std if std > 1e-12 else np.inf), -5, 5)
 
 
 def _feature(cells: AnyArray, value: str) -> Float64Array:

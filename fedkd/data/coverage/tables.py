@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
+from itertools import filterfalse
 from statistics import median
 
 import numpy as np
@@ -162,7 +163,7 @@ def find_undeclared(schema: DataSchema, site: str, columns: Columns) -> Iterator
             found = list(map(value_name, cells[(cells < low) | (cells > high)].tolist()))
         elif column.is_closed:
             valid = {"", *(column.levels or ())}
-            found = [cell for cell in cells.tolist() if cell not in valid]
+            found = list(filterfalse(valid.__contains__, cells.tolist()))
         else:
             continue
         if found:
@@ -267,7 +268,7 @@ def _compare_public(
     if found:
         yield found
     elif cells.dtype == object:
-        unknown = Counter(cell for cell in cells.tolist() if cell and cell not in public.counts)
+        unknown = Counter(filterfalse({"", *public.counts}.__contains__, cells.tolist()))
         if is_many(unknown.total()) and public.distinct > len(public.counts):
             evidence = f"{public.distinct:,} categories, and the limit is {len(public.counts):,}"
             yield Finding(TOO_MANY, site, unknown.total(), own.total, name, evidence)
@@ -314,7 +315,7 @@ def _find_swapped_sites(
 ) -> Iterator[Finding]:
     """Compare the correlations of each site's binary columns and label with those elsewhere."""
     if labels.keys() == tables.keys():
-        classes = {site: labels[site].astype(str).astype(object) for site in tables}
+        classes = {site: _class_names(labels[site]) for site in tables}
         tables = {site: {_LABEL_KEY: classes[site], **table} for site, table in tables.items()}
         summaries = {_LABEL_KEY: {s: ColumnSummary.of(c) for s, c in classes.items()}, **summaries}
     richest = {n: max(by.values(), key=lambda c: c.present) for n, by in summaries.items()}
@@ -341,6 +342,11 @@ def _find_swapped_sites(
         for index in sites.find_swaps(ours, others, shares):
             name, value = features[index]
             yield _swap_finding(name, value, site, summaries[name][site], shares[index])
+
+
+def _class_names(labels: AnyArray) -> AnyArray:
+    classes, indices = np.unique(labels, return_inverse=True)
+    return classes.astype(str).astype(object).take(indices)
 
 
 def _find_swapped_public(

@@ -9,11 +9,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from decimal import Decimal
-from functools import cache
+from itertools import compress
 
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array
+from fedkd._utils.columns import Cells, Coded, to_cells
 from fedkd._utils.text import NA_MARKERS, to_number, to_text
 from fedkd.data.bins import assign_bins, bin_names
 from fedkd.data.readers.dialogues import join_context
@@ -63,7 +64,7 @@ def clean_tables(
         labels = {s: _bin_labels(targets[s], columns.bins) for s in labeled}
     else:
         labels = {s: _labels(table, origins[s], columns) for s, table in labeled.items()}
-    distinct = set[str]().union(*labels.values())
+    distinct = set[str]().union(*(cells.values for cells in labels.values()))
     names, doubts = _match_labels(distinct, declared, infer=columns.infer_labels)
     if not columns.label_required:
         names[""] = ""
@@ -114,19 +115,22 @@ def to_target(cells: Sequence[object], schema: DataSchema | None = None) -> Floa
         schema: A schema of that one column. A number's notation and missing-value codes apply.
     """
     if schema and (column := schema.fields[0]).kind == "number":
-        return apply_schema(schema, {column.name: list(cells)})[0][column.name]
-    target = np.full(len(cells), math.nan)
-    for row, cell in enumerate(cells):
-        with suppress(TypeError, ValueError):
-            target[row] = to_number(cell)
+        return apply_schema(schema, {column.name: to_cells(cells)})[0][column.name]
+    target, rows, others = to_cells(cells).split_numbers(shortcuts=False)
+    target[rows] = others.apply(_number_or_nan, np.float64)
     return np.where(np.isfinite(target), target, math.nan)
 
 
-def _bin_labels(target: Float64Array, edges: Sequence[float]) -> list[str]:
+def _number_or_nan(cell: object) -> float:
+    with suppress(TypeError, ValueError):
+        return to_number(cell)
+    return math.nan
+
+
+def _bin_labels(target: Float64Array, edges: Sequence[float]) -> Coded:
     """Return the name of each value's bin, or "" if the value is missing."""
-    names = bin_names(edges)
-    bins = zip(assign_bins(target, edges).tolist(), np.isnan(target).tolist(), strict=True)
-    return ["" if is_missing else names[index] for index, is_missing in bins]
+    names = np.array([*bin_names(edges), ""], object)
+    return Coded.of_strings(names[np.where(np.isnan(target), -1, assign_bins(target, edges))])
 
 
 def _find_outside_bins(target: Float64Array, edges: Sequence[float], origin: str) -> list[Notice]:
@@ -226,7 +230,7 @@ def all_numeric(names: Iterable[str]) -> bool:
 def _clean(
     raw: RawTable,
     origin: str,
-    labels: Sequence[str] | None,
+    labels: Coded | None,
     names: Mapping[str, str],
     declared: Sequence[str],
     *,
@@ -236,18 +240,21 @@ def _clean(
     assert raw.inputs is not None
     errors = {**raw.inputs.invalid_samples(), **raw.row_errors}
     missing = "no label" if target is None else "no number as the label"
-    for row, label in enumerate(labels or ()):
-        if label not in names and row not in errors:
+    is_unknown = labels.apply(lambda label: label not in names, bool) if labels else []
+    for row in np.flatnonzero(is_unknown).tolist():
+        if labels and row not in errors:
+            label = labels[row]
             unknown = f"the label {label!r}, which is not one of {format_truncated(declared)}"
             errors[row] = unknown if label else missing
             cell = raw.values["label"][row]
             if isinstance(cell, list) and len(cell) > 1:
                 errors[row] = "several labels"
     groups = _column(raw.values.get("group", ()), "group", origin, to_class_name)
-    for row, group in enumerate(groups):
-        if not group or group in NA_MARKERS:
-            errors.setdefault(row, "no ID in the group column")
-    valid = [row for row in range(len(raw)) if row not in errors]
+    for row in compress(range(len(groups)), map({"", *NA_MARKERS}.__contains__, groups)):
+        errors.setdefault(row, "no ID in the group column")
+    is_valid = np.ones(len(raw), bool)
+    is_valid[list(errors)] = False
+    valid = np.flatnonzero(is_valid)
     invalid = defaultdict(list)
     for row in sorted(errors):
         invalid[errors[row]].append(row + 1)
@@ -255,11 +262,11 @@ def _clean(
     table = Table(
         origin=origin,
         inputs=raw.inputs[valid] if invalid else raw.inputs,
-        label=None if labels is None else tuple(names[labels[row]] for row in valid),
-        domain=tuple(domains[row] for row in valid) if domains else ("",) * len(valid),
-        row_numbers=tuple(row + 1 for row in valid),
+        label=None if labels is None else tuple(labels.apply(names.get)[valid].tolist()),
+        domain=tuple(compress(domains, is_valid)) if domains else ("",) * len(valid),
+        row_numbers=tuple((valid + 1).tolist()) if invalid else range(1, len(raw) + 1),
         columns=raw.columns,
-        group=tuple(groups[row] for row in valid) if groups else (),
+        group=tuple(compress(groups, is_valid)),
         target=None if target is None else target[valid],
     )
     return table, invalid
@@ -293,15 +300,18 @@ def _column(
     values: Sequence[object], key: str, origin: str, read: Callable[[object], str] = to_text
 ) -> list[str]:
     try:
+        if isinstance(values, Cells):
+            return list(values.coded.apply(read))
         return [read(value) for value in values]
     except TypeError as error:
         message = f"The {key} column of {origin} must have one value per row, not {error}."
         raise DataError(f"{message} Check $key.", key=f"data.{key}_column") from error
 
 
-def _labels(raw: RawTable, origin: str, columns: ColumnNames) -> list[str]:
+def _labels(raw: RawTable, origin: str, columns: ColumnNames) -> Coded:
     """Convert a split's labels to class names, rejecting mixed spellings such as 1 and 1.0."""
-    values = raw.values["label"]
+    cells = Coded.of(raw.values["label"])
+    values = cells.values.tolist()
     if raw.classes is not None:  # integers are class indices, and -1 means unlabeled
         numbers = dict(enumerate(raw.classes)) | {-1: None}
         values = [numbers.get(v, v) if isinstance(v, int) else v for v in values]
@@ -309,12 +319,10 @@ def _labels(raw: RawTable, origin: str, columns: ColumnNames) -> list[str]:
         codes = set(map(to_class_name, schema.missing_codes(schema.fields[0])))
         pairs = zip(values, _column(values, "label", origin, to_label), strict=True)
         values = [None if name in codes else value for value, name in pairs]
-    if set(map(type, values)) == {int}:  # Equal labels share one string, which is hashed once.
-        return list(map(cache(to_label), values))
     names = _column(values, "label", origin, to_label)
     spellings = {value.strip() for value in values if isinstance(value, str)}
     for spelling in sorted(spellings) if columns.infer_labels else ():
         if to_class_name(spelling) != spelling and to_class_name(spelling) in spellings:
             message = f"The labels include both $value and {to_class_name(spelling)!r}. Use one."
             raise DataError(message, value=spelling, file=origin, code="inconsistent_labels")
-    return names
+    return cells.rename(names)

@@ -9,13 +9,16 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from itertools import chain
+from functools import partial
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from fedkd._utils.columns import concat_cells
+from fedkd.data.readers.arrow import has_row_of, read_regular_csv, scalar_cells, string_cells
 from fedkd.data.readers.images import METADATA_FILES, read_image_folder
 from fedkd.data.readers.tables import (
     NPZ_SUFFIX,
@@ -41,6 +44,7 @@ _SIGNATURES = {  # lowercased magic bytes -> (file type, hint)
 _SUFFIX_SIGNATURES = {".parquet": b"par1", NPZ_SUFFIX: b"pk\x03\x04"}
 _EXCEL_SEP_LINE = re.compile(r'"?sep=(.)"?\s*')
 _MAX_FIELD_SIZE = 2**31 - 1
+_BLOCK_ROWS = 4096  # that the tolerant reader holds as Python strings
 
 
 def read_files(
@@ -60,15 +64,16 @@ def read_files(
     first, *others = [replace(_read_file(p, origin, columns, split), root=p.parent) for p in paths]
     if not others:
         return first
-    values = {key: list(column) for key, column in first.values.items()}
+    values = {
+        key: concat_cells([part.values.get(key, [None] * len(part)) for part in (first, *others)])
+        for key in first.values
+    }
     row_errors = dict(first.row_errors)
     start = len(first)
     inputs = first.inputs
     for other in others:
         row_errors |= {start + row: reason for row, reason in other.row_errors.items()}
         start += len(other)
-        for key in values:
-            values[key] += other.values.get(key, [None] * len(other))
         if inputs is not None:
             inputs = inputs.concat([InputSpec.of(inputs).read(other.inputs, origin)])
     return replace(first, values=values, row_errors=row_errors, inputs=inputs)
@@ -87,7 +92,8 @@ def read_dataset(dataset: Any, origin: str, columns: ColumnNames) -> RawTable:
 def read_csv_cells(path: Path) -> list[list[str]]:
     """Return the non-empty rows of a CSV file that may lack a header, or raise ``DataError``."""
     with _checked(path, path.name), path.open(encoding=_encoding(path), newline="") as lines:
-        return [row for row in _csv_rows(lines, AllColumns()) if any(map(str.strip, row))]
+        rows, _ = _csv_rows(lines, AllColumns())
+        return [row for row in rows if any(map(str.strip, row))]
 
 
 def _read_file(path: Path, origin: str, columns: ColumnNames, split: str = "train") -> RawTable:
@@ -112,7 +118,7 @@ def _read_file(path: Path, origin: str, columns: ColumnNames, split: str = "trai
         if suffix == ".parquet":
             file = pq.ParquetFile(path)
             return _read_arrow(file.schema_arrow, file.read, origin, columns)
-        read = _read_json_lines if suffix in (".jsonl", ".json") else _read_csv
+        read = _read_json_lines if suffix in (".jsonl", ".json") else partial(_read_csv, path)
         with path.open(encoding=_encoding(path), newline="") as lines:
             return read(lines, origin, columns)
 
@@ -158,7 +164,10 @@ def _read_arrow(
 ) -> RawTable:
     names = {key: schema.names[index] for key, index in columns.find(schema.names, origin).items()}
     table = read(list(dict.fromkeys(names.values())))
-    values = {key: _python_values(table.column(name)) for key, name in names.items()}
+    values: dict[str, Sequence[Any]] = {}
+    for key, name in names.items():
+        cells = scalar_cells(table.column(name)) if columns.input_type == "table" else None
+        values[key] = cells or _python_values(table.column(name))
     classes = _class_names(schema.metadata or {}, names.get("label"))
     return RawTable(tuple(schema.names), values, classes=classes)
 
@@ -181,7 +190,8 @@ def _class_names(metadata: Mapping[bytes, bytes], column: str | None) -> tuple[s
         return None
 
 
-def _csv_rows(lines: Iterator[str], columns: ColumnNames) -> Iterator[list[str]]:
+def _csv_rows(lines: Iterator[str], columns: ColumnNames) -> tuple[Iterator[list[str]], str]:
+    """Return the rows, including the header, and the delimiter."""
     header = next((line for line in lines if line.strip()), "")
     excel = _EXCEL_SEP_LINE.fullmatch(header)
     if excel:
@@ -190,32 +200,50 @@ def _csv_rows(lines: Iterator[str], columns: ColumnNames) -> Iterator[list[str]]
         raise ValueError("the file is empty")
     delimiter = columns.delimiter or (excel[1] if excel else _find_delimiter(header, columns))
     csv.field_size_limit(_MAX_FIELD_SIZE)  # texts may exceed the default of 131,072 characters
-    return _split_rows(chain([header], lines), delimiter)
+    return _split_rows(chain([header], lines), delimiter), delimiter
 
 
-def _read_csv(lines: Iterator[str], origin: str, columns: ColumnNames) -> RawTable:
+def _read_csv(path: Path, lines: Iterator[str], origin: str, columns: ColumnNames) -> RawTable:
     """Read a CSV file with a header, tolerating missing or extra empty trailing fields."""
-    rows = _csv_rows(lines, columns)
+    rows, delimiter = _csv_rows(lines, columns)
     names = [name.strip() for name in next(rows)]
     positions = _find_columns(names, origin, columns)
-    values: dict[str, list[str | None]] = {key: [] for key in positions}
-    row_errors: dict[int, str] = {}
-    index = 0
     heading = [_normalize_name(name) for name in names]
+    is_table = columns.input_type == "table"
+    # Under DP, one irregular row must not decide how long all others take.
+    if is_table and columns.infer_labels:
+        cells = read_regular_csv(path.read_bytes(), names, delimiter)
+        skipped = set(heading)
+        if cells and not has_row_of(
+            cells, lambda x: not x.strip() or _normalize_name(x) in skipped
+        ):
+            return RawTable(tuple(names), {key: cells[index] for key, index in positions.items()})
+    row_errors: dict[int, str] = {}
+    padded = _pad_rows(rows, heading, row_errors)
+    parts: dict[str, list[Sequence[Any]]] = {key: [] for key in positions}
+    while block := list(zip(*islice(padded, _BLOCK_ROWS), strict=False)):
+        for key, index in positions.items():
+            parts[key].append(string_cells(block[index]) if is_table else block[index])
+    return RawTable(tuple(names), {key: concat_cells(parts[key]) for key in parts}, row_errors)
+
+
+def _pad_rows(
+    rows: Iterator[list[str]], heading: Sequence[str], row_errors: dict[int, str]
+) -> Iterator[list[str | None]]:
+    """Yield the rows that are not blank, with None for absent fields, and fill ``row_errors``."""
+    index = 0
     try:
         for row in rows:
             if not any(map(str.strip, row)):
                 continue
-            if any(row[len(names) :]):
-                row_errors[index] = f"{len(row)} fields instead of {len(names)}"
+            if any(row[len(heading) :]):
+                row_errors[index] = f"{len(row)} fields instead of {len(heading)}"
             elif _is_repeated_header(heading, row):
                 row_errors[index] = "a repeated header"
-            for key, position in positions.items():
-                values[key].append(row[position] if position < len(row) else None)
+            yield row + [None] * (len(heading) - len(row))
             index += 1
     except csv.Error as error:
         raise ValueError(f"a quote in row {index + 1} is never closed") from error
-    return RawTable(tuple(names), values, row_errors)
 
 
 def _normalize_name(name: str) -> str:

@@ -61,6 +61,7 @@ class ColumnNames:
         infer_images: Whether to infer a folder's layout and pixel range from all of its images.
         infer_labels: Whether the labels are judged together, as names or indices and for mixed
             spellings. If not, each label and group ID is read alone and invalidates only its row.
+            Nor does the choice of the CSV parser then depend on any row.
         label_schema: The label column's declaration, with its notation and missing-value codes.
     """
 
@@ -245,7 +246,7 @@ class Table:
     inputs: Inputs
     label: tuple[str, ...] | None
     domain: tuple[str, ...]
-    row_numbers: tuple[int, ...]
+    row_numbers: Sequence[int]
     columns: tuple[str, ...] = ()
     group: tuple[str, ...] = ()
     target: Float64Array | None = None

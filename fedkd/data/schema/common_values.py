@@ -5,8 +5,10 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from itertools import chain
+from typing import Any
 
-from fedkd._utils.arrays import AnyArray
+from fedkd._utils.columns import Coded
 from fedkd.data.schema.cells import WORD_PATTERN
 from fedkd.data.schema.model import DataSchema
 
@@ -14,7 +16,7 @@ MIN_PEOPLE_TO_NAME = 20
 
 
 def find_common_values(
-    schema: DataSchema, arrays: Mapping[str, AnyArray], groups: Sequence[str] = ()
+    schema: DataSchema, arrays: Mapping[str, Any], groups: Sequence[str] = ()
 ) -> dict[str, list[str]]:
     """List the values of each string column that are declared or that many people have.
 
@@ -30,20 +32,27 @@ def find_common_values(
     for column in schema.fields:
         if column.is_numeric:
             continue
-        cells = arrays[column.name].tolist()
-        owned = set(zip(groups or range(len(cells)), cells, strict=True))
-        declared = column.levels
+        cells = Coded.of(arrays[column.name])
         if column.kind == "text":
-            owned = {
-                (p, word) for p, cell in owned for word in re.findall(WORD_PATTERN, cell.lower())
-            }
+            counts = count_words(cells, groups)
             declared = tuple(word.lower() for word in column.vocabulary or ())
-        counts = Counter(value for _, value in owned)
+        else:
+            counts = cells.counter(groups)
+            declared = column.levels or ()
         values = {value for value, count in counts.items() if count >= MIN_PEOPLE_TO_NAME}
         if schema.origin == "declared":
-            values.update(declared or ())
+            values.update(declared)
         common[column.name] = sorted(values)
     return common
+
+
+def count_words(texts: Coded, groups: Sequence[str] = ()) -> Counter[str]:
+    """Count the rows that have each lowercase word, or the distinct ``groups`` of these rows."""
+    words = texts.apply(lambda text: tuple(set(re.findall(WORD_PATTERN, text.lower()))))
+    if not len(groups):
+        return Counter(chain.from_iterable(words))
+    owned = {(person, word) for person, row in zip(groups, words, strict=True) for word in row}
+    return Counter(word for _, word in owned)
 
 
 def hide_rare_values(values: Sequence[str], common: Sequence[str]) -> list[str]:

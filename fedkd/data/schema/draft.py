@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array
+from fedkd._utils.columns import Coded
 from fedkd._utils.frames import to_columns
 from fedkd.data.schema.cells import (
     WORD_PATTERN,
@@ -77,9 +78,7 @@ def draft_schema(tables: Iterable[Any], columns: Sequence[str] | None = None) ->
     """
     parts = list(map(to_columns, tables))
     names = dict.fromkeys(name for part in parts for name in part) if columns is None else columns
-    cells = {
-        name: [cell for part in parts for cell in _cells_or_blanks(part, name)] for name in names
-    }
+    cells = {name: Coded.concat(_cells_or_blanks(part, name) for part in parts) for name in names}
     types = DataSchema(origin="inferred", fields=tuple(infer_type(n, cells[n]) for n in names))
     return complete_schema(types, apply_schema(types, cells)[0])
 
@@ -154,7 +153,9 @@ def _draft_column(column: Column, values: AnyArray, *, is_inferred: bool) -> Col
     if is_inferred and column.kind == "number" and _are_integers(present):
         column = column.model_copy(update={"type": "integer"})
         if are_codes(column.name, present):
-            return _with_categories(column, Counter(map(number_name, present.tolist())))
+            codes = Coded.of(present)
+            names = codes.rename(number_name(float(code)) for code in codes.values)
+            return _with_categories(column, names.counter())
     return _with_range(column, present)
 
 
@@ -175,13 +176,14 @@ def _draft_difference(column: Column, difference: Column, arrays: Mapping[str, A
 
 def infer_type(name: str, cells: Sequence[Any]) -> Column:
     """Find a column's type, notation and missing-value codes, but no range or categories."""
-    distinct = {str(cell).strip(): cell for cell in cells}
+    cells = Coded.of(cells)
+    distinct = {str(cell).strip(): cell for cell in cells.values}
     present = {text: cell for text, cell in sorted(distinct.items()) if category_name(text)}
     words = [text for text in present if text.lower() in MISSING_WORDS]
     values = [cell for text, cell in present.items() if text not in words]
     column = _infer_number(name, values) or _infer_date(name, values)
     if column is None or (words and not values):
-        return Column(name=name, free_text=is_free_text([str(cell) for cell in cells]))
+        return Column(name=name, free_text=is_free_text(cells))
     codes = []
     if column.kind == "number":
         numbers = apply_schema(DataSchema(fields=(column,)), {name: cells})[0][name]
@@ -197,7 +199,12 @@ def find_missing_codes(numbers: Float64Array) -> list[str]:
     Args:
         numbers: One column, shape (num_rows,). Values that are not finite are ignored.
     """
-    values, counts = np.unique(numbers[np.isfinite(numbers)], return_counts=True)
+    finite = numbers[np.isfinite(numbers)]
+    # A code lies beyond all ordinary values, so most columns need not be sorted.
+    extremes = {finite.min(), finite.max()} if len(finite) else set()
+    if extremes.isdisjoint([*_MISSING_CODES, *_SMALL_MISSING_CODES]):
+        return []
+    values, counts = np.unique(finite, return_counts=True)
     is_candidate = np.isin(values, [*_MISSING_CODES, *_SMALL_MISSING_CODES]) & (counts > 1)
     rest = values[~is_candidate]
     if len(rest) < 2:
@@ -248,9 +255,9 @@ def are_codes(name: str, numbers: Float64Array) -> bool:
     return bool(integer_codes(numbers)) and bool((np.diff(distinct) > 1).any())
 
 
-def is_free_text(cells: Iterable[str]) -> bool:
+def is_free_text(cells: Coded) -> bool:
     """Return whether cells are mostly distinct and have several words each."""
-    counts = Counter(cells)
+    counts = cells.rename(map(str, cells.values)).counter()
     distinct = [text for text in counts if category_name(text.strip())]
     num_present = sum(counts[text] for text in distinct)
     if len(distinct) <= min(num_present / 2, max_categories(num_present)):
@@ -337,7 +344,7 @@ def _with_categories(column: Column, counts: Mapping[str, int]) -> Column:
 
 
 def _are_integers(values: Float64Array) -> bool:
-    return bool((values % 1 == 0).all() and np.abs(values).max() < 2**53)
+    return bool((values == np.floor(values)).all() and np.abs(values).max() < 2**53)
 
 
 def _with_range(column: Column, values: Float64Array) -> Column:

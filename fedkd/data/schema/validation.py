@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray, Int64Array
+from fedkd._utils.arrays import AnyArray
+from fedkd._utils.columns import Cells, Coded, to_cells
 from fedkd._utils.frames import to_columns
 from fedkd.data.schema.cells import (
     category_name,
@@ -128,7 +129,15 @@ def apply_schema(
         An array of shape (num_rows,) for each column of the schema, and the findings. Numbers and
         dates (days since 1970) are float64, NaN if missing. Other cells are strings, "" if missing.
     """
-    cells = to_columns(table)
+    columns, findings = parse_columns(schema, to_columns(table), repair=repair)
+    arrays = {n: c.to_array() if isinstance(c, Coded) else c for n, c in columns.items()}
+    return arrays, findings
+
+
+def parse_columns(
+    schema: DataSchema, cells: Mapping[str, Any], *, repair: bool = False
+) -> tuple[dict[str, Any], list[Finding]]:
+    """Like :func:`apply_schema`, but return the columns of strings as :class:`Coded`."""
     num_rows = len(next(iter(cells.values()), ()))
     names = set(schema.names)
     findings = [Finding(name, "extra", num_rows) for name in cells if name not in names]
@@ -224,12 +233,14 @@ def _read_notation(column: Column, text: str) -> float | None:
 
 def _read_column(
     column: Column, cells: Any, codes: set[str], *, repair: bool
-) -> tuple[AnyArray, list[Finding]]:
+) -> tuple[Any, list[Finding]]:
     """Parse one column, and collect the rows of each kind of finding."""
+    cells = cells if isinstance(cells, np.ndarray) else to_cells(cells)
     read = _read_numbers if column.is_numeric else _read_strings
+    values: Any
     values, masks = read(column, cells, codes, repair=repair)
     if column.constraints.required:
-        is_missing = np.isnan(values) if column.is_numeric else values == ""
+        is_missing = np.isnan(values) if column.is_numeric else values.apply("".__eq__, bool)
         masks["required"] = is_missing & ~masks.get("invalid", masks.get("unknown_category", False))
     findings = []
     for kind, mask in masks.items():
@@ -251,17 +262,14 @@ def _read_numbers(
         values = cells.astype(np.float64)
         is_code = np.zeros(len(values), bool)
     else:
-        distinct, inverse = _factorize(cells)
-        parsed = (read_number(column, cell) for cell in distinct)
-        values = np.array([math.inf if x is None else x for x in parsed], np.float64)[inverse]
-        is_code = np.array([str(cell).strip() in codes for cell in distinct], bool)[inverse]
+        values, is_code = _parse_numbers(column, to_cells(cells), codes)
     numeric_codes = (read_number(column, code) for code in codes)
     is_code |= np.isin(values, [code for code in numeric_codes if code is not None])
     is_invalid = np.isinf(values) & ~is_code
     values[is_code | is_invalid] = np.nan
     low, high = column.bounds
     is_outside = (values < low) | (values > high)
-    is_fractional = (values % 1 > 0) & (column.type in ("integer", "year"))
+    is_fractional = (values > np.floor(values)) & (column.type in ("integer", "year"))
     if repair:
         values = np.where(is_fractional, values.round(), values).clip(low, high)
     return values, {
@@ -272,9 +280,30 @@ def _read_numbers(
     }
 
 
+def is_plain_number(column: Column) -> bool:
+    """Return whether a column holds numbers without units or special separators."""
+    has_notation = not column.bare_number or column.group_char or column.decimal_char != "."
+    return column.kind == "number" and not (has_notation or column.type == "boolean")
+
+
+def _parse_numbers(column: Column, cells: Cells, codes: set[str]) -> tuple[AnyArray, AnyArray]:
+    """Return the numbers, with infinity if invalid, and which cells are textual ``codes``."""
+
+    def read(cell: object) -> float:
+        number = read_number(column, cell)
+        return math.inf if number is None else number
+
+    cells = cells if is_plain_number(column) else cells.coded
+    values, rows, others = cells.split_numbers(shortcuts=False)
+    values[rows] = others.apply(read, np.float64)
+    is_code = np.zeros(len(values), bool)
+    is_code[rows] = others.apply(lambda cell: str(cell).strip() in codes, bool)
+    return values, is_code
+
+
 def _read_strings(
     column: Column, cells: Any, codes: set[str], *, repair: bool
-) -> tuple[AnyArray, dict[FindingKind, AnyArray]]:
+) -> tuple[Coded, dict[FindingKind, AnyArray]]:
     levels = set(column.levels or ())
     spellings = {category_name(level): level for level in column.levels or ()} | {"": ""}
     code_names = set(map(category_name, codes)) - {""}
@@ -286,27 +315,18 @@ def _read_strings(
         name = category_name(text)
         return None if name in code_names else spellings.get(name, name)
 
-    distinct, inverse = _factorize(cells)
-    names = list(map(read, distinct))
-    values = np.array([name or "" for name in names], object)[inverse]
+    coded = Coded.of(cells)
+    names = list(map(read, coded.values))
     masks: dict[FindingKind, AnyArray] = {
-        "missing_code": np.array([name is None for name in names], bool)[inverse]
+        "missing_code": np.array([name is None for name in names], bool).take(coded.codes)
     }
     if column.levels is not None and column.kind == "category":
-        is_unknown = np.array([bool(name) and name not in levels for name in names], bool)[inverse]
-        masks["unknown_category" if column.is_closed else "other_category"] = is_unknown
+        is_unknown = np.array([bool(name) and name not in levels for name in names], bool)
+        kind: FindingKind = "unknown_category" if column.is_closed else "other_category"
+        masks[kind] = is_unknown.take(coded.codes)
         if repair and column.is_closed:
-            values[is_unknown] = ""
-    return values, masks
-
-
-def _factorize(cells: Iterable[object]) -> tuple[list[object], Int64Array]:
-    """Return the distinct cells and each cell's index among them, to parse equal ones once."""
-    cells = list(cells)
-    keys = [cell if type(cell) is str else (type(cell), str(cell)) for cell in cells]
-    distinct = dict(zip(keys, cells, strict=True))
-    positions = {key: index for index, key in enumerate(distinct)}
-    return list(distinct.values()), np.array([positions[key] for key in keys], np.int64)
+            names = [name if name in levels else "" for name in names]
+    return coded.rename(name or "" for name in names), masks
 
 
 def _expected(column: Column, kind: FindingKind) -> str:

@@ -9,11 +9,13 @@ from typing import Any
 
 import numpy as np
 
+from fedkd._utils.columns import to_cells
 from fedkd._utils.files import read_json, write_json
 from fedkd._utils.frames import to_pandas
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs, Schema
 from fedkd.data.types.embedded import Embedded
+from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import TextPairs, Texts
 from fedkd.errors import ArgumentError, ArgumentTypeError, DataError
 
@@ -69,7 +71,7 @@ class InputSpec:
         kind = get_input_type(self.input_type)
         data = to_pandas(data)
         names = self.columns or kind.default_columns(column_names(data) or ())
-        data = select_samples(data, names, key)
+        data = select_samples(data, names, key, columnar=kind is TableRows and len(names) > 1)
         # Unlike the cells of a file, a caller's texts are neither stripped nor converted.
         if kind in (Texts, TextPairs) or not isinstance(data, dict):
             inputs = kind.from_python(as_rows(data), key)
@@ -91,8 +93,10 @@ def column_names(data: Any) -> list[Any] | None:
     return None if names is None or isinstance(data, Inputs) else list(names)
 
 
-def select_samples(data: Any, columns: Sequence[str], key: str) -> Any:
+def select_samples(data: Any, columns: Sequence[str], key: str, *, columnar: bool = False) -> Any:
     """Return a dict with a DataFrame's or Dataset's ``columns``, or else a list or an array.
+
+    With ``columnar``, the columns of a DataFrame are not converted to lists.
 
     Raises:
         ValueError: If a column is missing or occurs twice.
@@ -111,7 +115,10 @@ def select_samples(data: Any, columns: Sequence[str], key: str) -> Any:
             message = f"$key must have one column named {missing[0]!r}, but its columns are $value."
             hint = "Rename or add it. In `distill`, `input_column` selects the columns."
             raise ArgumentError(message, key=key, value=names, hint=hint)
-        return {name: select_samples(data[names[found.index(name)]], (), key) for name in wanted}
+        selected = {name: data[names[found.index(name)]] for name in wanted}
+        if columnar and hasattr(data, "iloc"):
+            return {name: to_cells(cells) for name, cells in selected.items()}
+        return {name: select_samples(cells, (), key) for name, cells in selected.items()}
     if hasattr(data, "iloc") and columns and all(name in data.index for name in columns):
         return {name: [data[name]] for name in columns}  # one row of a DataFrame
     is_loader = hasattr(data, "batch_sampler")

@@ -9,20 +9,24 @@ from __future__ import annotations
 import base64
 import hashlib
 import io
+import json
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NotRequired, TypedDict
 
 from fedkd._utils.files import atomic_open, read_rows, write_rows
 from fedkd._utils.mapped_files import MappedFile
-from fedkd.data.types import get_input_type
+from fedkd.data.types import get_input_type, table_file
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
+from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import Texts
 from fedkd.errors import ArgumentError
 
 INPUTS_SUFFIX = ".inputs"
 _HEADER_SIZE = 64  # holds the type's name, and keeps the arrays after it aligned
+_TABLE_HEADER = table_file.FORMAT_NAME.encode().ljust(_HEADER_SIZE)
 
 
 class StoredDataset(TypedDict):
@@ -50,27 +54,65 @@ def write_dataset(
     is_text = type(inputs) is Texts
     if not is_text:
         with atomic_open(path.with_suffix(INPUTS_SUFFIX)) as file:
-            _write(inputs, file)
+            if type(inputs) is TableRows:
+                file.write(_TABLE_HEADER)
+                table_file.write_table(inputs, file)
+            else:
+                _write(inputs, file)
     write_rows(path, {"text" if is_text else "key": keys or inputs.content_keys(), **columns})
 
 
 def load_dataset(path: Path, *, missing_ok: bool = False) -> StoredDataset:
     """Read a dataset. It is empty if the file is missing and ``missing_ok`` is set."""
-    rows = read_rows(path, missing_ok=missing_ok)
+    rows = _read_annotations(path) or read_rows(path, missing_ok=missing_ok)
     binary = path.with_suffix(INPUTS_SUFFIX)
     inputs: Inputs = Texts(rows.get("text", ()))
     if "key" in rows or (not rows and binary.is_file()):
-        inputs = _parse(memoryview(MappedFile(binary)))
+        buffer = memoryview(MappedFile(binary))
+        is_coded = buffer[:_HEADER_SIZE] == _TABLE_HEADER
+        inputs = table_file.read_table(buffer[_HEADER_SIZE:]) if is_coded else _parse(buffer)
     dataset: StoredDataset = {"inputs": inputs, "label": rows.get("label", [])}
     if "group" in rows:
         dataset["group"] = rows["group"]
     return dataset
 
 
+def _read_annotations(path: Path) -> dict[str, list[Any]] | None:
+    """Read a file of keys with Arrow, leaving the keys out. Return None for any other file."""
+    if not path.with_suffix(INPUTS_SUFFIX).is_file():
+        return None
+    import pyarrow as pa  # noqa: PLC0415  # slow import
+    import pyarrow.json  # noqa: PLC0415
+
+    with suppress(OSError, ValueError), path.open("rb") as file:  # `read_rows` reports damage.
+        names = json.loads(file.readline())
+        if "key" in names:
+            types = {"label": pa.int64(), "group": pa.string()}
+            schema = pa.schema({name: kind for name, kind in types.items() if name in names})
+            options = pyarrow.json.ParseOptions(schema, unexpected_field_behavior="ignore")
+            serial = pyarrow.json.ReadOptions(use_threads=False)
+            table = pyarrow.json.read_json(path, serial, options)
+            return {"key": []} | {name: table[name].to_numpy().tolist() for name in schema.names}
+    return None
+
+
 def read_keys(path: Path) -> list[str]:
     """Return a dataset's content keys without loading its samples."""
     rows = read_rows(path)
     return rows.get("key", rows.get("text", []))
+
+
+def serialized_size(path: Path) -> int:
+    """Return the number of bytes that it takes to send the samples of a stored dataset."""
+    binary = path.with_suffix(INPUTS_SUFFIX)
+    if not binary.is_file():
+        return path.stat().st_size
+    stored = memoryview(MappedFile(binary))
+    if stored[:_HEADER_SIZE] != _TABLE_HEADER:
+        return len(stored)
+    buffer = io.BytesIO()
+    _write(table_file.read_table(stored[_HEADER_SIZE:]), buffer)
+    return buffer.tell()
 
 
 def encode_inputs(inputs: Inputs) -> Any:

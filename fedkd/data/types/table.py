@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import hashlib
+import inspect
 import json
-import math
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any, BinaryIO, Self
 
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
+from fedkd._utils.columns import Cells, Coded, row_blocks, to_cells
 from fedkd.data.coverage import findings as coverage
 from fedkd.data.coverage.tables import (
     check_tables,
@@ -21,21 +23,19 @@ from fedkd.data.coverage.tables import (
     find_undeclared_differences,
     summarize_table,
 )
-from fedkd.data.schema import Column, DataSchema, Finding, apply_schema, sample_column
-from fedkd.data.schema.cells import number_name, parse_number
+from fedkd.data.schema import Column, DataSchema, Finding, sample_column
 from fedkd.data.schema.differences import from_differences, to_differences
 from fedkd.data.schema.draft import (
-    MIN_PARSED_FRACTION,
-    MISSING_WORDS,
     find_missing_codes,
     infer_type,
 )
+from fedkd.data.schema.inference import is_number_array, parse_column
+from fedkd.data.schema.validation import is_plain_number, parse_columns
 from fedkd.data.types.base import Inputs, Schema, single_sample_error
 from fedkd.errors import ArgumentError, DataError
 
 SWAP_PROBABILITY = 0.25
 DRAW_PROBABILITY = 0.75  # that an augmented cell of a constant column comes from the schema
-_DECIMAL_COMMA = re.compile(r"-?\d+,(\d\d?|\d{4,})")
 
 
 @dataclass(frozen=True, eq=False)
@@ -45,8 +45,9 @@ class TableRows(Inputs):
     Attributes:
         columns: All column names.
         categorical: Names of the columns of categories or free text, in the same order.
-        numbers: Numeric cells, NaN if missing, shape (num_samples, num_numeric).
-        categories: Strings, "" if missing, shape (num_samples, num_categorical).
+        numbers: Numeric cells, NaN if missing, shape (num_samples, num_numeric). Column-major
+            order is fastest.
+        strings: Each categorical column as codes into its sorted strings, with "" if missing.
         data_schema: The schema that the cells were read with, unless it says nothing but which
             columns are categorical. It travels with the rows to clients and saved models.
         raw_cells: The cells of each column as given, kept until a schema is applied.
@@ -62,9 +63,9 @@ class TableRows(Inputs):
     columns: tuple[str, ...]
     categorical: tuple[str, ...]
     numbers: Float64Array
-    categories: AnyArray
+    strings: tuple[Cells, ...]
     data_schema: DataSchema | None = None
-    raw_cells: Mapping[str, AnyArray] | None = field(default=None, repr=False)
+    raw_cells: Mapping[str, Any] | None = field(default=None, repr=False)
 
     @classmethod
     def from_columns(
@@ -82,16 +83,18 @@ class TableRows(Inputs):
             DataError: If a column has nested values.
         """
         first, *others = columns.values()
-        if not others and np.asarray(first, object).ndim == 2:
+        if not others and not isinstance(first, Cells) and np.asarray(first, object).ndim == 2:
             return cls.from_python(first, origin)
+        raw = {
+            n: cells if is_number_array(cells) else to_cells(cells) for n, cells in columns.items()
+        }
         arrays = {}
-        for name, cells in columns.items():
+        for name, cells in raw.items():
             try:
                 arrays[name] = parse_column(cells, infer=infer)
             except TypeError as error:
                 message = f"The column $value of {origin} has {error}. Omit it from $key."
                 raise DataError(message, key="data.input_columns", value=name) from error
-        raw = {name: _to_array(cells) for name, cells in columns.items()}
         return replace(cls.from_arrays(arrays), raw_cells=raw)
 
     @classmethod
@@ -110,27 +113,42 @@ class TableRows(Inputs):
         return cls.from_columns({f"x{i}": cells for i, cells in enumerate(array.T)}, origin, None)
 
     @classmethod
-    def from_arrays(cls, arrays: Mapping[str, AnyArray], schema: DataSchema | None = None) -> Self:
+    def from_arrays(cls, arrays: Mapping[str, Any], schema: DataSchema | None = None) -> Self:
         """Wrap parsed columns, such as the result of :func:`fedkd.data.schema.apply_schema`.
 
         Args:
-            arrays: A float64 array or an object array of strings per column, shape (num_samples,).
+            arrays: Each column as a float64 array, or as strings, either in an object array or
+                coded in sorted order. All have shape (num_samples,).
             schema: The schema of these columns, in the same order.
         """
-        strings = {name: array for name, array in arrays.items() if array.dtype == object}
-        empty = np.empty((len(next(iter(arrays.values()))), 0))
-        numbers = np.column_stack([empty, *(a for a in arrays.values() if a.dtype != object)])
-        categories = np.column_stack([empty.astype(object), *strings.values()])
+        strings = {
+            name: cells if isinstance(cells, Cells) else Coded.of_strings(cells)
+            for name, cells in arrays.items()
+            if isinstance(cells, Cells) or cells.dtype == object
+        }
+        numeric = [cells for name, cells in arrays.items() if name not in strings]
+        num_rows = len(next(iter(arrays.values())))
+        numbers = np.array(numeric, np.float64).reshape(len(numeric), num_rows).T
         is_inferred = schema is not None and schema.origin == "inferred"
         if is_inferred and schema == _bare_schema(list(arrays), list(strings)):
             schema = None
-        return cls(tuple(arrays), tuple(strings), numbers, categories, schema)
+        return cls(tuple(arrays), tuple(strings), numbers, tuple(strings.values()), schema)
 
     def arrays(self) -> dict[str, AnyArray]:
         """Return the parsed cells of each column by name, shape (num_samples,)."""
+        return {n: c.to_array() if isinstance(c, Cells) else c for n, c in self.cells().items()}
+
+    def cells(self) -> dict[str, Any]:
+        """Like :meth:`arrays`, but leave the strings coded, so that nothing is copied."""
+        strings = dict(zip(self.categorical, self.strings, strict=True))
         numbers = iter(self.numbers.T)
-        strings = iter(self.categories.T)
-        return {n: next(strings if n in self.categorical else numbers) for n in self.columns}
+        return {name: strings[name] if name in strings else next(numbers) for name in self.columns}
+
+    @property
+    def categories(self) -> AnyArray:
+        """A new array of the strings, "" if missing, shape (num_samples, num_categorical)."""
+        empty = np.empty((len(self), 0), object)
+        return np.column_stack([empty, *(cells.to_array() for cells in self.strings)])
 
     def __len__(self) -> int:
         return len(self.numbers)
@@ -178,22 +196,37 @@ class TableRows(Inputs):
 
     def apply(self, schema: DataSchema, *, repair: bool = False) -> tuple[Self, list[Finding]]:
         """Read these rows as a schema declares; see :func:`fedkd.data.schema.apply_schema`."""
-        cells: dict[str, Any] = self.arrays()
+        cells = self.cells()
         for column in schema.fields if self.raw_cells else ():
-            is_parsed = column.name not in self.categorical and _is_plain_number(column)
+            is_parsed = column.name not in self.categorical and is_plain_number(column)
             if column.name in cells and not is_parsed:
                 cells[column.name] = self.unparsed(column.name)
-        arrays, findings = apply_schema(schema, cells, repair=repair)
+        arrays, findings = parse_columns(schema, cells, repair=repair)
         return self.from_arrays(arrays, schema), findings
+
+    def sharing(self, other: Self) -> Self:
+        """Return these rows, with the memory and the hashes of ``other`` if the cells are equal."""
+        pairs = zip(self.strings, other.strings, strict=True)
+        is_equal = (
+            self.categorical == other.categorical
+            and np.array_equal(self.numbers.view(np.int64), other.numbers.view(np.int64))
+            and all(a.coded.equals(b.coded) for a, b in pairs)
+        )
+        if not is_equal:
+            return self
+        rows = replace(self, numbers=other.numbers, strings=other.strings)
+        return rows.with_hashes(other.hashes) if other._is_hashed else rows
 
     def unparsed(self, name: str) -> Any:
         """Return a column's cells as its file had them if they are known, shape (num_samples,)."""
-        return self.arrays()[name] if self.raw_cells is None else self.raw_cells[name]
+        return self.cells()[name] if self.raw_cells is None else self.raw_cells[name]
 
     def invalid_samples(self) -> Mapping[int, str]:
         """Report rows with text or infinity in a numeric column."""
         names = self.numeric
-        cells = np.argwhere(np.isinf(self.numbers)).tolist()
+        is_invalid = np.isinf(self.numbers)
+        rows = np.flatnonzero(is_invalid.any(axis=1))
+        cells = ((int(rows[index]), i) for index, i in np.argwhere(is_invalid[rows]))
         return {row: f"an invalid number in the column {names[i]!r}" for row, i in cells}
 
     def summarize(self) -> coverage.Summary:
@@ -223,25 +256,61 @@ class TableRows(Inputs):
 
     def sample(self, index: int) -> tuple[float | str, ...]:
         """Return one row's cells."""
-        return tuple(array.item(index) for array in self.arrays().values())
+        return tuple(
+            c[index] if isinstance(c, Cells) else c.item(index) for c in self.cells().values()
+        )
 
     def select(self, indices: Int64Array) -> Self:
         """Return the rows at ``indices``, shape (num_selected,)."""
         raw = self.raw_cells and {name: cells[indices] for name, cells in self.raw_cells.items()}
-        numbers, categories = self.numbers[indices], self.categories[indices]
-        return replace(self, numbers=numbers, categories=categories, raw_cells=raw)
+        strings = tuple(cells.select(indices) for cells in self.strings)
+        numbers = self.numbers.T.take(indices, axis=1).T
+        rows = replace(self, numbers=numbers, strings=strings, raw_cells=raw)
+        return rows.with_hashes(self.hashes[indices]) if self._is_hashed else rows
 
     def concat(self, others: Sequence[Self]) -> Self:
         """Append the rows of other tables with the same schema."""
-        numbers = np.concatenate([part.numbers for part in (self, *others)])
-        categories = np.concatenate([part.categories for part in (self, *others)])
-        return replace(self, numbers=numbers, categories=categories, raw_cells=None)
+        parts = (self, *others)
+        numbers = np.concatenate([part.numbers for part in parts])
+        merged = map(Coded.concat, zip(*(part.strings for part in parts), strict=True))
+        strings = tuple(cells.rename(cells.values) for cells in merged)  # sorts the values
+        rows = replace(self, numbers=numbers, strings=strings, raw_cells=None)
+        if all(part._is_hashed for part in parts):
+            return rows.with_hashes(np.concatenate([part.hashes for part in parts]))
+        return rows
+
+    @cached_property
+    def hashes(self) -> AnyArray:
+        """The SHA-256 hash of each row, with one bit pattern for zero and for NaN, as dtype "S32".
+
+        Never change them: privacy budgets recognize their samples by these, and splits follow them.
+        """
+        hashes = np.empty(len(self), "S32")
+        quoted = [cells.coded.apply(lambda text: ascii(text).encode()) for cells in self.strings]
+        for block in row_blocks(len(self)):
+            numbers = np.where(np.isnan(self.numbers[block]), np.nan, self.numbers[block] + 0.0)
+            texts = map(b", ".join, zip(*(cells[block] for cells in quoted), strict=True))
+            rows = zip_longest(map(np.ndarray.tobytes, numbers.copy("C")), texts, fillvalue=b"")
+            hashes[block] = [hashlib.sha256(b"%b[%b]" % row).digest() for row in rows]
+        return hashes
+
+    @property
+    def _is_hashed(self) -> bool:
+        return "hashes" in vars(self)
+
+    def with_hashes(self, hashes: AnyArray) -> Self:
+        """Return these rows with :attr:`hashes` that are already known, shape (num_samples,)."""
+        rows = replace(self)
+        vars(rows)["hashes"] = hashes
+        return rows
 
     def content_keys(self) -> Sequence[str]:
-        """Hash each row, with a single bit pattern for zero and for NaN."""
-        numbers = np.where(np.isnan(self.numbers), np.nan, self.numbers + 0.0)
-        rows = zip(numbers, self.categories.tolist(), strict=True)
-        return [hashlib.sha256(a.tobytes() + ascii(b).encode()).hexdigest() for a, b in rows]
+        """Return the :attr:`hashes` in hexadecimal."""
+        return self.hashes.tobytes().hex(" ", self.hashes.itemsize).split()
+
+    def digest_parts(self) -> object:
+        """Identify the rows in a cache key."""
+        return self.name, self.schema, self.hashes, inspect.getmodule(type(self))
 
     def write(self, file: BinaryIO) -> None:
         """Write the names, categories and any schema as a line of JSON, then the raw numbers."""
@@ -262,7 +331,7 @@ class TableRows(Inputs):
         if schema and (schema.names, _string_columns(schema)) != (columns, categorical):
             raise ValueError("the columns contradict their schema")
         cells = cells.reshape(len(rows), len(categorical))
-        return cls(columns, categorical, numbers, cells, schema)
+        return cls(columns, categorical, numbers, tuple(map(Coded.of_strings, cells.T)), schema)
 
     def to_python(self) -> Any:
         """Return a DataFrame with NaN for missing values, and typed dates and integer codes."""
@@ -314,7 +383,7 @@ class TableRows(Inputs):
 
     def constant_columns(self) -> list[str]:
         """Return the names of the columns with at most one value that is not missing."""
-        return [name for name, cells in self.arrays().items() if len(set(_present(cells))) < 2]
+        return [name for name, cells in self.cells().items() if len(_present(cells)) < 2]
 
 
 def to_data_schema(schema: Schema) -> DataSchema:
@@ -329,66 +398,34 @@ def infer_schema(tables: Sequence[TableRows]) -> DataSchema:
 
     Unlike a drafted schema, the result has no ranges, categories or words.
     """
-    arrays = [table.arrays() for table in tables]
+    arrays = [table.cells() for table in tables]
     fields = []
     for name in dict.fromkeys(name for table in tables for name in table.columns):
         having = [i for i, table in enumerate(arrays) if name in table]
         parts = [arrays[i][name] for i in having]
         column = Column(name=name, type="number")
         has_commas = any(_has_commas(tables[i].unparsed(name)) for i in having)
-        if has_commas or any(part.dtype == object for part in parts):
-            inferred = infer_type(name, [cell for i in having for cell in tables[i].unparsed(name)])
+        if has_commas or any(isinstance(part, Cells) for part in parts):
+            inferred = infer_type(name, Coded.concat(tables[i].unparsed(name) for i in having))
             first = next((part for part in parts if len(_present(part))), parts[0])
             # Words where an earlier file has numbers are a mistake, not further categories.
-            column = inferred if inferred.is_numeric or first.dtype == object else column
+            column = inferred if inferred.is_numeric or isinstance(first, Cells) else column
         elif codes := find_missing_codes(np.concatenate(parts)):
             column = Column(name=name, type="number", missing_values=("", *codes))
         fields.append(column)
     return DataSchema(origin="inferred", fields=tuple(fields))
 
 
-def parse_column(cells: Any, *, infer: bool = True) -> AnyArray:
-    """Convert cells to float64, with infinity for invalid ones, or else to category strings.
-
-    Without ``infer``, no cell affects how another is read, so lists always become strings.
-
-    Raises:
-        TypeError: If ``infer`` is set and a cell has nested values.
-    """
-    if isinstance(cells, np.ndarray) and cells.ndim == 1 and cells.dtype.kind in "biuf":
-        return cells.astype(np.float64)
-    kinds = set(map(type, cells)) if infer else ()
-    if any(issubclass(kind, list | tuple | dict | np.ndarray) for kind in kinds):
-        raise TypeError("nested values")
-    texts = [str(cell).strip() for cell in cells]
-    distinct = set(texts)
-    comma = "." if infer and any(map(_DECIMAL_COMMA.fullmatch, distinct)) else ","
-    parsed = {text: parse_number(text.replace(",", comma)) for text in distinct}
-    numbers = {text: number for text, number in parsed.items() if number is not None}
-    is_numeric = infer and len(numbers) >= MIN_PARSED_FRACTION * len(distinct)
-    if is_numeric and not any(map(_is_notation, distinct - numbers.keys())):
-        return np.array([numbers.get(text, math.inf) for text in texts], np.float64)
-    names = {text: number_name(number) for text, number in numbers.items()}
-    return np.array([names.get(text, text) for text in texts], object)
-
-
-def _is_notation(text: str) -> bool:
-    """Whether text among numbers is for :func:`infer_schema` to read, as "unknown" or "1,200"."""
-    return text.lower() in MISSING_WORDS or parse_number(text.replace(",", "")) is not None
-
-
-def _has_commas(cells: AnyArray) -> bool:
+def _has_commas(cells: AnyArray | Cells) -> bool:
     """Whether cells have a notation that the schema must record, such as a decimal comma."""
-    return cells.dtype.kind in "OU" and any(isinstance(c, str) and "," in c for c in cells)
+    return isinstance(cells, Cells) and cells.has_substring(",")
 
 
-def _present(cells: AnyArray) -> AnyArray:
-    return np.extract(cells != "" if cells.dtype == object else ~np.isnan(cells), cells)
-
-
-def _is_plain_number(column: Column) -> bool:
-    has_notation = not column.bare_number or column.group_char or column.decimal_char != "."
-    return column.kind == "number" and not (has_notation or column.type == "boolean")
+def _present(cells: AnyArray | Cells) -> AnyArray:
+    """Return the distinct values that are not missing."""
+    if isinstance(cells, Cells):
+        return np.extract(cells.coded.values != "", cells.coded.values)
+    return np.unique(cells[~np.isnan(cells)])
 
 
 def _string_columns(schema: DataSchema) -> tuple[str, ...]:
@@ -398,7 +435,3 @@ def _string_columns(schema: DataSchema) -> tuple[str, ...]:
 def _bare_schema(names: Sequence[str], categorical: Sequence[str]) -> DataSchema:
     fields = (Column(name=n, type="string" if n in categorical else "number") for n in names)
     return DataSchema(origin="inferred", fields=tuple(fields))
-
-
-def _to_array(cells: Any) -> AnyArray:
-    return cells if isinstance(cells, np.ndarray) else np.fromiter(cells, object, len(cells))

@@ -9,6 +9,7 @@ import numpy as np
 import scipy
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
+from fedkd._utils.columns import Coded
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema.differences import from_differences
 from fedkd.data.types.table import TableRows
@@ -136,12 +137,14 @@ class TableGenerator(Generator):
         numbers = [parts[c.name][0] for c in self.kind.schema.fields if c.is_numeric]
         categories = np.full((num_samples, len(categorical)), "", object)
         for index, name in enumerate(categorical):
-            if parts[name]:
+            if len(parts[name]) == 1:
+                categories[:, index] = parts[name][0]
+            elif parts[name]:
                 rows = zip(*parts[name], strict=True)
                 categories[:, index] = [" ".join(filter(None, row)) for row in rows]
         empty = np.empty((num_samples, 0))
         values = from_differences(np.column_stack([empty, *numbers]), self.kind.schema)
-        return TableRows(names, categorical, values, categories)
+        return TableRows(names, categorical, values, tuple(map(Coded.of_strings, categories.T)))
 
     def _logits(self, inputs: Any) -> Float64Array:
         logits = np.tile(self.parameters["bias"], (len(inputs), 1))

@@ -12,6 +12,7 @@ import numpy as np
 import scipy
 
 from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.columns import row_blocks
 from fedkd.data.schema.model import DataSchema
 from fedkd.generators.base import (
     SENSITIVITY,
@@ -265,15 +266,20 @@ class TableKind(TableLayout):
             (np.ones(cells.size), indices, np.arange(len(cells) + 1) * len(self.columns)),
             shape=(len(cells), self.spans[-1].stop),
         )
-        features = [table[c] for table, c in zip(self.features, cells.T, strict=True)]
         arrays = {"histograms": self.unit * weights.sum_by_class(one_hot)}
         if self._num_sums:
-            values = [features[index][:, 0] / FEATURE_SCALE for index in self._summed]
+            values = [self.features[i][cells[:, i], 0] / FEATURE_SCALE for i in self._summed]
             terms = np.column_stack([np.ones((len(cells), 2)), *values])
             arrays["sums"] = weights.sum_by_class(np.rint(SUM_SCALE * self.unit * terms))
         if self.gram.dim:
-            arrays["moments"] = self.gram.encode(np.hstack(features), weights.total)
+            total = weights.total
+            blocks = ((self._expand(cells[rows]), total[rows]) for rows in row_blocks(len(cells)))
+            arrays["moments"] = self.gram.encode_blocks(blocks)
         return arrays
+
+    def _expand(self, cells: Int64Array) -> Int64Array:
+        """Look up the features of cells, from (num_samples, num_columns) to (num_samples, dim)."""
+        return np.hstack([table[c] for table, c in zip(self.features, cells.T, strict=True)])
 
     def _compute_noisy(
         self, inputs: Any, labels: Int64Array, perturbation: Perturbation, people: Int64Array

@@ -53,7 +53,7 @@ class TableLayout(GeneratorKind):
         """Return the values of each of :attr:`columns`, with shape (num_samples,)."""
         rows = rows.conform(self.layout, "The table")
         values = dict(zip(rows.numeric, to_differences(rows.numbers, self.schema).T, strict=True))
-        values |= zip(rows.categorical, rows.categories.T, strict=True)
+        values |= zip(rows.categorical, (cells.to_array() for cells in rows.strings), strict=True)
         values |= {c.name: word_sets(c, values[c.name]) for c in self.schema.fields if c.free_text}
         return [values[cells.column.name] for cells in self.columns]
 

@@ -246,7 +246,7 @@ class EstimatorClassifier:
 
     def featurize(self, samples: Any, /) -> VectorInputs:
         """Standardize, impute and one-hot encode table rows."""
-        return VectorInputs(self.encoder.transform(samples))
+        return VectorInputs(self.encoder.encode(samples))
 
     def logits(self, inputs: VectorInputs, indices: Int64Array) -> torch.Tensor:
         """Return log probabilities, shape (batch_size, num_classes), also for unseen classes.
@@ -297,7 +297,7 @@ class EstimatorStudent:
 
     def featurize(self, samples: Any, /) -> VectorInputs:
         """Standardize, impute and one-hot encode table rows."""
-        return VectorInputs(self.encoder.transform(samples, squash=False))
+        return VectorInputs(self.encoder.encode(samples, squash=False))
 
     def fit_soft_labels(
         self, inputs: Any, indices: Int64Array, probs: AnyArray, *, seed: int

@@ -28,6 +28,7 @@ from fedkd.models.base import (
 )
 from fedkd.models.determinism import fork_rng
 from fedkd.models.features import FeatureClassifier, Head
+from fedkd.models.inputs import LazyRows
 from fedkd.models.serialization import read_metadata, read_weights, save_classifier
 from fedkd.models.tabular.preprocessing import TableEncoder
 
@@ -110,9 +111,9 @@ class MLPClassifier(FeatureClassifier):
 
     encoder: TableEncoder
 
-    def embed(self, samples: Any) -> Float32Array:
+    def embed(self, samples: Any) -> Float32Array | LazyRows:
         """Standardize, impute and one-hot encode table rows."""
-        return self.encoder.transform(samples)
+        return self.encoder.encode(samples)
 
     def export_spec(self) -> ExportSpec:
         """Return the ONNX export specification, which includes the preprocessing."""

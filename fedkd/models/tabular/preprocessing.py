@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import math
 import re
-from collections import Counter
 from typing import Any, Self
 
 import numpy as np
 from pydantic import BaseModel, ValidationError
 
 from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array
+from fedkd._utils.columns import Coded, row_blocks
 from fedkd._utils.imports import import_optional
 from fedkd.data.schema import Column, DataSchema
 from fedkd.data.schema.cells import WORD_PATTERN
@@ -25,8 +25,10 @@ from fedkd.data.schema.validation import read_number
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import ModelError
+from fedkd.models.tabular.features import TableFeatures
 
 MAX_Z_SCORE = 1e6  # keeps extreme values finite in float32
+MAX_DENSE_FLOATS = 2**22  # Fewer features are expanded once, which makes batches faster.
 MIN_WORD_COUNT = 3  # in distinct public texts
 _MIN_SCALING_ROWS = 100  # to overrule a declared range
 _MIN_TYPICAL_SHARE = 1 / 3  # of a declared range. A smaller one says little about the scale.
@@ -121,11 +123,12 @@ class TableEncoder(BaseModel, frozen=True):
             state["incomplete"] += [index] if can_be_missing else []
         categories = {}
         words = {}
-        for name, cells in zip(rows.categorical, rows.categories.T, strict=True):
-            categories[name] = _known_values(columns[name], cells)
+        for name, cells in zip(rows.categorical, rows.strings, strict=True):
+            categories[name] = _known_values(columns[name], cells.coded)
             if columns[name].kind == "text":
                 declared = columns[name].vocabulary
-                found = frequent_words(set(cells), MIN_WORD_COUNT) if declared is None else declared
+                texts = cells.coded.values
+                found = frequent_words(texts, MIN_WORD_COUNT) if declared is None else declared
                 words[name] = list(dict.fromkeys(word.lower() for word in found))
         state |= {"categories": categories, "words": words}
         return cls(columns=list(rows.columns), data_schema=rows.schema.get("data_schema"), **state)
@@ -158,21 +161,38 @@ class TableEncoder(BaseModel, frozen=True):
 
         Without ``squash``, z-scores skip arcsinh and so stay linear in the original values.
         """
+        return self.encode(samples, squash=squash)[:]
+
+    def encode(self, samples: Any, *, squash: bool = True) -> Float32Array | TableFeatures:
+        """Like :meth:`transform`, but expand the indicators of a large table only when indexed."""
         rows: Any = self.spec.read(samples, "inputs")
         if not len(rows):
             return np.empty((0, self.dim), np.float32)
-        numbers = to_differences(rows.numbers, rows.data_schema)
+        scores = np.empty(rows.numbers.shape, np.float32)
+        flags = np.empty((len(rows), len(self.incomplete) + len(self.codes)), bool)
+        for block in row_blocks(len(rows)):
+            numbers = to_differences(rows.numbers[block], rows.data_schema)
+            scores[block], flags[block] = self._encode_numbers(numbers, squash=squash)
+        start = scores.shape[1] + flags.shape[1]
+        active = np.empty((len(rows), len(self.categories)), np.int32)
+        words = []
+        for index, (name, known) in enumerate(self.categories.items()):
+            cells = rows.strings[index].coded
+            active[:, index] = _feature_indices(cells, known, start)
+            start += len(known)
+            if self.words.get(name):
+                words.append(_bag_of_words(cells, self.words[name]))
+        features = TableFeatures(scores, flags, active, tuple(words), self.dim)
+        return features[:] if len(rows) * self.dim <= MAX_DENSE_FLOATS else features
+
+    def _encode_numbers(self, numbers: Float64Array, *, squash: bool) -> tuple[AnyArray, AnyArray]:
+        """Return the z-scores, and the indicators of missing values and codes."""
         with np.errstate(over="ignore", invalid="ignore"):
             z = ((numbers - self.center) * self.scale).clip(-MAX_Z_SCORE, MAX_Z_SCORE)
-        imputed = np.nan_to_num(z)
-        parts = [np.arcsinh(imputed) if squash else imputed, np.isnan(z[:, self.incomplete])]
-        parts += [numbers[:, [index]] == code for index, code in self.codes]
-        for known, cells in zip(self.categories.values(), rows.categories.T, strict=True):
-            parts.append(_one_hot(cells, known))
-        for name, texts in zip(rows.categorical, rows.categories.T, strict=True):
-            if words := self.words.get(name):
-                parts.append(_bag_of_words(texts, words))
-        return np.hstack(parts, dtype=np.float32)
+        is_missing = np.isnan(z)
+        z[is_missing] = 0
+        is_code = numbers[:, [index for index, _ in self.codes]] == [code for _, code in self.codes]
+        return np.arcsinh(z) if squash else z, np.hstack([is_missing[:, self.incomplete], is_code])
 
     def probe_rows(self, count: int = 64) -> TableRows:
         """Return random rows with missing values and unseen categories, to verify an export."""
@@ -186,10 +206,10 @@ class TableEncoder(BaseModel, frozen=True):
         for name, known in self.categories.items():
             texts = [f"See {word}, x{word}." for word in self.words.get(name, ())]
             cells.append(rng.choice([*known, *texts, "", "unseen"], count))
-        categories = np.array(cells, object).reshape(-1, count).T
+        strings = tuple(Coded.of_strings(column.tolist()) for column in cells)
         schema = DataSchema.from_dict(self.data_schema) if self.data_schema else None
         numbers = from_differences(numbers, schema)
-        return TableRows(tuple(self.columns), tuple(self.categories), numbers, categories, schema)
+        return TableRows(tuple(self.columns), tuple(self.categories), numbers, strings, schema)
 
     def to_onnx(self) -> Any:
         """Express :meth:`transform` as an ONNX model of ``numbers`` and ``categories``."""
@@ -303,29 +323,24 @@ def _declared_codes(column: Column) -> list[float]:
     return list(map(float, range(math.ceil(low), math.floor(high) + 1)))
 
 
-def _known_values(column: Column, cells: AnyArray) -> list[str]:
+def _known_values(column: Column, cells: Coded) -> list[str]:
     """Return the declared categories and "" for missing, or else the most frequent cells."""
     if column.kind == "text" or column.levels is not None:
         return list(dict.fromkeys([*(column.levels or ()), ""]))
-    counts = Counter(cells.tolist())
+    counts = cells.counter()
     ranked = sorted(counts, key=lambda value: (-counts[value], value))
     return ranked[: max_categories(len(cells))] or [""]
 
 
-def _one_hot(cells: AnyArray, known: list[str]) -> AnyArray:
-    """Return indicators, shape (num_samples, len(known)). An unknown category has none."""
-    import pandas as pd  # noqa: PLC0415  # slow import
-
-    # scikit-learn's encoder refits on every call, which took a seventh of a whole job.
-    codes = pd.Index(known, dtype=object).get_indexer(pd.Index(cells, dtype=object))
-    indicators: AnyArray = codes[:, None] == np.arange(len(known))
-    return indicators
+def _feature_indices(cells: Coded, known: list[str], start: int) -> AnyArray:
+    """Return each category's feature, from ``start``, or -1 if unknown, shape (num_samples,)."""
+    indices = {value: index for index, value in enumerate(known, start)}
+    return cells.apply(lambda value: indices.get(value, -1), np.int32)
 
 
-def _bag_of_words(texts: AnyArray, words: list[str]) -> AnyArray:
-    """Return which words each text contains, shape (num_samples, len(words))."""
+def _bag_of_words(texts: Coded, words: list[str]) -> Any:
+    """Return which words each text contains, as a sparse matrix (num_samples, len(words))."""
     from sklearn.feature_extraction.text import CountVectorizer  # noqa: PLC0415  # slow import
 
-    bag = CountVectorizer(vocabulary=words, token_pattern=WORD_PATTERN, binary=True)
-    indicators: AnyArray = bag.transform(texts).toarray()
-    return indicators
+    bag = CountVectorizer(vocabulary=words, token_pattern=WORD_PATTERN, binary=True, dtype=np.int8)
+    return bag.transform(texts.values)[texts.codes]

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
+from fedkd._utils.columns import row_blocks
 from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.open_set import MAX_ODDS, MIN_ODDS
 from fedkd.data.types.base import Inputs
@@ -106,8 +107,10 @@ def _smooth(
     private = np.resize(np.arange(num_private), max(num_private, len(background)))
     rows = np.concatenate([private, background])
     values = features.values[rows]
-    noise = make_rng(seed, "", 0, "input noise").standard_normal(values.shape, np.float32)
-    return VectorInputs(values + TABLE_NOISE * noise), targets[rows]
+    rng = make_rng(seed, "", 0, "input noise")
+    for block in row_blocks(len(values)):
+        values[block] += TABLE_NOISE * rng.standard_normal(values[block].shape, np.float32)
+    return VectorInputs(values), targets[rows]
 
 
 def predict_odds(classifier: Classifier, inputs: Sequence[Any]) -> Float64Array:

@@ -16,8 +16,10 @@ from dataclasses import replace
 from typing import Any
 
 from fedkd._utils.cache.memory import SizedCache
+from fedkd._utils.columns import Coded
 from fedkd._utils.text import tokenize
 from fedkd.data.schema.cells import WORD_PATTERN
+from fedkd.data.schema.common_values import count_words
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.models.base import ModelConfig
 from fedkd.models.bow.model import BagOfWords
@@ -99,18 +101,28 @@ _cached_ngrams = SizedCache(
 def _drop_rare_cells(rows: TableRows, min_frequency: int, groups: Sequence[str]) -> TableRows:
     schema = rows.data_schema or to_data_schema(rows.schema)
     free_text = {column.name for column in schema.fields if column.kind == "text"}
-    categories = rows.categories.astype(object)
-    for index, name in enumerate(rows.categorical):
-        cells = categories[:, index].tolist()
-        common = common_terms([[cell] for cell in cells], min_frequency, groups) | {""}
-        kept = [cell if cell in common else RARE_CATEGORY for cell in cells]
-        if name in free_text:
-            words = [re.findall(WORD_PATTERN, cell.lower()) for cell in cells]
-            common_words = common_terms(words, min_frequency, groups)
-            # The final period keeps a cell from being empty, or from matching a declared category.
-            kept = [
-                cell if cell in common else " ".join([*filter(common_words.__contains__, row), "."])
-                for cell, row in zip(cells, words, strict=True)
-            ]
-        categories[:, index] = kept
-    return replace(rows, categories=categories, raw_cells=None)
+    strings = tuple(
+        _drop_rare_values(cells.coded, min_frequency, groups, is_text=name in free_text)
+        for name, cells in zip(rows.categorical, rows.strings, strict=True)
+    )
+    if strings == rows.strings and rows.raw_cells is None:
+        return rows
+    return replace(rows, strings=strings, raw_cells=None)
+
+
+def _drop_rare_values(
+    cells: Coded, min_frequency: int, groups: Sequence[str], *, is_text: bool
+) -> Coded:
+    """Replace rare categories, or reduce rare texts to their common words."""
+    is_rare = (cells.counts(groups) < min_frequency) & (cells.values != "")
+    if not is_rare.any():
+        return cells
+    names = cells.values.copy()
+    if is_text:
+        common = {word for word, n in count_words(cells, groups).items() if n >= min_frequency}
+        words = (re.findall(WORD_PATTERN, text.lower()) for text in names[is_rare])
+        # The final period keeps a cell from being empty, or from matching a declared category.
+        names[is_rare] = [" ".join([*filter(common.__contains__, row), "."]) for row in words]
+    else:
+        names[is_rare] = RARE_CATEGORY
+    return cells.rename(names)

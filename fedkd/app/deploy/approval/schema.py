@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from fedkd._utils.cache.keys import digest
+from fedkd._utils.columns import Coded
 from fedkd._utils.files import read_json_or_none, write_json
 from fedkd.data.readers.conforming import check_shared_columns
 from fedkd.data.schema import Column, DataSchema, report_findings
@@ -64,7 +65,7 @@ def check_categories(rows: TableRows, schema: DataSchema) -> None:
     for column in schema.fields:
         if column.is_numeric or column.name not in rows.columns:
             continue
-        cells = {str(cell).strip() for cell in rows.unparsed(column.name)}
+        cells = {str(cell).strip() for cell in Coded.of(rows.unparsed(column.name)).values}
         numbers = {n for n in map(parse_number, cells) if n is not None and math.isfinite(n)}
         if len(numbers) > max(MAX_NUMERIC_CATEGORIES, len(cells) / 2):
             raise PolicyError(

@@ -17,6 +17,7 @@ from fedkd.data.schema.cells import number_name
 from fedkd.data.schema.differences import find_nearly_equal
 from fedkd.data.schema.draft import are_codes, complete_schema, has_domain, integer_codes
 from fedkd.data.schema.model import MAX_CATEGORIES
+from fedkd.data.schema.validation import parse_columns
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import Notice
@@ -61,7 +62,8 @@ def draft_missing_domains(federation: Federation, scenario: Scenario) -> Federat
     )
     notices = [Notice(text, code="drafted_ranges", shareable=True, columns=undeclared)]
     notices += _describe_decisions(given, schema)
-    findings = rows.apply(schema.select(undeclared))[1]
+    categories = [name for name in undeclared if schema[name].kind == "category"]
+    findings = parse_columns(schema.select(categories), rows.cells())[1]
     left_out = [finding for finding in findings if finding.kind == "other_category"]
     notices += report_findings(left_out, "the clients' training data", repaired=False)
     federation = federation.with_drafted_schema(schema)
