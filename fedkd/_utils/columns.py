@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from abc import abstractmethod
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
@@ -278,6 +279,13 @@ def factorize(keys: Collection[Hashable]) -> tuple[list[Any], Int32Array]:
 def row_blocks(num_rows: int, size: int = 2**14) -> Iterator[slice]:
     """Yield slices of up to ``size`` rows, to keep temporary arrays small. There is always one."""
     return (slice(start, start + size) for start in range(0, max(num_rows, 1), size))
+
+
+def release_memory() -> None:
+    """Return freed memory to the system. Arrow and NumPy cannot reuse what the other has freed."""
+    if arrow := sys.modules.get("pyarrow"):
+        arrow.default_memory_pool().release_unused()
+        arrow.system_memory_pool().release_unused()
 
 
 def _objects(values: Collection[Any]) -> AnyArray:

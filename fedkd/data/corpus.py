@@ -9,7 +9,7 @@ from itertools import repeat
 import numpy as np
 
 from fedkd._utils.arrays import BoolArray, Int64Array
-from fedkd._utils.columns import factorize
+from fedkd._utils.columns import factorize, release_memory
 from fedkd.data import quality_checks
 from fedkd.data.class_names import (
     filter_class_names,
@@ -86,6 +86,7 @@ def load_corpus(
         for resolved in resolve_sources(data.source)
     ]
     sources = conform_sources(sources, data)
+    release_memory()
     rename = resolve_rename(sources, labels_config.rename)
     renamed = [rename_classes(source, rename) for source in sources]
     all_names, is_alphabetical = merge_class_names(renamed)
@@ -124,7 +125,7 @@ def load_corpus(
     if labels_config.keep is None:
         _check_test_labels(renamed)
     splits = {
-        split: concat_datasets(datasets[split] for datasets in parts if split in datasets)
+        split: concat_datasets(datasets.pop(split) for datasets in parts if split in datasets)
         for split in dict.fromkeys(split for datasets in parts for split in datasets)
     }
     all_splits = sorted({split for source in sources for split in source.splits})

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Int64Array
+from fedkd._utils.columns import release_memory
 from fedkd._utils.files import write_arrays, write_json, write_text
 from fedkd._utils.format_version import write_marker
 from fedkd._utils.runtime import RuntimeConfig, default_device
@@ -60,6 +61,8 @@ def prepare_run(scenario: AnyScenario, seed: int) -> RunDirectory:
         federation = get_task(scenario).prepare(scenario, seed, folder)
         write_federation(scenario, seed, federation, folder)
         forget_large_splits(federation)
+        del federation
+        release_memory()
     return folder
 
 

@@ -51,14 +51,14 @@ class ColumnSummary:
             ranked = sorted(counts.items(), key=lambda item: (-item[1], item[0]))
             encoded = dict(ranked[: max_categories(len(cells))])
             return cls(len(cells), counts.total(), len(counts), encoded)
-        numbers = cells[np.isfinite(cells)]
+        numbers = np.sort(cells[np.isfinite(cells)])  # A SIMD sort is faster than selection.
         if not len(numbers):
             return cls(len(cells), 0, 0)
         values, frequencies = np.unique(numbers, return_counts=True)
         few = zip(values, frequencies.tolist(), strict=True) if len(values) <= MAX_CODES else ()
         sentinels = _find_sentinels(numbers, values)
         ordinary = numbers[~np.isin(numbers, list(sentinels))] if sentinels else numbers
-        sizes = np.abs(ordinary[ordinary != 0])
+        sizes = np.sort(np.abs(ordinary[ordinary != 0]))
         return cls(
             total=len(cells),
             present=len(numbers),

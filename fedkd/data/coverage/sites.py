@@ -15,7 +15,7 @@ from statistics import median
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array
-from fedkd._utils.columns import row_blocks
+from fedkd._utils.columns import Coded, row_blocks
 from fedkd.data.coverage.columns import IQR_PER_STD, MAX_CODES, MIN_ROWS, ColumnSummary, value_name
 
 MIN_UNIT_RATIO = 1.8  # below pounds per kilogram, with room for different populations
@@ -164,31 +164,41 @@ def correlate(
         The correlations, which are 0 within a column or where undefined, and their numbers of rows,
         both of shape (num_features, num_features).
     """
-    scores = np.empty((len(features), len(columns[features[0][0]])))
-    is_present = np.empty(scores.shape, bool)
-    for index, (name, value) in enumerate(features):
-        values = _feature(columns[name], value)
-        is_present[index] = np.isfinite(values)
-        scores[index] = _standardize(values, is_present[index])
-    num_rows = np.zeros((len(features), len(features)))
-    for block in row_blocks(scores.shape[1]):
-        present = is_present[:, block].astype(np.float64)
-        num_rows += present @ present.T
+    cells = {
+        name: Coded.of_strings(columns[name]) if columns[name].dtype == object else columns[name]
+        for name in dict(features)
+    }
+    mean, std = np.array([_moments(_feature(cells[n], value)) for n, value in features]).T
+    products = np.zeros((len(features), len(features)))
+    num_rows = np.zeros_like(products)
+    for block in row_blocks(len(columns[features[0][0]])):
+        matrix = np.array([_feature(cells[name], value, block) for name, value in features]).T
+        present = np.isfinite(matrix).astype(np.float64)
+        scores = (np.where(present, matrix - mean, 0) / std).clip(-5, 5)  # tames outliers
+        products += scores.T @ scores
+        num_rows += present.T @ present
     names = np.array([name for name, _ in features])
-    return scores @ scores.T / num_rows.clip(1) * (names[:, None] != names), num_rows
+    return products / num_rows.clip(1) * (names[:, None] != names), num_rows
 
 
-def _standardize(values: Float64Array, is_present: AnyArray) -> Float64Array:
-    """Return z-scores that are 0 where missing, and clipped to tame outliers."""
-    count = max(1, np.count_nonzero(is_present))
-    centered = np.where(is_present, values - values[is_present].sum() / count, 0)
-    std = float(np.sqrt(centered @ centered / count))
-    return np.clip(centered / (std if std > 1e-12 else np.inf), -5, 5)
+def _moments(values: Float64Array) -> tuple[float, float]:
+    """Return the mean and the standard deviation, which is infinite for a constant feature."""
+    present = values[np.isfinite(values)]
+    std = present.std() if len(present) else 0
+    return (present.mean(), std) if std > 1e-12 else (0, np.inf)
 
 
-def _feature(cells: AnyArray, value: str) -> Float64Array:
-    if cells.dtype == object:
-        return np.where(cells == "", np.nan, cells == value)
+def _code(column: Coded, value: str) -> int:
+    """Return the index of a string among a column's sorted values, or -1 if it is absent."""
+    index = int(column.values.searchsorted(value))
+    return index if value in column.values[index : index + 1] else -1
+
+
+def _feature(column: AnyArray | Coded, value: str, rows: slice = slice(None)) -> Float64Array:
+    if isinstance(column, Coded):
+        codes = column.codes[rows]
+        return np.where(codes == _code(column, ""), np.nan, codes == _code(column, value))
+    cells = column[rows]
     if not value:
         return cells.astype(np.float64)
     return np.where(np.isfinite(cells), np.isclose(cells, float(value), 1e-11, 0), np.nan)

@@ -23,6 +23,7 @@ from fedkd.config import PositiveInt
 from fedkd.data.label_sets import LabelSet
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
+from fedkd.data.types.table import TableRows
 from fedkd.errors import FedkdError, ModelError, closest
 from fedkd.models.base import ModelConfig
 from fedkd.models.determinism import single_thread
@@ -194,6 +195,8 @@ def require_file(name: str, key: str) -> Path:
 def longest_samples(samples: Sequence[Any]) -> Inputs:
     """Return the two longest samples, on which a model is most likely to fail."""
     inputs = to_inputs(samples)
+    if isinstance(inputs, TableRows):  # All rows are equally long.
+        return inputs[-2:]
     return inputs[np.argsort(list(map(len, inputs.content_keys())), kind="stable")[-2:]]
 
 

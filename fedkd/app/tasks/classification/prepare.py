@@ -137,7 +137,7 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
     datasets += [client.test for client in federation.clients]
     if federation.server is not None:
         datasets += [federation.server.train, federation.server.validation]
-    inputs = concat_inputs(dataset.inputs for dataset in datasets)
+    inputs = concat_inputs(longest_samples(dataset.inputs) for dataset in datasets)
     test = concat_inputs(client.test.inputs for client in federation.clients)
     federation = augment_transfer_set(federation, test, scenario, seed)
     names = [client.name for client in federation.clients]
