@@ -14,10 +14,12 @@ import numpy as np
 import scipy
 
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array, softmax
+from fedkd._utils.columns import row_blocks
 from fedkd.calibration.intercepts import match_prior
 from fedkd.errors import ReleaseError
 
 VALIDATION_FRACTION = 0.1
+_BLOCK_SIZE = 1024  # samples
 SCALES = np.linspace(0, 1.8, 13)  # the values of a and of b
 TOTAL_SCALE_STD = 0.25  # Gaussian prior that keeps a + b near 1 on small samples
 MAX_LOSS = 10.0  # in nats per sample, so that one wrong label cannot decide
@@ -46,12 +48,15 @@ def held_out_losses(current: FloatArray, first: FloatArray, labels: Int64Array) 
         >>> held_out_losses(logits, logits, np.array([1]))[0, 0].round(3)  # no weight on either
         np.float64(0.693)
     """
-    losses = np.empty(_CURRENT.shape)
-    rows = np.arange(len(labels))
-    for index, scale in enumerate(SCALES):
-        blends = scale * current + SCALES[:, None, None] * first
-        log_probs = scipy.special.log_softmax(blends, axis=2)[:, rows, labels]
-        losses[index] = np.minimum(-log_probs, MAX_LOSS).sum(axis=1)
+    losses = np.zeros(_CURRENT.shape)
+    for block in row_blocks(len(labels), _BLOCK_SIZE):
+        # Samples come last, because NumPy is slow to reduce a short last axis.
+        own, initial = (np.ascontiguousarray(logits[block].T) for logits in (current, first))
+        rows = np.arange(own.shape[1])
+        for index, scale in enumerate(SCALES):
+            blends = scale * own + SCALES[:, None, None] * initial
+            log_probs = scipy.special.log_softmax(blends, axis=1)[:, labels[block], rows]
+            losses[index] += np.minimum(-log_probs, MAX_LOSS).sum(axis=1)
     return losses
 
 

@@ -143,8 +143,11 @@ def find_duplicates(train: Samples) -> list[str]:
     if isinstance(train.inputs, TableRows):
         if train.group:
             return []  # The groups tell whose rows are equal.
+        num_distinct = np.count_nonzero(np.diff(np.sort(train.inputs.short_hashes))) + 1
+        if num_distinct == len(train):
+            return []
         distinct, codes = factorize(train.record_keys)
-        count = len(distinct) - len(set(train.inputs.hashes.tolist()))
+        count = len(distinct) - int(num_distinct)
         if count > _MAX_DUPLICATE_RATE * len(train):
             message = (
                 f"{count} of {len(train)} training rows equal another row. With so few possible "

@@ -97,7 +97,8 @@ class Samples:
 
     def without(self, other: Samples) -> Samples:
         """Drop the samples that share a record or a person with ``other``."""
-        return self.select(np.flatnonzero(~self.overlaps(other)))
+        shared = self.overlaps(other)
+        return self.select(np.flatnonzero(~shared)) if shared.any() else self
 
     def write(self, path: Path, keys: Sequence[str] | None = None) -> None:
         """Save the inputs, labels and groups for :func:`fedkd.data.types.storage.load_dataset`.
@@ -122,7 +123,9 @@ class Samples:
 
 
 def _isin(keys: Sequence[str], others: Sequence[str]) -> BoolArray:
-    return np.fromiter(map(set(others).__contains__, keys), bool, len(keys))
+    smaller, larger = sorted((keys, others), key=len)
+    shared = set(smaller).intersection(larger)
+    return np.fromiter(map(shared.__contains__, keys), bool, len(keys))
 
 
 def concat_datasets(parts: Iterable[Samples]) -> Samples:

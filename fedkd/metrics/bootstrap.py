@@ -13,7 +13,7 @@ import scipy
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
 from fedkd.metrics.calibration import NUM_BINS, PROB_FLOOR
 from fedkd.metrics.intervals import CONFIDENCE_LEVEL, NORMAL_QUANTILE
-from fedkd.metrics.risk import replicate_risk_scores
+from fedkd.metrics.risk import replicate_risk_scores, weighted_sums
 from fedkd.metrics.scores import expected_values, get_baseline_method
 
 NUM_RESAMPLES = 200
@@ -115,10 +115,8 @@ class BayesianBootstrap:
         count = len(group)
         shape = (max(int(group.max()) + 1, len(self.cost)), count)
         entries = np.ones(count) if values is None else values
-        sums: Float64Array = (
-            scipy.sparse.csr_array((entries, (group, np.arange(count))), shape) @ self.weights
-        )
-        return sums
+        members = scipy.sparse.csc_array((entries, group, np.arange(count + 1)), shape)
+        return weighted_sums(members, self.weights)
 
 
 def make_bootstrap(

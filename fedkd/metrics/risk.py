@@ -7,15 +7,18 @@ that the samples do not determine, such as the AUROC of a single class, is None 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 import scipy
 
 from fedkd._utils.arrays import BoolArray, Float64Array, FloatArray, Int64Array
+from fedkd._utils.columns import row_blocks
 from fedkd.metrics.checks import check_predictions
 
 RARE_CLASS_SHARE = 0.3
 MAX_LOGIT = 14.0  # keeps a risk of exactly 0 or 1 finite
+_BLOCK_SIZE = 2048  # samples whose weights in all resamples are processed together
 _MIN_LOGIT_RANGE = 1e-6
 
 
@@ -181,29 +184,57 @@ def replicate_risk_scores(
     correct = _sum_by(y_true, (probs.argmax(axis=1) == y_true).astype(np.float64), weights)
     replicates = {
         "balanced_accuracy": (correct / support).mean(axis=0),
-        "brier": squared_errors(probs, y_true) @ weights / support.sum(axis=0),
+        "brier": weighted_sums(squared_errors(probs, y_true), weights) / support.sum(axis=0),
     }
     if probs.shape[1] != 2 or len(support) != 2:
         return replicates
     risk = probs[:, positive].astype(np.float64)
     is_event = y_true == positive
-    events = _sum_by(-risk, is_event.astype(np.float64), weights)  # by descending risk
-    others = _sum_by(-risk, (~is_event).astype(np.float64), weights)
-    true_positives = events.cumsum(axis=0)
-    false_positives = others.cumsum(axis=0)
-    concordant = (others * (true_positives - events / 2)).sum(axis=0)
-    precision = true_positives / (true_positives + false_positives)
-    replicates["auroc"] = concordant / (true_positives[-1] * false_positives[-1])
-    replicates["average_precision"] = (events * precision).sum(axis=0) / true_positives[-1]
-    replicates["predicted_observed"] = risk @ weights / true_positives[-1]
+    replicates |= _replicate_ranking(risk, is_event, weights)
+    replicates["predicted_observed"] = weighted_sums(risk, weights) / support[positive]
     line = calibration_line(risk, is_event, np.ones(len(risk)))
     if line is not None:
         design = np.column_stack([np.ones(len(risk)), _logits(risk)])
         fitted = scipy.special.expit(design @ line)
         information = (design.T * fitted * (1 - fitted)) @ design / len(risk)
-        gradients = (design.T * (is_event - fitted)) @ weights / support.sum(axis=0)
+        gradients = weighted_sums(design.T * (is_event - fitted), weights) / support.sum(axis=0)
         replicates["calibration_slope"] = line[1] + np.linalg.pinv(information)[1] @ gradients
     return replicates
+
+
+def _replicate_ranking(
+    risk: Float64Array, is_event: BoolArray, weights: FloatArray
+) -> dict[str, Float64Array]:
+    """Compute the AUROC and average precision, going down the distinct risks block by block."""
+    order = np.argsort(-risk, kind="stable")
+    starts = np.flatnonzero(np.diff(risk[order], prepend=np.inf))
+    true_positives = np.zeros((1, weights.shape[1]))
+    false_positives = np.zeros_like(true_positives)
+    concordant = np.zeros(weights.shape[1])
+    precisions = np.zeros_like(concordant)
+    for rows in np.split(order, starts[_BLOCK_SIZE::_BLOCK_SIZE]):
+        block = weights[rows]
+        events = _sum_by(-risk[rows], is_event[rows].astype(np.float64), block)
+        others = _sum_by(-risk[rows], (~is_event[rows]).astype(np.float64), block)
+        true_positives = true_positives[-1] + events.cumsum(axis=0)
+        false_positives = false_positives[-1] + others.cumsum(axis=0)
+        concordant += (others * (true_positives - events / 2)).sum(axis=0)
+        precisions += (events * (true_positives / (true_positives + false_positives))).sum(axis=0)
+    return {
+        "auroc": concordant / (true_positives[-1] * false_positives[-1]),
+        "average_precision": precisions / true_positives[-1],
+    }
+
+
+def weighted_sums(values: Any, weights: FloatArray) -> Float64Array:
+    """Return ``values @ weights`` without converting all the weights to float64 at once.
+
+    Args:
+        values: A float64 array or CSC matrix, shape (..., num_samples).
+        weights: Sample weights, shape (num_samples, num_resamples).
+    """
+    blocks = row_blocks(len(weights), _BLOCK_SIZE)
+    return np.asarray(sum(values[..., rows] @ weights[rows] for rows in blocks))
 
 
 def _logits(risk: Float64Array) -> Float64Array:
@@ -216,5 +247,4 @@ def _sum_by(
 ) -> Float64Array:
     """Sum weighted values by ascending key, shape (num_distinct_keys, num_resamples)."""
     rows = np.unique(keys, return_inverse=True)[1]
-    sums: Float64Array = scipy.sparse.csr_array((values, (rows, np.arange(len(rows))))) @ weights
-    return sums
+    return weighted_sums(scipy.sparse.csc_array((values, (rows, np.arange(len(rows))))), weights)

@@ -10,7 +10,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
 from fedkd.metrics.bootstrap import make_bootstrap, paired_bootstrap_errors
 from fedkd.metrics.intervals import NORMAL_QUANTILE
-from fedkd.metrics.risk import compute_risk_scores, replicate_risk_scores
+from fedkd.metrics.risk import compute_risk_scores, replicate_risk_scores, weighted_sums
 from fedkd.metrics.scores import REGRESSION_METRICS, accuracy, expected_values, regression_scores
 
 OWN = "own"
@@ -128,4 +128,4 @@ def _replicate(
 ) -> dict[str, Float64Array]:
     correct = (probs.argmax(axis=1) == y_true).astype(np.float64)
     replicates = replicate_risk_scores(probs, y_true, weights, positive)
-    return {"accuracy": correct @ weights / weights.sum(axis=0), **replicates}
+    return {"accuracy": weighted_sums(correct, weights) / weights.sum(axis=0), **replicates}

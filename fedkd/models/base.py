@@ -241,6 +241,8 @@ class TrainableModel(ModelConfig):
             weights; see :mod:`fedkd.models.safe_load`.
         vocab_weight_names: Tensors whose first dimension depends on the training vocabulary.
         fixed_outputs: Whether the user, and not the method, determines the number of outputs.
+        max_epoch_samples: Number of random samples after which an epoch of the default schedule
+            ends, so that early stopping need not wait for passes over millions. None means all.
         max_small_samples: Size up to which a client trains on all its data with a fixed schedule,
             because a validation set would be too small to select a checkpoint.
     """
@@ -251,6 +253,7 @@ class TrainableModel(ModelConfig):
     is_portable: ClassVar[bool] = False
     vocab_weight_names: ClassVar[tuple[str, ...]] = ()
     fixed_outputs: ClassVar[bool] = False
+    max_epoch_samples: ClassVar[int | None] = None
     max_small_samples: ClassVar[int] = 0
 
     epochs: Epochs = 60
@@ -308,6 +311,12 @@ class TrainableModel(ModelConfig):
         """
         fields = type(self).model_fields
         return [key for key in keys if getattr(self, key) != fields[key].default]
+
+    def epoch_size(self, num_samples: int) -> int:
+        """Return how many of ``num_samples`` samples one epoch or one anchored round draws from."""
+        if self.max_epoch_samples is None or self.changed_keys(["epochs", "max_steps"]):
+            return num_samples
+        return min(num_samples, self.max_epoch_samples)
 
     def fixed_steps(self, num_samples: int) -> int:
         """Return the length of a fixed schedule that fits ``num_samples`` samples."""

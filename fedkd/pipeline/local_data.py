@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array, softmax
+from fedkd._utils.seeds import make_rng
 from fedkd.calibration.validation import VALIDATION_FRACTION, ValidationSums, held_out_losses
 from fedkd.generators.perturbation import Perturbation, sample_weight
 from fedkd.models.base import Classifier, EstimatorModel, ModelConfig, TrainableModel
@@ -117,11 +118,15 @@ class LocalData:
         Returns:
             Probabilities at ``ANCHOR_TEMPERATURE``, shape (num_queries, num_classes).
         """
-        private = self.training_inputs(teacher)
-        task = AnchoredTask(queries, private, self.training_labels, share, seed)
+        rows, _ = self.split
+        size = teacher.epoch_size(len(rows)) if isinstance(teacher, TrainableModel) else len(rows)
+        if size < len(rows):  # Its few steps would see even fewer, so the rest needs no features.
+            rows = np.sort(make_rng(seed, "", 0, "epoch").choice(rows, size, replace=False))
+        private = self._common_features(teacher)[rows]
+        task = AnchoredTask(queries, private, self.labels[rows], share, seed)
         if isinstance(teacher, TrainableModel) and has_same_architecture(teacher, model):
             return task.teach_from_student(student, teacher)
-        parts = (queries, self.training_inputs(model))
+        parts = (queries, self._common_features(model)[rows])
         offsets = np.concatenate([finite_logits(student, inputs) for inputs in parts])
         return task.teach_correction(offsets, teacher, cache_dir)
 
@@ -129,9 +134,10 @@ class LocalData:
         return drop_rare_features(model, self.inputs, self.min_frequency, self.groups)
 
     def _people(self, rows: Int64Array) -> Int64Array:
-        """Number the people of some samples consecutively, shape (len(rows),)."""
-        names = np.asarray(self.groups)[rows] if self.groups else rows
-        return np.unique(names, return_inverse=True)[1]
+        """Number the people of ascending ``rows`` consecutively, shape (len(rows),)."""
+        if not self.groups:
+            return np.arange(len(rows))
+        return np.unique(np.asarray(self.groups)[rows], return_inverse=True)[1]
 
 
 def finite_logits(student: Classifier, inputs: Any) -> Float64Array:

@@ -15,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NotRequired, TypedDict
 
+from fedkd._utils.cache.memory import SizedCache
 from fedkd._utils.files import atomic_open, read_rows, write_rows
 from fedkd._utils.mapped_files import MappedFile
 from fedkd.data.types import get_input_type, table_file
@@ -26,6 +27,8 @@ from fedkd.errors import ArgumentError
 
 INPUTS_SUFFIX = ".inputs"
 _HEADER_SIZE = 64  # holds the type's name, and keeps the arrays after it aligned
+_MIN_CACHED_BYTES = 2**20
+_MAX_CACHED_BYTES = 2**27
 _TABLE_HEADER = table_file.FORMAT_NAME.encode().ljust(_HEADER_SIZE)
 
 
@@ -79,21 +82,31 @@ def load_dataset(path: Path, *, missing_ok: bool = False) -> StoredDataset:
 
 def _read_annotations(path: Path) -> dict[str, list[Any]] | None:
     """Read a file of keys with Arrow, leaving the keys out. Return None for any other file."""
-    if not path.with_suffix(INPUTS_SUFFIX).is_file():
-        return None
+    with suppress(OSError, ValueError), path.open("rb") as file:  # `read_rows` reports damage.
+        names = tuple(json.loads(file.readline()))
+        if "key" in names:
+            stat = path.stat()
+            version = stat.st_ino, stat.st_mtime_ns, stat.st_ctime_ns, stat.st_size
+            # A small file can be rewritten within one tick of the file system's clock.
+            parse = _cached_annotations if stat.st_size > _MIN_CACHED_BYTES else _parse_annotations
+            table = parse(path.absolute(), names, version)
+            return {"key": []} | {n: table[n].to_numpy().tolist() for n in table.column_names}
+    return None
+
+
+def _parse_annotations(path: Path, names: Sequence[str], version: object) -> Any:
+    """Return an Arrow table of any labels and groups. ``version`` is only a cache key."""
     import pyarrow as pa  # noqa: PLC0415  # slow import
     import pyarrow.json  # noqa: PLC0415
 
-    with suppress(OSError, ValueError), path.open("rb") as file:  # `read_rows` reports damage.
-        names = json.loads(file.readline())
-        if "key" in names:
-            types = {"label": pa.int64(), "group": pa.string()}
-            schema = pa.schema({name: kind for name, kind in types.items() if name in names})
-            options = pyarrow.json.ParseOptions(schema, unexpected_field_behavior="ignore")
-            serial = pyarrow.json.ReadOptions(use_threads=False)
-            table = pyarrow.json.read_json(path, serial, options)
-            return {"key": []} | {name: table[name].to_numpy().tolist() for name in schema.names}
-    return None
+    types = {"label": pa.int64(), "group": pa.string()}
+    schema = pa.schema({name: kind for name, kind in types.items() if name in names})
+    options = pyarrow.json.ParseOptions(schema, unexpected_field_behavior="ignore")
+    return pyarrow.json.read_json(path, pyarrow.json.ReadOptions(use_threads=False), options)
+
+
+# A client loads its data twice in every round.
+_cached_annotations = SizedCache(_parse_annotations, lambda table: table.nbytes, _MAX_CACHED_BYTES)
 
 
 def read_keys(path: Path) -> list[str]:

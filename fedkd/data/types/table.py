@@ -295,6 +295,11 @@ class TableRows(Inputs):
         return hashes
 
     @property
+    def short_hashes(self) -> AnyArray:
+        """The first 64 bits of the :attr:`hashes`, which sort faster, shape (num_samples,)."""
+        return self.hashes.astype("S8").view(">u8").astype(np.uint64)
+
+    @property
     def _is_hashed(self) -> bool:
         return "hashes" in vars(self)
 

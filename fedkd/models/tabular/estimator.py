@@ -26,6 +26,7 @@ from fedkd.models.determinism import single_thread
 from fedkd.models.inputs import VectorInputs
 from fedkd.models.serialization import read_metadata, read_weights, save_classifier
 from fedkd.models.tabular.estimator_file import read_estimator
+from fedkd.models.tabular.features import TableFeatures
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.models.tabular.regressors import REGRESSORS, fitted_values, make_regressor
 from fedkd.models.tabular.soft_labels import WeightedRows, fit_weighted_rows
@@ -129,6 +130,12 @@ class SklearnModel(EstimatorModel):
         features = np.vstack([encoder.transform(queries), encoder.transform(private)])
         regressor = make_regressor(self.estimator, self.params, seed)
         return fitted_values(regressor, features, targets, weights)[: len(queries)]
+
+    @property
+    def fits_sparse(self) -> bool:
+        """Whether a sparse matrix gives the same model as a dense one, apart from rounding."""
+        solver = self.params.get("solver", "lbfgs")
+        return self.estimator == "LogisticRegression" and solver == "lbfgs"
 
     def as_student(self) -> SklearnStudent:
         """Return the settings of a student with this estimator."""
@@ -314,7 +321,11 @@ class EstimatorStudent:
         top = np.argsort(-probs, axis=1, kind="stable")[:, :MAX_CLASSES_PER_SAMPLE]
         weights = np.take_along_axis(probs, top, axis=1).astype(np.float64)
         rows, ranks = np.nonzero(weights >= MIN_SOFT_LABEL)
-        features = inputs.batch(indices)["vectors"].numpy()[rows].astype(np.float64)
+        values = inputs.values if isinstance(inputs, VectorInputs) else None
+        if isinstance(values, TableFeatures) and self.settings.fits_sparse:
+            features = values.to_sparse(indices[rows])
+        else:
+            features = inputs.batch(indices)["vectors"].numpy()[rows].astype(np.float64)
         self.estimator = self.settings.fit_estimator(
             features, top[rows, ranks], seed, (weights[rows, ranks], rows)
         )

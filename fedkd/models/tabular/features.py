@@ -6,8 +6,10 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
+import scipy
 
 from fedkd._utils.arrays import BoolArray, Float32Array, Int32Array, Int64Array
+from fedkd._utils.columns import row_blocks
 
 
 @dataclass(frozen=True)
@@ -36,6 +38,13 @@ class TableFeatures:
 
     def __len__(self) -> int:
         return len(self.scores)
+
+    def to_sparse(self, rows: Int64Array) -> Any:
+        """Return ``rows``, shape (num_selected,), as a float64 CSR matrix (num_selected, dim)."""
+        blocks = (scipy.sparse.csr_array(self[rows[block]]) for block in row_blocks(len(rows)))
+        matrix: Any = scipy.sparse.vstack(list(blocks), format="csr")
+        matrix.data = matrix.data.astype(np.float64)
+        return matrix
 
     def __getitem__(self, rows: slice | Int64Array) -> Float32Array:
         """Return the features of some rows, shape (num_selected, dim)."""

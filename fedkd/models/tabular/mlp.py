@@ -10,10 +10,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Literal, Self
 
+import numpy as np
 import torch
 from pydantic import Field
 
 from fedkd._utils.arrays import Float32Array
+from fedkd._utils.columns import row_blocks
 from fedkd._utils.seeds import derive_seed
 from fedkd.config import PositiveInt
 from fedkd.models.allocation import restore_module
@@ -43,6 +45,7 @@ class MLP(TrainableModel):
 
     input_types = ("table",)
     cpu_only = cheap_training = is_portable = cosine_decay = True
+    max_epoch_samples = 100_000
     max_small_samples = 500
 
     model: Literal["mlp"] = "mlp"
@@ -91,7 +94,9 @@ class MLP(TrainableModel):
         if head.hidden and encoder.data_schema and len(public_inputs):
             # A student never trains the weights of a declared category or missing value indicator
             # that no public row has. At zero, they add no noise to its predictions.
-            is_unseen = ~encoder.transform(public_inputs).any(axis=0)
+            features = encoder.encode(public_inputs)
+            seen = [features[rows].any(axis=0) for rows in row_blocks(len(features))]
+            is_unseen = ~np.any(seen, axis=0)
             next(head.parameters()).data[:, torch.from_numpy(is_unseen)] = 0
         return MLPClassifier(head, encoder)
 

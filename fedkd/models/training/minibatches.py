@@ -76,7 +76,7 @@ class MinibatchLoop:
             scale_loss=precision == "float16",
             lr_scales=lr_scales,
         )
-        self.epoch_steps = math.ceil(len(self.indices) / settings.batch_size)
+        self.epoch_steps = math.ceil(settings.epoch_size(len(self.indices)) / settings.batch_size)
         self.min_epochs = math.ceil(config.min_steps / self.epoch_steps)
         self.steps = settings.max_steps or max(settings.epochs, self.min_epochs) * self.epoch_steps
 
@@ -114,7 +114,8 @@ class MinibatchLoop:
                 module.train()
                 status = f"epoch {step // self.epoch_steps + 1}, validation loss {losses[-1]:.4f}"
                 batches = training_batches(self.indices, lengths, settings.batch_size, rng)
-                for batch in prefetch(self.inputs, islice(batches, self.steps - step)):
+                num_steps = min(self.epoch_steps, self.steps - step)
+                for batch in prefetch(self.inputs, islice(batches, num_steps)):
                     take_step(step, batch)
                     step += 1
                     bar.advance(postfix="" if settings.max_steps else status)

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import chain
 from statistics import fmean
 from typing import Any
 
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array
+from fedkd._utils.columns import Coded
 from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
 from fedkd.app.engines.tasks import Task, run_tasks
 from fedkd.app.report.results import read_result
@@ -211,11 +213,15 @@ def _score_mean_baseline(
 def pool_private_data(folder: RunDirectory, num_clients: int) -> Samples:
     """Pool all clients' training data, without test texts. The domain is the client index."""
     parts = [load_dataset(folder.client(index) / "private.jsonl") for index in range(num_clients)]
-    owners = tuple(str(index) for index, part in enumerate(parts) for _ in part["label"])
+    owners = tuple(chain.from_iterable([str(i)] * len(p["label"]) for i, p in enumerate(parts)))
     pooled = replace(concat_datasets(Samples.of(**part) for part in parts), domain=owners)
+    del parts
     # Sorted, so that the student does not depend on the order of the clients.
-    keys = list(zip(pooled.inputs.content_keys(), pooled.label.tolist(), owners, strict=True))
-    pooled = pooled.select(sorted(range(len(keys)), key=keys.__getitem__))
+    if isinstance(pooled.inputs, TableRows):
+        keys = pooled.inputs.short_hashes
+    else:
+        keys = Coded.of_strings(pooled.inputs.content_keys()).codes
+    pooled = pooled.select(np.lexsort((Coded.of_strings(owners).codes, pooled.label, keys)))
     if pooled.group and isinstance(pooled.inputs, TableRows):
         return pooled  # Equal test rows belong to other people.
     return pooled.without(Samples.of(folder.public_inputs("test")))
