@@ -55,8 +55,9 @@ def held_out_losses(current: FloatArray, first: FloatArray, labels: Int64Array) 
         rows = np.arange(own.shape[1])
         for index, scale in enumerate(SCALES):
             blends = scale * own + SCALES[:, None, None] * initial
-            log_probs = scipy.special.log_softmax(blends, axis=1)[:, labels[block], rows]
-            losses[index] += np.minimum(-log_probs, MAX_LOSS).sum(axis=1)
+            blends -= blends.max(axis=1, keepdims=True)
+            nll = np.log(np.exp(blends).sum(axis=1)) - blends[:, labels[block], rows]
+            losses[index] += np.minimum(nll, MAX_LOSS).sum(axis=1)
     return losses
 
 

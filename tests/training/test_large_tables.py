@@ -42,7 +42,7 @@ def test_anchored_teacher_learns_from_a_sample_of_the_rows(monkeypatch):
 
 
 def test_logistic_regression_on_sparse_features_equals_the_dense_one(monkeypatch):
-    monkeypatch.setattr("fedkd.models.tabular.preprocessing.MAX_DENSE_FLOATS", 0)
+    monkeypatch.setattr("fedkd.models.tabular.estimator.MAX_DENSE_FLOATS", 0)
     settings = SklearnModel(estimator="LogisticRegression").as_student()
     model = settings.build(2, seed=0, public_inputs=ROWS)
     trainer.fit(model, ROWS, trainer.hard_label_loss(LABELS), settings, seed=0)

@@ -120,7 +120,7 @@ def fit_intercept(probs: FloatArray, y_true: Int64Array) -> tuple[float, ...]:
         probs: Predicted probabilities, shape (num_samples, num_classes).
         y_true: True labels, shape (num_samples,).
     """
-    logits = _log(probs)
+    logits = np.asfortranarray(_log(probs))  # NumPy is slow to reduce a short contiguous axis.
     counts = np.bincount(y_true, minlength=probs.shape[1])
 
     def loss(intercept: Float64Array) -> tuple[float, Float64Array]:

@@ -26,7 +26,7 @@ from fedkd.models.determinism import single_thread
 from fedkd.models.inputs import VectorInputs
 from fedkd.models.serialization import read_metadata, read_weights, save_classifier
 from fedkd.models.tabular.estimator_file import read_estimator
-from fedkd.models.tabular.features import TableFeatures
+from fedkd.models.tabular.features import to_sparse
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.models.tabular.regressors import REGRESSORS, fitted_values, make_regressor
 from fedkd.models.tabular.soft_labels import WeightedRows, fit_weighted_rows
@@ -50,6 +50,7 @@ _FILE = "estimator.skops"
 _MIN_PROBABILITY = 1e-6
 MIN_SOFT_LABEL = 1e-4
 MAX_CLASSES_PER_SAMPLE = 16  # bounds the memory of the repeated rows
+MAX_DENSE_FLOATS = 2**24  # A logistic regression fits more features as a sparse matrix.
 STUDENT_MAX_ITER = 1000  # of logistic regression, whose default of 100 often does not converge
 _ARRAY_TYPES = (tuple, np.generic, np.ndarray)
 
@@ -321,9 +322,9 @@ class EstimatorStudent:
         top = np.argsort(-probs, axis=1, kind="stable")[:, :MAX_CLASSES_PER_SAMPLE]
         weights = np.take_along_axis(probs, top, axis=1).astype(np.float64)
         rows, ranks = np.nonzero(weights >= MIN_SOFT_LABEL)
-        values = inputs.values if isinstance(inputs, VectorInputs) else None
-        if isinstance(values, TableFeatures) and self.settings.fits_sparse:
-            features = values.to_sparse(indices[rows])
+        is_large = len(rows) * self.encoder.dim > MAX_DENSE_FLOATS
+        if is_large and self.settings.fits_sparse and isinstance(inputs, VectorInputs):
+            features = to_sparse(inputs.values, indices[rows])
         else:
             features = inputs.batch(indices)["vectors"].numpy()[rows].astype(np.float64)
         self.estimator = self.settings.fit_estimator(

@@ -1,4 +1,4 @@
-"""The features of a large table, whose indicators are expanded one batch at a time."""
+"""The features of a wide table, whose indicators are expanded one batch at a time."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import scipy
 
 from fedkd._utils.arrays import BoolArray, Float32Array, Int32Array, Int64Array
 from fedkd._utils.columns import row_blocks
+from fedkd.models.inputs import LazyRows
 
 
 @dataclass(frozen=True)
@@ -39,13 +40,6 @@ class TableFeatures:
     def __len__(self) -> int:
         return len(self.scores)
 
-    def to_sparse(self, rows: Int64Array) -> Any:
-        """Return ``rows``, shape (num_selected,), as a float64 CSR matrix (num_selected, dim)."""
-        blocks = (scipy.sparse.csr_array(self[rows[block]]) for block in row_blocks(len(rows)))
-        matrix: Any = scipy.sparse.vstack(list(blocks), format="csr")
-        matrix.data = matrix.data.astype(np.float64)
-        return matrix
-
     def __getitem__(self, rows: slice | Int64Array) -> Float32Array:
         """Return the features of some rows, shape (num_selected, dim)."""
         active = self.active[rows]
@@ -60,3 +54,16 @@ class TableFeatures:
             words = np.hstack([matrix[rows].toarray() for matrix in self.words])
             features[:, -words.shape[1] :] = words
         return features
+
+
+def to_sparse(features: Float32Array | LazyRows, rows: Int64Array) -> Any:
+    """Return some rows as a float64 CSR matrix, shape (num_selected, dim).
+
+    Args:
+        features: All rows, shape (num_samples, dim).
+        rows: Indices into them, shape (num_selected,).
+    """
+    blocks = (scipy.sparse.csr_array(features[rows[block]]) for block in row_blocks(len(rows)))
+    matrix: Any = scipy.sparse.vstack(list(blocks), format="csr")
+    matrix.data = matrix.data.astype(np.float64)
+    return matrix

@@ -28,7 +28,9 @@ from fedkd.errors import ModelError
 from fedkd.models.tabular.features import TableFeatures
 
 MAX_Z_SCORE = 1e6  # keeps extreme values finite in float32
-MAX_DENSE_FLOATS = 2**22  # Fewer features are expanded once, which makes batches faster.
+# So few are expanded at once, for faster batches. A limit that involved the number of rows would
+# let a job under DP make one record change the time of every step.
+MAX_DENSE_INDICATORS = 64
 MIN_WORD_COUNT = 3  # in distinct public texts
 _MIN_SCALING_ROWS = 100  # to overrule a declared range
 _MIN_TYPICAL_SHARE = 1 / 3  # of a declared range. A smaller one says little about the scale.
@@ -164,7 +166,7 @@ class TableEncoder(BaseModel, frozen=True):
         return self.encode(samples, squash=squash)[:]
 
     def encode(self, samples: Any, *, squash: bool = True) -> Float32Array | TableFeatures:
-        """Like :meth:`transform`, but expand the indicators of a large table only when indexed."""
+        """Like :meth:`transform`, but if there are many indicators, expand them only when indexed."""
         rows: Any = self.spec.read(samples, "inputs")
         if not len(rows):
             return np.empty((0, self.dim), np.float32)
@@ -183,7 +185,7 @@ class TableEncoder(BaseModel, frozen=True):
             if self.words.get(name):
                 words.append(_bag_of_words(cells, self.words[name]))
         features = TableFeatures(scores, flags, active, tuple(words), self.dim)
-        return features[:] if len(rows) * self.dim <= MAX_DENSE_FLOATS else features
+        return features[:] if self.dim - len(self.center) <= MAX_DENSE_INDICATORS else features
 
     def _encode_numbers(self, numbers: Float64Array, *, squash: bool) -> tuple[AnyArray, AnyArray]:
         """Return the z-scores, and the indicators of missing values and codes."""
