@@ -108,7 +108,7 @@ class Game:
 
     def features(self, inputs: Inputs) -> Array:
         """Return the embeddings or encoded rows, shape (num_samples, num_features)."""
-        return np.asarray(self._featurizer.featurize(inputs).values, np.float64)
+        return np.asarray(self._featurizer.featurize(inputs).values[:], np.float64)
 
     @cached_property
     def _featurizer(self) -> Any:

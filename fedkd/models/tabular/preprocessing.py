@@ -166,7 +166,7 @@ class TableEncoder(BaseModel, frozen=True):
         return self.encode(samples, squash=squash)[:]
 
     def encode(self, samples: Any, *, squash: bool = True) -> Float32Array | TableFeatures:
-        """Like :meth:`transform`, but if there are many indicators, expand them only when indexed."""
+        """Like :meth:`transform`, but expand many indicators only in the rows that are indexed."""
         rows: Any = self.spec.read(samples, "inputs")
         if not len(rows):
             return np.empty((0, self.dim), np.float32)
