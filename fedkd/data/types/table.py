@@ -45,8 +45,8 @@ class TableRows(Inputs):
     Attributes:
         columns: All column names.
         categorical: Names of the columns of categories or free text, in the same order.
-        numbers: Numeric cells, NaN if missing, shape (num_samples, num_numeric). Column-major
-            order is fastest.
+        numbers: Numeric cells, NaN if missing, shape (num_samples, num_numeric). They are
+            stored column by column.
         strings: Each categorical column as codes into its sorted strings, with "" if missing.
         data_schema: The schema that the cells were read with, unless it says nothing but which
             columns are categorical. It travels with the rows to clients and saved models.
@@ -66,6 +66,9 @@ class TableRows(Inputs):
     strings: tuple[Cells, ...]
     data_schema: DataSchema | None = None
     raw_cells: Mapping[str, Any] | None = field(default=None, repr=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "numbers", np.asfortranarray(self.numbers))
 
     @classmethod
     def from_columns(
