@@ -15,6 +15,7 @@ from statistics import median
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array
+from fedkd._utils.columns import Coded, row_blocks
 from fedkd.data.coverage.columns import IQR_PER_STD, MAX_CODES, MIN_ROWS, ColumnSummary, value_name
 
 MIN_UNIT_RATIO = 1.8  # below pounds per kilogram, with room for different populations
@@ -163,21 +164,41 @@ def correlate(
         The correlations, which are 0 within a column or where undefined, and their numbers of rows,
         both of shape (num_features, num_features).
     """
-    matrix = np.column_stack([_feature(columns[name], value) for name, value in features])
-    present = np.isfinite(matrix).astype(np.float64)
-    values = np.where(present, matrix, 0)
-    counts = present.sum(axis=0).clip(1)
-    centered = (values - values.sum(axis=0) / counts) * present
-    std = np.sqrt((centered**2).sum(axis=0) / counts)
-    scores = (centered / np.where(std > 1e-12, std, np.inf)).clip(-5, 5)  # tames outliers
-    num_rows = present.T @ present
+    cells = {
+        name: Coded.of_strings(columns[name]) if columns[name].dtype == object else columns[name]
+        for name in dict(features)
+    }
+    mean, std = np.array([_moments(_feature(cells[n], value)) for n, value in features]).T
+    products = np.zeros((len(features), len(features)))
+    num_rows = np.zeros_like(products)
+    for block in row_blocks(len(columns[features[0][0]])):
+        matrix = np.array([_feature(cells[name], value, block) for name, value in features]).T
+        present = np.isfinite(matrix).astype(np.float64)
+        scores = (np.where(present, matrix - mean, 0) / std).clip(-5, 5)  # tames outliers
+        products += scores.T @ scores
+        num_rows += present.T @ present
     names = np.array([name for name, _ in features])
-    return scores.T @ scores / num_rows.clip(1) * (names[:, None] != names), num_rows
+    return products / num_rows.clip(1) * (names[:, None] != names), num_rows
 
 
-def _feature(cells: AnyArray, value: str) -> Float64Array:
-    if cells.dtype == object:
-        return np.where(cells == "", np.nan, cells == value)
+def _moments(values: Float64Array) -> tuple[float, float]:
+    """Return the mean and the standard deviation, which is infinite for a constant feature."""
+    present = values[np.isfinite(values)]
+    std = present.std() if len(present) else 0
+    return (present.mean(), std) if std > 1e-12 else (0, np.inf)
+
+
+def _code(column: Coded, value: str) -> int:
+    """Return the index of a string among a column's sorted values, or -1 if it is absent."""
+    index = int(column.values.searchsorted(value))
+    return index if value in column.values[index : index + 1] else -1
+
+
+def _feature(column: AnyArray | Coded, value: str, rows: slice = slice(None)) -> Float64Array:
+    if isinstance(column, Coded):
+        codes = column.codes[rows]
+        return np.where(codes == _code(column, ""), np.nan, codes == _code(column, value))
+    cells = column[rows]
     if not value:
         return cells.astype(np.float64)
     return np.where(np.isfinite(cells), np.isclose(cells, float(value), 1e-11, 0), np.nan)

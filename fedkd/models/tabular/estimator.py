@@ -26,6 +26,7 @@ from fedkd.models.determinism import single_thread
 from fedkd.models.inputs import VectorInputs
 from fedkd.models.serialization import read_metadata, read_weights, save_classifier
 from fedkd.models.tabular.estimator_file import read_estimator
+from fedkd.models.tabular.features import to_sparse
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.models.tabular.regressors import REGRESSORS, fitted_values, make_regressor
 from fedkd.models.tabular.soft_labels import WeightedRows, fit_weighted_rows
@@ -49,6 +50,7 @@ _FILE = "estimator.skops"
 _MIN_PROBABILITY = 1e-6
 MIN_SOFT_LABEL = 1e-4
 MAX_CLASSES_PER_SAMPLE = 16  # bounds the memory of the repeated rows
+MAX_DENSE_FLOATS = 2**24  # A logistic regression fits more features as a sparse matrix.
 STUDENT_MAX_ITER = 1000  # of logistic regression, whose default of 100 often does not converge
 _ARRAY_TYPES = (tuple, np.generic, np.ndarray)
 
@@ -129,6 +131,12 @@ class SklearnModel(EstimatorModel):
         features = np.vstack([encoder.transform(queries), encoder.transform(private)])
         regressor = make_regressor(self.estimator, self.params, seed)
         return fitted_values(regressor, features, targets, weights)[: len(queries)]
+
+    @property
+    def fits_sparse(self) -> bool:
+        """Whether a sparse matrix gives the same model as a dense one, apart from rounding."""
+        solver = self.params.get("solver", "lbfgs")
+        return self.estimator == "LogisticRegression" and solver == "lbfgs"
 
     def as_student(self) -> SklearnStudent:
         """Return the settings of a student with this estimator."""
@@ -246,7 +254,7 @@ class EstimatorClassifier:
 
     def featurize(self, samples: Any, /) -> VectorInputs:
         """Standardize, impute and one-hot encode table rows."""
-        return VectorInputs(self.encoder.transform(samples))
+        return VectorInputs(self.encoder.encode(samples))
 
     def logits(self, inputs: VectorInputs, indices: Int64Array) -> torch.Tensor:
         """Return log probabilities, shape (batch_size, num_classes), also for unseen classes.
@@ -296,7 +304,7 @@ class EstimatorStudent:
 
     def featurize(self, samples: Any, /) -> VectorInputs:
         """Standardize, impute and one-hot encode table rows."""
-        return VectorInputs(self.encoder.transform(samples, squash=False))
+        return VectorInputs(self.encoder.encode(samples, squash=False))
 
     def fit_soft_labels(
         self, inputs: Any, indices: Int64Array, probs: AnyArray, *, seed: int
@@ -314,7 +322,11 @@ class EstimatorStudent:
         top = np.argsort(-probs, axis=1, kind="stable")[:, :MAX_CLASSES_PER_SAMPLE]
         weights = np.take_along_axis(probs, top, axis=1).astype(np.float64)
         rows, ranks = np.nonzero(weights >= MIN_SOFT_LABEL)
-        features = inputs.batch(indices)["vectors"].numpy()[rows].astype(np.float64)
+        is_large = len(rows) * self.encoder.dim > MAX_DENSE_FLOATS
+        if is_large and self.settings.fits_sparse and isinstance(inputs, VectorInputs):
+            features = to_sparse(inputs.values, indices[rows])
+        else:
+            features = inputs.batch(indices)["vectors"].numpy()[rows].astype(np.float64)
         self.estimator = self.settings.fit_estimator(
             features, top[rows, ranks], seed, (weights[rows, ranks], rows)
         )
