@@ -19,6 +19,7 @@ from fedkd.errors import ReleaseError
 
 COMPRESSED = "numpy.ndarray+zstd"  # the serialization type of a compressed Flower array
 MIN_BYTES = 1024  # Compressing less saves little, compared with a message's metadata.
+_MAX_ITEMSIZE = 8  # Each byte of a value costs the receiver one pass over the data.
 _NUMPY = "numpy.ndarray"
 _HEADER = struct.Struct("<QB")  # the size of the original data, and of one value
 
@@ -31,6 +32,7 @@ def compress(data: bytes, itemsize: int = 1) -> bytes:
     >>> len(packed) < 500, decompress(packed, max_bytes=8000, key="counts") == data
     (True, True)
     """
+    itemsize = min(itemsize, _MAX_ITEMSIZE)
     values = np.frombuffer(data, np.uint8)
     shuffled = np.concatenate([values[offset::itemsize] for offset in range(itemsize)])
     frame: bytes = pa.compress(shuffled, "zstd", asbytes=True)
@@ -54,7 +56,7 @@ def decompress(data: bytes, max_bytes: int, key: str) -> bytes:
     if size > max_bytes:
         message = f"$key would expand to $value bytes, but the limit is {max_bytes}."
         raise ReleaseError(message, key=key, value=size, code="message_too_large")
-    if not itemsize:
+    if not 1 <= itemsize <= _MAX_ITEMSIZE:
         raise _corrupt(key)
     try:
         shuffled = pa.decompress(memoryview(data)[_HEADER.size :], size, "zstd", asbytes=True)

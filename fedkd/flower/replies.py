@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import io
 import json
 import logging
 import math
@@ -242,7 +243,9 @@ def read_array(message: Message, key: str, max_shape: tuple[int, ...]) -> AnyArr
     max_bytes = 8 * math.prod(max_shape) + _MAX_NPY_HEADER_BYTES
     try:
         array = message.content.array_records["arrays"][key]
-        return decompress_array(array, max_bytes, key).numpy()
+        data = decompress_array(array, max_bytes, key).data
+        # `Array.numpy` would also open a zip archive, and return something other than an array.
+        return np.lib.format.read_array(io.BytesIO(data), allow_pickle=False)
     except ReleaseError:
         raise
     except Exception as error:  # NumPy raises many exception types on malformed bytes.

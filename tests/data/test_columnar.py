@@ -8,17 +8,21 @@ import struct
 
 import numpy as np
 import pandas as pd
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
-from fedkd.data.readers.arrow import read_regular_csv
+from fedkd.data.readers.arrow import read_regular_csv, scalar_cells
 from fedkd.data.readers.sources import read_table
 from fedkd.data.readers.tables import ColumnNames
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.storage import decode_inputs, encode_inputs, load_dataset, write_dataset
 from fedkd.data.types.table import TableRows
+from fedkd.errors import DataError
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.models.training.rare_features import drop_rare_features
+from tests.errors import raises
 
 
 def table(**columns):
@@ -108,3 +112,15 @@ def test_wide_indicators_are_expanded_per_batch():
     assert not isinstance(features, np.ndarray)
     expected = [np.eye(1001)[7], np.zeros(1001), np.eye(1001)[999]]
     np.testing.assert_array_equal(features[np.array([3007, 5000, 999])], expected)
+
+
+@pytest.mark.parametrize("kind", [pa.date32(), pa.timestamp("ms", "No/Where")], ids=str)
+def test_impossible_dates_fail_while_the_file_is_read(tmp_path, kind):
+    pq.write_table(pa.table({"a": pa.array([1, 2**30], kind)}), tmp_path / "t.parquet")
+    with raises(DataError, code="unreadable_file"):
+        read(tmp_path / "t.parquet", infer_types=False)
+
+
+def test_null_among_float32_cells_is_nan():
+    cells = scalar_cells(pa.chunked_array([[0.1, None]], pa.float32()))
+    np.testing.assert_equal(list(cells), [0.1, np.nan])

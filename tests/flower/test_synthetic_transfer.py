@@ -192,3 +192,16 @@ def test_client_with_its_own_generator_refuses_the_servers():
     aimed = own.kind.build(own.parameters | {"probs": own.parameters["probs"] ** 8})
     with raises(QuorumError):
         run(federation(own), aimed)
+
+
+def test_node_that_sends_an_archive_instead_of_an_array_is_skipped(tmp_path):
+    np.savez_compressed(tmp_path / "a.npz", np.zeros(3))
+    archive = Array("int64", (3,), "numpy.ndarray", (tmp_path / "a.npz").read_bytes())
+
+    def edit(replies):
+        if "sums" in replies[-1].content["arrays"]:
+            replies[-1].content["arrays"]["sums"] = archive
+        return replies
+
+    (error,) = run(federation(edit=edit)).failures.values()
+    assert_error(error, key="sums")

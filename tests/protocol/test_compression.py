@@ -86,3 +86,17 @@ def test_byte_count_equals_the_length_of_flowers_serialization():
             "": ArrayRecord(),
         }
         assert content_bytes(RecordDict(records)) == len(encode_content(RecordDict(records)))
+
+
+def test_header_cannot_ask_for_a_slow_shuffle():
+    data = compress(NOISE, itemsize=400)
+    assert decompress(data, len(NOISE), "x") == NOISE
+    with raises(ReleaseError, code="invalid_compression"):
+        decompress(data[:8] + b"\xff" + data[9:], len(NOISE), "x")
+
+
+@pytest.mark.parametrize("text", [b"", b"\xff" * 2000], ids=["empty", "not-utf8"])
+def test_fields_that_would_evade_the_limit_are_refused(text):
+    request = RecordDict({"request": ConfigRecord({"field": b"t" + compress(text)})})
+    with raises(ReleaseError, code="invalid_compression"):
+        decompress_request(request, 2000)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import math
 from collections.abc import Callable, Sequence
 
 import pyarrow as pa
@@ -75,11 +76,12 @@ def scalar_cells(column: pa.ChunkedArray) -> ArrowCells | None:
         column = column.cast(column.type.value_type)
     kind = column.type
     if pa.types.is_float32(kind):  # keeps 0.1 from becoming 0.10000000149
-        return ArrowCells(column.cast(pa.large_string()).cast(pa.float64()))
+        return ArrowCells(column.cast(pa.large_string()).cast(pa.float64()).fill_null(math.nan))
     if kind in (pa.string(), pa.large_string()):
         column.validate(full=True)  # Invalid UTF-8 must fail while the file is being read.
         return ArrowCells(column.cast(pa.large_string()))
     if pa.types.is_date(kind) or pa.types.is_timestamp(kind):
+        pc.min_max(column).as_py()  # Unknown time zones and years beyond 9999 must fail now too.
         return ArrowCells(column)
     is_number = pa.types.is_integer(kind) or kind in (pa.float64(), pa.bool_())
     return ArrowCells(column) if is_number else None

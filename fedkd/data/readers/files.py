@@ -138,7 +138,7 @@ def _checked(path: Path, origin: str) -> Iterator[None]:
             message = f"Line {next(bad, 0)} is not valid UTF-8."
         hint = "Save the file as UTF-8 (in Excel: CSV UTF-8)."
         raise DataError(message, file=origin, code="bad_encoding", hint=hint) from error
-    except (OSError, ValueError, csv.Error, pa.ArrowException) as error:
+    except (OSError, OverflowError, ValueError, csv.Error, pa.ArrowException) as error:
         message = f"Cannot read the file: {' '.join(str(error).split())[:300].rstrip('.')}."
         raise DataError(message, file=origin, code="unreadable_file") from error
 

@@ -8,6 +8,7 @@ another version of the compressor would not match its signed ledger entry.
 from __future__ import annotations
 
 import base64
+from contextlib import suppress
 from functools import lru_cache
 
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
@@ -78,7 +79,7 @@ def decompress_request(content: RecordDict, max_bytes: int) -> RecordDict:
             if isinstance(value, bytes):
                 text = _decompress_field(value, max_bytes)
                 max_bytes -= len(text)
-                fields[key] = text.decode(errors="replace")
+                fields[key] = _decode_text(text)
         result[name] = ConfigRecord(fields)
     return result
 
@@ -95,11 +96,23 @@ def _compress_field(text: str) -> bytes:
     return _TEXT + compress(encoded)
 
 
+def _decode_text(data: bytes) -> str:
+    """Decode a decompressed field, unless no honest sender would have compressed it."""
+    if len(data) >= MIN_BYTES:  # This makes the size limit bound the number of fields too.
+        with suppress(UnicodeDecodeError):  # Replacing invalid bytes would triple their size.
+            return data.decode()
+    raise _unknown_encoding()
+
+
 def _decompress_field(data: bytes, max_bytes: int) -> bytes:
     """Return the UTF-8 of the original string, which has at most ``max_bytes``."""
     if data.startswith(_BASE64):
         return base64.b64encode(decompress(data[1:], max_bytes // 4 * 3, "request"))
     if data.startswith(_TEXT):
         return decompress(data[1:], max_bytes, "request")
+    raise _unknown_encoding()
+
+
+def _unknown_encoding() -> ReleaseError:
     message = "The $key has a field in an unknown encoding."
-    raise ReleaseError(message, key="request", code="invalid_compression")
+    return ReleaseError(message, key="request", code="invalid_compression")
