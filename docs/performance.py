@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import re
 import textwrap
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -67,58 +67,48 @@ def _machine() -> str:
     return textwrap.fill(text, 100)
 
 
-def _methods() -> str:
-    """Tabulate the time that each method takes to build its targets."""
-    rows = [row for row in _rows("aggregate") if "GB_per_s" not in row]
-    return table(rows, ("solver", "milliseconds", "ratio"))
-
-
-def _means() -> Iterator[Row]:
-    return (row for row in _rows("aggregate") if "GB_per_s" in row)
+def _peers() -> str:
+    """Tabulate what each framework needs for the same score."""
+    rows = [
+        {
+            "Job": run["job"],
+            "Tool": run["tool"],
+            "AUROC": f"{run['auroc']:.3f}",
+            "Rounds": run["rounds"],
+            "CPU s": f"{run['cpu_seconds']:.0f}",
+            "÷ Flower": f"{run['ratio']:.2f}",
+            "Peak GB": f"{run['peak_gb']:.1f}",
+            "MB up / down": f"{run['up'] / 1e6:.1f} / {run['down'] / 1e6:.1f}",
+        }
+        for run in _read("peers")
+    ]
+    return table(rows, tuple(rows[0]))
 
 
 def _scaling() -> str:
-    """Tabulate each scaling series with its fitted power-law exponent."""
-    result = _read("scale")
-    parts = []
-    for name in filter(result.get, ("clients", "samples", "classes")):
-        rows = [
-            {
-                "clients": f"{run['clients']:,}",
-                "transfer samples": f"{run['transfer']:,}",
-                "classes": run["classes"],
-                "CPU s": f"{run['cpu']:.0f}",
-                "GB of memory": f"{run['memory']:.1f}",
-                "GB on disk": f"{run['disk']:.2f}",
-                "files": f"{run['files']:,}",
-            }
-            for run in result[name]["runs"]
-        ]
-        power = f"CPU time scales as {name}^{result[name]['exponent']:.2f}."
-        parts += [table(rows, tuple(rows[0])), "", power, ""]
-    return "\n".join(parts[:-1])
+    """Tabulate the large runs beside their forecasts."""
+    runs = _read("scale")
+    reading = runs.pop("reading")
+    rows = [
+        {
+            "Run": f"{run['rows']:,} rows" if "rows" in run else f"{run['clients']} text clients",
+            "CPU s": f"{run['cpu_seconds']:.0f}",
+            "Peak GB": f"{run['peak_gb']:.2f}",
+            "Forecast GB": run.get("forecast_gb"),
+        }
+        for run in runs.values()
+    ]
+    return (
+        f"{table(rows, tuple(rows[0]))}\n\nReading and validating {reading['rows']:,} rows takes "
+        f"{reading['ratio']:.1f} times as long as `pandas.read_csv`."
+    )
 
 
 _TIMES = ("case", "solver", "milliseconds", "ratio")
-_JOB_COLUMNS = (
-    "case",
-    "seconds",
-    "floor",
-    "floor_seconds",
-    "ratio",
-    "target",
-    "accuracy",
-    "floor_accuracy",
-)
 _ERRORS = ("gradient_error", "gradient_error_p99", "value_error")
 PARTS: dict[str, Callable[[], str]] = {
     "machine": _machine,
     "transport": lambda: table(_rows("transport"), (*_TIMES, *_ERRORS, "target", "note")),
-    "barycenter": lambda: table(_rows("barycenter"), (*_TIMES, "value_error", "target")),
-    "epoch": lambda: table(_rows("epoch"), (*_TIMES, "target")),
-    "methods": _methods,
-    "means": lambda: table(_means(), (*_TIMES, "GB_per_s", "resident_MB", "target")),
-    "bow": lambda: table(_rows("bow"), tuple(_rows("bow")[0])),
+    "peers": _peers,
     "scale": _scaling,
-    "job": lambda: table(_rows("job"), _JOB_COLUMNS),
 }
