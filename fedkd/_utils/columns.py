@@ -224,7 +224,7 @@ class ArrowCells(Cells):
             probes.filter(pc.not_equal(probes, "")).cast("float64")
             is_present = pc.binary_length(self.array).to_numpy() > 0
             if is_present.all():
-                return np.require(self.array.cast("float64").to_numpy(), requirements="W")
+                return np.array(self.array.cast("float64").to_numpy())  # a writable copy
             return self._cast(is_present)
         return self._match_numbers()
 

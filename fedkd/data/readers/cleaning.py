@@ -240,7 +240,7 @@ def _clean(
     assert raw.inputs is not None
     errors = {**raw.inputs.invalid_samples(), **raw.row_errors}
     missing = "no label" if target is None else "no number as the label"
-    is_unknown = labels.apply(lambda label: label not in names, bool) if labels else []
+    is_unknown = labels.apply(lambda label: label not in names, bool) if labels else np.empty(0)
     for row in np.flatnonzero(is_unknown).tolist():
         if labels and row not in errors:
             label = labels[row]

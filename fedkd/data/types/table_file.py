@@ -7,7 +7,7 @@ for any amount of text.
 from __future__ import annotations
 
 import json
-from typing import BinaryIO
+from typing import IO
 
 import numpy as np
 
@@ -19,7 +19,7 @@ FORMAT_NAME = "coded table"
 _WORD = 8  # bytes of the header's length, and the alignment of the arrays
 
 
-def write_table(rows: TableRows, file: BinaryIO) -> None:
+def write_table(rows: TableRows, file: IO[bytes]) -> None:
     """Write a JSON header with the rows' own categories, then the numbers, codes and row hashes."""
     strings = [cells.coded for cells in rows.strings]
     values = [cells.values.tolist() for cells in strings]
