@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
+from fedkd._utils.cache.memory import bypass_memory_caches
 from fedkd._utils.heartbeat import ACTIVITY
 from fedkd._utils.runtime import use_runtime
 from fedkd.app.deploy.approval.ledger_entries import record_request_refusal
@@ -24,6 +25,7 @@ from fedkd.app.scenario.load import run_dir_from_run_config
 from fedkd.errors import LedgerError, PolicyError, ReleaseError, rescope_error_key
 from fedkd.federation.privacy.policy import check_requests
 from fedkd.federation.protocol.client_config import check_agreement
+from fedkd.federation.protocol.compression import compress_reply
 from fedkd.federation.protocol.fields import REFUSED, REFUSED_CODE, REFUSED_KEY, Fields
 from fedkd.federation.protocol.messages import (
     ROUND,
@@ -95,7 +97,7 @@ def gated(handler: Handler) -> Callable[[Message, Context], Message]:
         try:
             client = load_client(client_folder(context))
             check_refusals(client)
-            content = _reply(handler, client, message)
+            content = compress_reply(_reply(handler, client, message))
         except Exception as error:  # Flower would send the raw exception text to the server.
             failure = refusal_message(client, error, has_data_dir="data-dir" in context.node_config)
             if not isinstance(error, LedgerError):  # Leave a damaged ledger as it was found.
@@ -143,7 +145,9 @@ def _handle(handler: Handler, client: Client, fields: Fields) -> Release | Recor
         vocabulary = fields.get("vocabulary_id")
         return client.config, client.policy, client.round, client.data_hash, vocabulary
 
+    hides_timing = client.config.deployed and client.policy.protected_unit
     with (
+        bypass_memory_caches() if hides_timing else nullcontext(),
         use_runtime(client.config.runtime),
         checkpointing(client.folder, inputs),
         rescope_error_key("model", "topics.teacher" if "vocabulary_id" in fields else "teacher"),

@@ -14,6 +14,7 @@ from flwr.app import ConfigRecord
 from torch import nn
 
 from fedkd._utils.arrays import Float64Array
+from fedkd._utils.compression import decompress
 from fedkd.data.types.spec import InputSpec
 from fedkd.distillation.inputs import default_columns, read_inputs
 from fedkd.distillation.students import ModuleClassifier, ModuleConfig, RawInputs, parse_student
@@ -30,6 +31,9 @@ from fedkd.models.safe_load import (
 from fedkd.models.tabular.estimator import SklearnStudent
 from fedkd.models.training.trainer import fit, hard_label_loss, predict_proba
 from fedkd.pipeline.local_data import LocalData
+
+# A trained student may have twice the precision of a new one, and a larger vocabulary.
+MAX_EXTRA_BYTES = 2**29
 
 
 @dataclass(frozen=True)
@@ -101,12 +105,16 @@ class LocalModels:
             raise ReleaseError("The request has no $key.", key="weights")
         student = self._build(self.student, self.queries, seed=0)
         if isinstance(student, ModuleClassifier):
+            own_bytes = sum(tensor.nbytes for tensor in student.weights.values())
+            weights = decompress(weights, 2 * own_bytes + MAX_EXTRA_BYTES, "weights")
             student.load_weights(read_untrusted_weights(weights, student.weights))
             return student
         with TemporaryDirectory() as name:
             folder = Path(name)
             student.save(folder, self.class_names)
             check_architecture(folder, record.get("structure"))
+            own_bytes = sum(file.stat().st_size for file in folder.rglob("*.safetensors"))
+            weights = decompress(weights, 2 * own_bytes + MAX_EXTRA_BYTES, "weights")
             load_untrusted_weights(folder, weights, self.student.vocab_weight_names)
             return load_classifier(folder)
 

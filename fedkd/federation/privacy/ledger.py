@@ -95,7 +95,7 @@ class LedgerEntry(TypedDict):
         set: Fingerprint of the public set that a release refers to.
         row_range: Half-open range of sample indices in that set.
         payload_bytes: Size of the arrays.
-        wire_bytes: Size of the serialized reply.
+        wire_bytes: Size of the serialized reply before compression, which only shrinks it.
         sha256: Hash of the content sent.
         processing: Description of the transformations applied to the values.
         run: Configuration and seed. Set by deployed clients, whose runs share one ledger.
@@ -225,8 +225,11 @@ def _with_description(entry: dict[str, Any]) -> LedgerEntry:
 
 def hash_release(release: Release) -> str:
     """Return the SHA-256 hash of a release's array names and contents, sorted by name."""
-    parts = (f"{name}\0".encode() + a.tobytes() for name, a in sorted(release.arrays.items()))
-    return hashlib.sha256(b"".join(parts)).hexdigest()
+    digest = hashlib.sha256()
+    for name, array in sorted(release.arrays.items()):
+        digest.update(f"{name}\0".encode())
+        digest.update(array.ravel().data)
+    return digest.hexdigest()
 
 
 def comparable_fields(entry: Mapping[str, Any]) -> dict[str, Any]:
@@ -248,7 +251,7 @@ class Ledger:
         path: Ledger file, which need not exist yet.
         spent: Number of occurrences of each privacy event. Keys have ``count=1``.
         samples_released: Number of samples released, counting identical releases once.
-        bytes_sent: Total size of the serialized replies.
+        bytes_sent: Total size of the serialized replies before compression.
         chunks: First entry for each released sample range, by run, release kind and public set.
             The run is None except in a deployed client's ledger.
         hashes: Hash of each entry, by entry number.
@@ -332,7 +335,7 @@ class Ledger:
 
     def has_released(self, entry: LedgerEntry) -> bool:
         """Return whether any run already sent these arrays for the same samples and DP noise."""
-        return _release_identity(entry) in self._releases
+        return release_identity(entry) in self._releases
 
     @property
     def events(self) -> tuple[PrivacyEvent, ...]:
@@ -368,7 +371,7 @@ class Ledger:
         if entry["row_range"] is not None:
             row_range = (entry["row_range"][0], entry["row_range"][1])
             self.samples_released += 0 if self.has_released(entry) else row_range[1] - row_range[0]
-            self._releases.add(_release_identity(entry))
+            self._releases.add(release_identity(entry))
             public_set = (entry.get("run"), entry["kind"], str(entry["set"]))
             self.chunks.setdefault(public_set, {}).setdefault(row_range, entry)
 
@@ -449,8 +452,8 @@ def _identity(entry: LedgerEntry) -> Hashable:
     return entry.get("run"), entry.get("origin"), chunk, *entry_key(entry)
 
 
-def _release_identity(entry: LedgerEntry) -> Hashable:
-    # Repeating the same noise on the same values reveals nothing new.
+def release_identity(entry: LedgerEntry) -> Hashable:
+    """Identify a release. Repeating the same noise on the same values reveals nothing new."""
     row_range = tuple(entry["row_range"] or ())
     return entry["kind"], entry["set"], row_range, entry["sha256"], entry.get("origin")
 

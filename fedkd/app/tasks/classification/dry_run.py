@@ -23,7 +23,9 @@ from fedkd.app.tasks.classification.communication import (
     prediction_bytes,
     release_bytes,
 )
+from fedkd.app.tasks.classification.fits import count_fits
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces, describe_labels
+from fedkd.app.tasks.classification.memory import forecast_memory
 from fedkd.app.tasks.classification.policies import (
     ClientPolicies,
     build_policies,
@@ -141,6 +143,8 @@ def dry_run(scenario: Scenario) -> DryRun:
         num_transfer=num_original,
         num_test=num_test,
         clients=clients,
+        peak_memory_bytes=forecast_memory(scenario, federation).num_bytes,
+        fits=count_fits(scenario, federation, anchored, len(weighted)),
         data=(
             ("engine", f"{run.backend}: {placement}"),
             ("classes", describe_labels(spaces[scenario.labels.geometry])),
@@ -328,7 +332,7 @@ def _describe_uploads(
     """Describe each client's uploads, given their size in bytes by purpose."""
     masked = scenario.plan.privacy.secure_aggregation
     encoding = "int64" if not scenario.plan.has_teachers else str(scenario.release.encoding)
-    encoding = "masked, 4 bytes per value" if masked else encoding
+    encoding = "masked, 4 bytes per value" if masked else f"{encoding}, before compression"
     parts = ", ".join(f"{format_bytes(count)} {purpose}" for purpose, count in byte_counts.items())
     total = format_bytes(sum(byte_counts.values()))
     extra = "metadata" if all(policy.protected_unit for policy in policies) else "metrics"

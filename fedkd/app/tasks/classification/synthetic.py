@@ -261,7 +261,7 @@ def describe_sampling(
             blank = kind.build({name: np.zeros(s) for name, s in kind.parameter_shapes.items()})
             size = sum(len(str(field)) for field in encode_generator(blank.to_bytes()).values())
             samples = f"a pool of {len(data.pool):,} public texts" if data.pool else "no samples"
-            text = f"a generator of {format_bytes(size)} per client, and {samples}"
+            text = f"a generator of at most {format_bytes(size)} per client, and {samples}"
         if split.validates:
             text += "; the student's weights in each round"
         if split.reason:
@@ -269,7 +269,8 @@ def describe_sampling(
         if get_mechanism(scenario.plan.privacy).unit:
             explanation = kind.explain_budget()
             if split.validates:
-                explanation += " This refers to the statistics' share."
+                share = f"The statistics' budget is {split.statistics_share:.0%} of the total."
+                explanation = f"{share} {explanation}"
             yield "budget", Notice(explanation, code="budget_split")
         declining = [name for name, policy in policies.items() if not policy.generator_statistic]
         if declining:
@@ -277,7 +278,7 @@ def describe_sampling(
             yield "declined", Notice(note, code="statistics_declined", clients=declining)
     if scenario.plan.anchored:
         text += "; the student's weights in each round"
-    is_simulated = scenario.run.backend != "remote" and scenario.run.baselines
+    is_simulated = scenario.run.backend != "remote" and scenario.run.has_baselines
     is_independent = scenario.plan.has_teachers and not scenario.plan.starts_from_statistics
     if is_simulated and scenario.data.has_test_set and is_independent:
         text += "; only in a simulation, teachers also read the test set, for the baselines"
