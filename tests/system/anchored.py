@@ -107,5 +107,6 @@ class FaultyClient(ClientApp):
         if self.corrupt is None:
             raise ClientCrashError
         reply = app(message, context)
+        reply.content = expand(reply.content)
         self.corrupt(reply.content)
         return reply
