@@ -20,6 +20,7 @@ from fedkd.federation.protocol.messages import ROUND
 from fedkd.federation.run_directory import RunDirectory
 from tests.errors import events
 from tests.system.hostile import Corruption
+from tests.wire import expand
 
 # Twenty clusters in two classes, which one Gaussian per class cannot describe.
 DATA = {"source": "generated:clusters", "max_samples": 800, "transfer": {"max_samples": 300}}
