@@ -26,6 +26,8 @@ from fedkd.errors import ReleaseError
 _TEXT = b"t"
 _BASE64 = b"b"
 _BASE64_ITEMSIZE = 4  # Such fields hold float32 or float16 arrays.
+# Secure aggregation's keys and signatures are random, so compression would make equal runs differ.
+_RANDOM_FIELDS = {"terms", "keys", "shares", "participants", "survivors"}
 
 
 def compress_reply(content: RecordDict) -> RecordDict:
@@ -60,7 +62,7 @@ def compress_request(content: RecordDict) -> RecordDict:
     for name, record in content.config_records.items():
         fields = dict(record)
         for key, value in record.items():
-            if isinstance(value, str) and len(value) >= MIN_BYTES:
+            if isinstance(value, str) and len(value) >= MIN_BYTES and key not in _RANDOM_FIELDS:
                 fields[key] = _compress_field(value)
         result[name] = ConfigRecord(fields)
     return result
