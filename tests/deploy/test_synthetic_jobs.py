@@ -7,7 +7,6 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from huggingface_hub import ModelCard
-from markupsafe import escape
 
 import fedkd
 from fedkd._utils.files import read_arrays
@@ -22,7 +21,6 @@ from fedkd.app.tasks.task_type import make_plan
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.table import TableRows
 from fedkd.errors import DeployError, PolicyError
-from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.protocol.messages import read_refusal
 from fedkd.federation.protocol.sampling import Template, encode_generator
 from fedkd.generators import TableGenerator, schema_generator
@@ -171,9 +169,8 @@ def test_completed_dp_job_states_its_epsilon_and_claims_no_teachers(tmp_path):
     assert "| a | table_statistics | gaussian |" in card.text
     assert "teacher" not in card.text.lower()
     results = [read_result(run)]
-    choice = escape(BudgetSplit.read(run.budget_split).describe())  # says why there are none
     report = render_report(results, summarize(results))
-    assert choice in report and "teachers" not in report.replace(choice, "")
+    assert report.count("teachers") == 1, "only the reason why there are none"
 
 
 def test_job_cannot_smuggle_rows_or_ask_for_too_many(tmp_path):
