@@ -245,9 +245,9 @@ def read_arrays(path: Path, names: Sequence[str] | None = None) -> dict[str, Gen
 
 
 def write_array(path: Path, array: AnyArray) -> None:
-    """Write an array of any shape to an npy file atomically."""
+    """Write an array of any shape to an npy file atomically, in row-major order."""
     with atomic_open(path) as file:
-        np.save(file, array, allow_pickle=False)
+        np.save(file, np.asarray(array, order="C"), allow_pickle=False)
 
 
 def append_jsonl(path: Path, record: Mapping[str, Any]) -> None:

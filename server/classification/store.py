@@ -36,7 +36,7 @@ class ClassificationStore(ReleaseStore):
     ) -> None:
         """Write a chunk to an .npy file, which is first created with all values ``missing``."""
         if len(values) == len(self.public):
-            write_array(path, np.ascontiguousarray(values))
+            write_array(path, values)
             return
         if not path.is_file():
             shape = (len(self.public), *values.shape[1:])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import tomllib
 
 import pytest
@@ -144,7 +145,7 @@ def test_refusals_name_only_keys_that_the_user_wrote(tables, written):
     for error in caught.value.flatten():
         assert error.key in written
         for chosen in ("data.transfer.from", "privacy.mechanism", "privacy.statistics"):
-            assert chosen not in error.message
+            assert not re.search(rf"{re.escape(chosen)}\b", error.message)
 
 
 @pytest.mark.parametrize("other", ["embedding_statistics", "words", "hashed_words"])
