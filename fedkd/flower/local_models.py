@@ -106,7 +106,7 @@ class LocalModels:
         student = self._build(self.student, self.queries, seed=0)
         if isinstance(student, ModuleClassifier):
             own_bytes = sum(tensor.nbytes for tensor in student.weights.values())
-            weights = decompress(weights, 2 * own_bytes + MAX_EXTRA_BYTES, "weights")
+            weights = _decompress_weights(weights, own_bytes)
             student.load_weights(read_untrusted_weights(weights, student.weights))
             return student
         with TemporaryDirectory() as name:
@@ -114,7 +114,7 @@ class LocalModels:
             student.save(folder, self.class_names)
             check_architecture(folder, record.get("structure"))
             own_bytes = sum(file.stat().st_size for file in folder.rglob("*.safetensors"))
-            weights = decompress(weights, 2 * own_bytes + MAX_EXTRA_BYTES, "weights")
+            weights = _decompress_weights(weights, own_bytes)
             load_untrusted_weights(folder, weights, self.student.vocab_weight_names)
             return load_classifier(folder)
 
@@ -145,3 +145,8 @@ class LocalModels:
 def is_module(student: Any) -> bool:
     """Return whether a ``student`` argument is a user's module, or a dict of settings with one."""
     return isinstance(student.get("model") if isinstance(student, Mapping) else student, nn.Module)
+
+
+def _decompress_weights(data: bytes, own_bytes: int) -> bytes:
+    """Decompress a student, within a limit set by the size of the node's own untrained one."""
+    return decompress(data, 2 * own_bytes + MAX_EXTRA_BYTES, "weights")

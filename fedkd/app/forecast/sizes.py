@@ -71,7 +71,14 @@ def dense(sizes: Sequence[float]) -> Network:
 def network_size(
     values: Mapping[str, Any], inputs: Inputs, width: float, num_classes: int
 ) -> Network:
-    """Return the size of the layers that a model's settings ask for."""
+    """Return the size of the layers that a model's settings ask for.
+
+    Args:
+        values: The model's settings.
+        inputs: Samples of its input, from which a CNN takes the shape of an image.
+        width: The number of features of a sample, or of characters of a text.
+        num_classes: The number of outputs.
+    """
     hidden = [size for size in values.get("hidden_sizes", [values.get("hidden_size")]) if size]
     head = dense([width, *hidden, num_classes])
     if values["model"] == "bow":  # A text touches only the rows of its own n-grams.

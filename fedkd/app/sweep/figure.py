@@ -90,7 +90,7 @@ class _PaperFigure(Figure):
     """A figure that keeps its style when saved: matplotlib's default is Type 3 fonts at 100 dpi."""
 
     def savefig(self, *args: Any, **kwargs: Any) -> None:
-        with mpl.rc_context(_PAPER_STYLE):  # type: ignore[arg-type]
+        with mpl.rc_context(_PAPER_STYLE):  # type: ignore[arg-type]  # the stubs want literal keys
             super().savefig(*args, **kwargs)
 
 

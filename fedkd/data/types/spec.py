@@ -96,7 +96,11 @@ def column_names(data: Any) -> list[Any] | None:
 def select_samples(data: Any, columns: Sequence[str], key: str, *, columnar: bool = False) -> Any:
     """Return a dict with a DataFrame's or Dataset's ``columns``, or else a list or an array.
 
-    With ``columnar``, the columns of a DataFrame are not converted to lists.
+    Args:
+        data: The samples.
+        columns: The columns to keep, if ``data`` has named ones.
+        key: The name of ``data`` in errors.
+        columnar: Whether to keep a DataFrame's columns as ``Cells``, rather than lists.
 
     Raises:
         ValueError: If a column is missing or occurs twice.

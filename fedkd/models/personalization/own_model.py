@@ -37,9 +37,10 @@ class OwnModel:
     cache_dir: Path | None = None
 
     @property
-    def is_expensive(self) -> bool:
-        """Whether it is a deep network, as opposed to a small model or a head on fixed features."""
-        return not (self.config.cpu_only or isinstance(self.config, ShallowModel | EstimatorModel))
+    def num_needed_predictions(self) -> int:
+        """The number of out-of-fold predictions that suffice. A deep network gets the minimum."""
+        is_cheap = self.config.cpu_only or isinstance(self.config, ShallowModel | EstimatorModel)
+        return ENOUGH_PREDICTIONS if is_cheap else MIN_SAMPLES
 
     def fit(self, data: Samples) -> Classifier:
         """Train on labeled samples, which also determine the preprocessing."""
@@ -78,13 +79,12 @@ class OwnModel:
         probs = np.full((len(data), self.num_classes), np.nan)
         if len(data) < MIN_SAMPLES or min(len(set(data.label)), len(set(folds))) < 2:
             return probs
-        needed = MIN_SAMPLES if self.is_expensive else ENOUGH_PREDICTIONS
         for fold in np.unique(folds):
             model = self.fit(data.select(np.flatnonzero(folds != fold)))
             rows = np.flatnonzero(folds == fold)
             with single_thread():
                 probs[rows] = trainer.predict_proba(model, data.select(rows).inputs)
-            if np.count_nonzero(folds <= fold) >= needed:
+            if np.count_nonzero(folds <= fold) >= self.num_needed_predictions:
                 break
         return probs
 

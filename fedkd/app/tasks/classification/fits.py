@@ -21,7 +21,7 @@ from fedkd.federation.privacy.config import get_mechanism
 from fedkd.models import parse_model, parse_teachers
 from fedkd.models.base import EstimatorModel, TrainableModel
 from fedkd.models.personalization.blend import MIN_SAMPLES, NUM_FOLDS
-from fedkd.models.personalization.own_model import ENOUGH_PREDICTIONS, OwnModel
+from fedkd.models.personalization.own_model import OwnModel
 from fedkd.pipeline.settings import only_student
 from fedkd.pipeline.student import continues_rounds, num_tuning_trials
 
@@ -101,5 +101,4 @@ def _count_own(model: OwnModel, num_samples: int) -> int:
     """Count a site's own model and its folds."""
     if num_samples < MIN_SAMPLES:
         return min(1, num_samples)
-    needed = MIN_SAMPLES if model.is_expensive else ENOUGH_PREDICTIONS
-    return 1 + min(NUM_FOLDS, math.ceil(NUM_FOLDS * needed / num_samples))
+    return 1 + min(NUM_FOLDS, math.ceil(NUM_FOLDS * model.num_needed_predictions / num_samples))
