@@ -73,6 +73,8 @@ def _iid_images(folder: Path, seed: int) -> suite.Tables:
     for split in ("train", "test"):
         rows = pd.read_csv(suite.data_dir() / "tables" / "optdigits" / f"{split}.csv")
         arrays[f"y_{split}"] = rows.pop("label").to_numpy()
+        # The file lacks the pixels that are always black.
+        rows = rows.reindex(columns=[f"input{i + 1}" for i in range(8 * 8)], fill_value=0)
         pixels = rows.to_numpy().reshape(-1, 8, 8) * 255 // MAX_DIGIT_INTENSITY
         arrays[f"x_{split}"] = pixels.astype(np.uint8)
     np.savez(folder / "digits.npz", **arrays)
