@@ -68,11 +68,13 @@ def score_fedkd(scenario: Scenario) -> Record:
     }
     if result.rounds:
         record |= {"student_0": _rounded(result.rounds[0]["students"][key])}
-    return record | {"num_rounds": result.num_rounds}
+    up, down = result.training_bytes
+    return record | {"num_rounds": result.num_rounds, "up": up, "down": down}
 
 
 def _rounded(metrics: Mapping[str, float]) -> Record:
-    return {name: round(metrics[name], 4) for name in ("accuracy", "nll")}
+    names = ("accuracy", "nll", "auroc", "ece")  # A run has the AUROC of two classes only.
+    return {name: round(metrics[name], 4) for name in names if metrics.get(name) is not None}
 
 
 def score_pooled(scenario: Scenario) -> Record:
