@@ -15,6 +15,7 @@ from typing import Any
 from fedkd._utils.files import file_lock, slugify, write_text
 
 Record = dict[str, Any]
+REPORTS = Path(__file__).with_name("reports")
 
 
 def command_line(description: str, output: str) -> argparse.ArgumentParser:

@@ -1,10 +1,10 @@
-"""Regenerate the reference pages and benchmark tables with ``python -m docs``."""
+"""Regenerate the reference pages with ``python -m docs``."""
 
 from __future__ import annotations
 
-from docs import api, commands, compatibility, errors, performance, scenario
+from docs import api, commands, compatibility, errors, scenario
 
-GENERATORS = (api, commands, compatibility, errors, performance, scenario)
+GENERATORS = (api, commands, compatibility, errors, scenario)
 
 if __name__ == "__main__":
     for generator in GENERATORS:

@@ -10,20 +10,18 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from benchmarks.evidence import read_results
+from benchmarks.evidence import REPORTS, read_results
 from benchmarks.quality import (
     federated_topics,
     leakage,
     methods,
     privacy_units,
-    pseudo_texts,
-    synthetic,
     topic_paper,
 )
-from benchmarks.quality.full import cases, plots, tables
-from benchmarks.quality.full.records import Results
+from benchmarks.quality.full import plots, runs, tables
+from benchmarks.quality.full.records import RESULTS, Results
 from benchmarks.quality.round_leakage import __main__ as round_leakage
-from benchmarks.speed import problems
+from benchmarks.speed import problems, report
 
 
 def test_transport_benchmark_excludes_the_warmup_call(monkeypatch):
@@ -54,19 +52,19 @@ def test_transport_benchmark_excludes_the_warmup_call(monkeypatch):
 def test_page_and_plots_match_the_committed_results():
     results = Results()
     hint = "Run `python -m benchmarks.quality.full --render`."
-    assert tables.PAGE.read_text("utf-8") == tables.render(results), hint
-    assert tables.README.read_text("utf-8") == tables.render_readme(results), hint
+    for page in tables.PAGES:
+        assert page.read_text("utf-8") == tables.render(page, results), hint
     assert plots.plotted_hash(results) in plots.PLOT.read_text("utf-8"), hint
 
 
-def test_page_without_public_data_matches_the_committed_results():
-    assert synthetic.PAGE.read_text("utf-8") == synthetic.render() == pseudo_texts.render()
+def test_speed_report_matches_the_committed_results():
+    assert report.PAGE.read_text("utf-8") == report.render()
 
 
 @pytest.mark.parametrize("page", methods.PAGES)
 def test_method_pages_and_plots_match_the_committed_results(page):
     assert methods.page_file(page).read_text("utf-8") == methods.render(page)
-    assert methods.plotted_hash(page) in (methods.DOCS / f"assets/{page}.svg").read_text("utf-8")
+    assert methods.plotted_hash(page) in (REPORTS / f"{page}.svg").read_text("utf-8")
 
 
 def test_leakage_page_matches_the_committed_results():
@@ -92,9 +90,9 @@ def test_topic_page_matches_the_committed_results():
 
 
 def test_committed_results_are_planned_runs_without_duplicates():
-    stored = [(record["case"], record["run"], record["seed"]) for record in Results().records]
+    stored = [(record["case"], record["run"], record["seed"]) for record in read_results(RESULTS)]
     assert len(set(stored)) == len(stored) > 0
-    assert set(stored) <= {(key["case"], key["run"], key["seed"]) for key in cases.planned_runs()}
+    assert set(stored) <= {(key["case"], key["run"], key["seed"]) for key in runs.planned_runs()}
 
 
 def test_partial_results_show_their_seeds_and_are_paired():
@@ -103,12 +101,15 @@ def test_partial_results_show_their_seeds_and_are_paired():
     assert tables.format_difference({0: 0.9, 1: 0.5}, {1: 0.25, 2: 0.0}) == "+0.250 (1 seed)"
 
 
-def test_site_gains_are_reductions_of_the_brier_score(tmp_path):
-    def model(north, south):
-        return {"sites": {"north": {"brier": north}, "south": {"brier": south}}}
-
+def test_a_mean_over_cases_needs_every_case_in_a_seed(tmp_path):
     results = Results(tmp_path / "none.json")
-    models = {"local": model(0.3, 0.1), "knot": model(0.2, 0.15)}
-    results.records = [{"case": "sites", "run": "synthetic", "seed": 0, "models": models}]
-    assert tables.site_gains(results, "sites", tables.KNOT) == pytest.approx([0.1, -0.05])
-    assert tables.site_gains(results, "sites", tables.FEDAVG) == []
+    for case, seed, value in [("a", 0, 0.5), ("b", 0, 1.0), ("b", 1, 1.0)]:
+        results.records.append({"case": case, "run": "x", "seed": seed, "student": {"nll": value}})
+    assert results.by_seed(["a", "b"], "x", "student", "nll") == {0: 0.75}
+
+
+@pytest.mark.parametrize(("accuracy", "num_rounds"), [(0.4, 1), (0.7, 2), (0.99, 3)])
+def test_fedavg_is_charged_only_for_the_rounds_that_it_needs(accuracy, num_rounds):
+    fedavg = {"accuracy_by_round": [0.5, 0.7, 0.9, 0.9], "num_rounds": 4, "up": 40, "down": 80}
+    expected = {"num_rounds": num_rounds, "up": 10 * num_rounds, "down": 20 * num_rounds}
+    assert tables.fedavg_cost(fedavg, accuracy) == expected

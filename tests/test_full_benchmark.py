@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from importlib import import_module
 from itertools import islice
 
@@ -10,10 +11,11 @@ import pandas as pd
 import pytest
 
 from benchmarks.evidence import grid, measure_missing, measure_or_exit, read_results
-from benchmarks.quality import synthetic
 from benchmarks.quality.full import __main__ as command
-from benchmarks.quality.full import cases, distillation, flamby, supervised
+from benchmarks.quality.full import flamby, runs, supervised
 from benchmarks.quality.full.records import Results
+from benchmarks.suite.cases import Case
+from benchmarks.suite.scores import PooledData
 from fedkd.app.tasks.task_type import get_task
 
 
@@ -48,24 +50,24 @@ def test_concurrent_runners_measure_each_record_once(tmp_path):
     assert [record["runner"] for record in read_results(file)] == [1, 2, 2]
 
 
-def test_planned_scenarios_are_valid(tmp_path, monkeypatch):
-    def data_tables(dataset, folder):
-        is_table = dataset in ("heart_disease", "gusto", "flamby")
-        data = {"source": "data.csv"} | ({"input_type": "table"} if is_table else {})
-        return {"data": data, "clients": {"count": 10}}
+@pytest.fixture
+def tiny_case(monkeypatch):
+    def tables(folder, seed):
+        return {"data": {"source": "generated:moods", "max_samples": 200}, "clients": {"count": 2}}
 
-    monkeypatch.setattr(synthetic, "data_tables", data_tables)
-    keys = list(cases.planned_runs(seeds=[0]))
-    assert len({tuple(key.values()) for key in keys}) == len(keys)
-    assert {key["case"] for key in keys} == set(cases.CASES)
-    for key in keys:
-        if key["run"] in distillation.RUNS:
-            case = cases.CASES[key["case"]]
-            scenario = distillation.run_scenario_of(case, key["run"], 0, tmp_path)
-            if case.model["model"] in ("mlp", "bow") and "teacher" not in case.tables:
-                get_task(scenario).check(scenario)  # The other models are slow to import.
-        else:
-            assert key["run"] in ("pooled", "fedavg", "fedprox", "xgboost")
+    model = {"model": "bow", "epochs": 1, "num_features": 256, "hidden_size": 8}
+    monkeypatch.setitem(runs.CASES, "gusto", Case("Tiny", model, tables))
+    return "gusto"
+
+
+def test_all_runs_are_valid_and_have_the_same_samples(tmp_path, tiny_case):
+    splits = set()
+    for run in runs.RUNS:
+        scenario = runs.scenario_of(tiny_case, run, 0, tmp_path)
+        get_task(scenario).check(scenario)
+        data = PooledData.of(scenario)
+        splits.add((data.train.text, data.train.domain, data.test.text))
+    assert len(splits) == 1
 
 
 @pytest.mark.parametrize("num_healthy", [1, 20])
@@ -91,32 +93,11 @@ def test_bagging_with_one_client_is_ordinary_boosting():
 
 
 @pytest.mark.slow
-def test_runs_share_the_test_set_and_the_tuned_learning_rate(tmp_path, monkeypatch):
-    tables = {
-        "data": {"source": "generated:moods", "max_samples": 200},
-        "clients": {"count": 2},
-    }
-    model = {"model": "bow", "epochs": 1, "num_features": 256}
-    runs = [("moods", run) for run in ("public", "pooled", "fedavg", "fedprox")]
-    monkeypatch.setattr(synthetic, "data_tables", lambda *_: dict(tables))
-    monkeypatch.setitem(cases.CASES, "moods", synthetic.Case("Moods", "moods", model, None, 20))
-    monkeypatch.setitem(cases.STAGES, "main", runs)
-    monkeypatch.setitem(supervised.NUM_ROUNDS, "bow", 1)
-    test_labels = []
-    read_result = distillation.read_result
-
-    def keep_test_labels(folder):
-        with np.load(folder.test_labels) as arrays:
-            test_labels.extend(arrays["test"])
-        return read_result(folder)
-
-    monkeypatch.setattr(distillation, "read_result", keep_test_labels)
+def test_later_seeds_reuse_an_expensive_search(tmp_path, monkeypatch, tiny_case):
+    one_round = partial(supervised.BaselineConfig, num_rounds=1)
+    monkeypatch.setattr(supervised, "BaselineConfig", one_round)
     file = tmp_path / "results.json"
-    command.main(["--results", str(file), "--cases", "moods", "--seeds", "0"])
-    results = Results(file)
-    fedavg, fedprox = (results.by_seed("moods", run)[0] for run in ("fedavg", "fedprox"))
-    assert len(fedavg["trials"]) > len(fedprox["trials"]) == 1
-    assert fedavg["hyperparameters"] == fedprox["hyperparameters"]
-    assert results.by_seed("moods", "public", "models", "knot", "accuracy").keys() == {0}
-    scenario = synthetic.build_scenario(cases.CASES["moods"], 0, tmp_path, public=True)
-    assert sorted(supervised.PooledData.of(scenario).test.label) == sorted(test_labels)
+    command.main(["--results", str(file), "--cases", tiny_case, "--runs", "fedavg", "pooled"])
+    first, second, _ = Results(file).of(tiny_case, "fedavg").values()
+    assert len(first["trials"]) > len(second["trials"]) == 1
+    assert first["hyperparameters"] == second["hyperparameters"]

@@ -1,4 +1,4 @@
-"""Backdoors and robust aggregation rules with ten clients. See docs/evidence/adversaries.md.
+"""Backdoors and robust aggregation rules with ten clients. See reports/adversaries.md.
 
 ``python -m benchmarks.quality.adversaries [--seeds N ...]`` measures the missing cases and updates
 that page. Every case is a complete run, with the built-in ``[[adversary]]``.
@@ -20,14 +20,14 @@ from typing import Any, get_args
 import numpy as np
 
 import fedkd
-from benchmarks.evidence import Record, grid, measure_or_exit, read_results
+from benchmarks.evidence import REPORTS, Record, grid, measure_or_exit, read_results
 from fedkd._utils.files import write_text
 from fedkd.aggregation.config import RobustRule
 from fedkd.app.report.results import read_result
 from fedkd.federation.run_directory import RunDirectory
 
 RESULTS = Path(__file__).parents[1] / "results" / "adversaries.json"
-PAGE = Path(__file__).parents[2] / "docs" / "evidence" / "adversaries.md"
+PAGE = REPORTS / "adversaries.md"
 DATASETS = {"ag_news": "AG News", "banking77": "Banking77"}
 PARTITIONS = {"Dirichlet(0.1)": {"by": "dirichlet", "alpha": 0.1}, "IID": {"by": "iid"}}
 ROUNDS = {"one round": {"count": 1}, "bounded rounds": {"bounded": True}, "default rounds": {}}

@@ -1,4 +1,4 @@
-"""Topic distillation by word queries, with the defaults. See docs/methods/topics.md.
+"""Topic distillation by word queries, with the defaults. See reports/topics.md.
 
 ``python -m benchmarks.quality.federated_topics [DATASET ...]`` measures the missing seeds and
 updates that page and its plot. The stored results use the OCTIS corpora, from directories under
@@ -16,7 +16,7 @@ from typing import Any
 
 from matplotlib.figure import Figure
 
-from benchmarks.evidence import read_results, write_results
+from benchmarks.evidence import REPORTS, read_results, write_results
 from fedkd._utils.files import write_text
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.results import read_result
@@ -24,8 +24,8 @@ from fedkd.app.report.summary import TEACHER_PREFIX
 from fedkd.app.scenario.load import parse_scenario
 
 RESULTS = Path(__file__).parents[1] / "results" / "federated_topics.json"
-PAGE = Path(__file__).parents[2] / "docs" / "methods" / "topics.md"
-PLOT = PAGE.parents[1] / "assets" / "topics.svg"
+PAGE = REPORTS / "topics.md"
+PLOT = REPORTS / "topics.svg"
 DATASETS = {"20newsgroups": ("20 Newsgroups", 20), "bbc_news": ("BBC News", 10)}
 METRICS = {"npmi": "NPMI", "accuracy": "Accuracy", "near_duplicates": "Near-duplicate topics"}
 MODELS = {

@@ -18,9 +18,9 @@ import pandas as pd
 from sklearn.metrics import average_precision_score
 
 from benchmarks.evidence import Record, write_results
-from benchmarks.quality.full.supervised import PooledData
-from benchmarks.quality.synthetic import BOW, data_tables
+from benchmarks.quality.settings import BOW, data_tables
 from benchmarks.suite.cases import CASES, TABLES, Case
+from benchmarks.suite.scores import PooledData
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.cache.stages import shared_cache_dir
 from fedkd.federation.protocol.sampling import Template

@@ -1,4 +1,4 @@
-"""Measure membership leakage against accuracy on AG News, and update docs/evidence/leakage.md.
+"""Measure membership leakage against accuracy on AG News, and update reports/leakage.md.
 
 python -m benchmarks.quality.leakage [--seeds N]
 
@@ -18,7 +18,7 @@ from typing import Any
 
 import tomli_w
 
-from benchmarks.evidence import Record, measure_missing, read_results
+from benchmarks.evidence import REPORTS, Record, measure_missing, read_results
 from fedkd._utils.files import count_rows, read_json, write_text
 from fedkd.app.audit.run import audit_seed
 from fedkd.app.deploy.approval.decisions import receive_job, review_job
@@ -31,7 +31,7 @@ from fedkd.app.scenario.load import parse_scenario
 from fedkd.federation.run_directory import RunDirectory
 
 RESULTS = Path(__file__).parents[1] / "results" / "leakage.json"
-PAGE = Path(__file__).parents[2] / "docs" / "evidence" / "leakage.md"
+PAGE = REPORTS / "leakage.md"
 NUM_CLIENTS = 5
 CLIENT_SIZE = 800
 NUM_TRANSFER = 1500

@@ -1,7 +1,7 @@
 """The cases in which KNOT and LELP help, against their strongest controls.
 
 ``python -m benchmarks.quality.methods [CASE ...]`` measures the missing seeds, and then updates the
-tables and plots of docs/methods/knot.md and lelp.md. With ``--seeds`` and no values, it only
+tables and plots of reports/knot.md and lelp.md. With ``--seeds`` and no values, it only
 updates them.
 """
 
@@ -23,8 +23,8 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from benchmarks.evidence import read_results, write_results
-from benchmarks.quality.full.plots import GRAY, STYLE, TEAL
+from benchmarks.evidence import REPORTS, read_results, write_results
+from benchmarks.quality.full.plots import GRAY, STYLE, TEAL, widen_x_axis
 from benchmarks.quality.settings import MINILM, PARTITIONS, method
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_arrays, write_text
@@ -37,10 +37,8 @@ from fedkd.data.corpus import load_corpus
 from fedkd.metrics.intervals import Interval, confidence_interval, paired_difference
 
 RESULTS = Path(__file__).parents[1] / "results" / "methods.json"
-DOCS = Path(__file__).parents[2] / "docs"
 SEEDS = (0, 1, 2, 3, 4)
 WITHIN_DOMAIN_COST = 0.25
-MIN_AXIS_RANGE = 0.06  # so that a negligible difference looks small
 TITLES = {
     "knot/sum": "KNOT, `sum`",
     "knot": "KNOT",
@@ -199,7 +197,7 @@ def table_lines(names: tuple[str, ...]) -> Iterator[str]:
 
 def page_file(page: str) -> Path:
     """Return the path of a method's page."""
-    return DOCS / "methods" / f"{page}.md"
+    return REPORTS / f"{page}.md"
 
 
 def render(page: str) -> str:
@@ -235,9 +233,7 @@ def _draw(ax: Axes, name: str, students: list[str]) -> None:
     ax.set_yticks(range(len(students)), [TITLES[student].replace("`", "") for student in students])
     ax.set_ylim(len(students) - 0.5, -0.7)
     ax.margins(x=0.15)
-    low, high = ax.get_xlim()
-    padding = max(0.0, MIN_AXIS_RANGE - (high - low)) / 2
-    ax.set_xlim(low - padding, high + padding, auto=None)
+    widen_x_axis(ax)
     ax.locator_params(axis="x", nbins=4)
 
 
@@ -251,7 +247,7 @@ def write_plot(page: str) -> None:
         for ax, name in zip(axes, names, strict=True):
             _draw(ax, name, students)
         metadata = {"Date": None, "Identifier": plotted_hash(page)}
-        figure.savefig(DOCS / "assets" / f"{page}.svg", metadata=metadata)
+        figure.savefig(REPORTS / f"{page}.svg", metadata=metadata)
 
 
 def main() -> None:

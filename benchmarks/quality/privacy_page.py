@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 import matplotlib as mpl
 import pandas as pd
 from matplotlib.figure import Figure
 
+from benchmarks.evidence import REPORTS
 from benchmarks.quality.full.plots import ORANGE, PURPLE, STYLE, TEAL
 from benchmarks.quality.privacy import DATASETS, RESULTS
 
-DOCS = Path(__file__).parents[2] / "docs"
 TITLES = dict(zip(DATASETS, ("Banking77", "CLINC150", "AG News", "SST-2"), strict=True))
 SERIES = {
     ("distributed", "iid"): ("Prototypes, distributed noise", TEAL, "o-"),
@@ -60,7 +59,7 @@ def plot(runs: pd.DataFrame) -> Figure:
 
 
 def main() -> None:
-    runs, page = load_runs(), DOCS / "evidence" / "privacy.md"
+    runs, page = load_runs(), REPORTS / "privacy.md"
     ablation = pd.read_json(RESULTS.with_stem("prototype_ablation"))
     conditions = {name: name.capitalize() for name in ablation.condition}
     tables = [
@@ -70,7 +69,7 @@ def main() -> None:
     text = re.sub(r"(?m)(^\|.*\n)+", lambda _: tables.pop(0), page.read_text("utf-8"))
     page.write_text(text, "utf-8")
     with mpl.rc_context(STYLE):
-        plot(runs).savefig(DOCS / "assets" / "privacy.svg", metadata={"Date": None})
+        plot(runs).savefig(REPORTS / "privacy.svg", metadata={"Date": None})
 
 
 if __name__ == "__main__":

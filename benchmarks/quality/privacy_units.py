@@ -1,4 +1,4 @@
-"""Measure the cost of person-level DP, and PATE against statistics. See docs/evidence/people.md.
+"""Measure the cost of person-level DP, and PATE against statistics. See reports/people.md.
 
 python -m benchmarks.quality.privacy_units [CASE ...] [--seeds N]
 
@@ -20,7 +20,7 @@ from typing import Any
 
 import pandas as pd
 
-from benchmarks.evidence import read_results, write_results
+from benchmarks.evidence import REPORTS, read_results, write_results
 from fedkd._utils.files import write_json, write_text
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.results import read_result
@@ -29,7 +29,7 @@ from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.corpus import load_corpus
 
 RESULTS = Path(__file__).parents[1] / "results" / "privacy_units.json"
-PAGE = Path(__file__).parents[2] / "docs" / "evidence" / "people.md"
+PAGE = REPORTS / "people.md"
 METRICS = ("auroc", "accuracy", "ece")
 HIE_RANGES = {
     "xage": (0, 65),

@@ -1,6 +1,6 @@
 """Anchored rounds where the quality suite does not run them, beside student 0 and one round.
 
-It covers one round and the strict bound on the suite's tables, 100 clients, LELP, public queries
+It covers the strict bound on the suite's tables, 100 clients, LELP, public queries
 without statistics, boosted trees as teachers, and IID clients with a CNN against FedAvg. Like the
 suite, it resumes, and measures again when the code changes.
 """
@@ -20,10 +20,10 @@ import numpy as np
 import pandas as pd
 
 from benchmarks.evidence import Record, grid, measure_or_exit, read_results, write_results
-from benchmarks.quality.full.supervised import PooledData, average_weights
-from benchmarks.quality.settings import PARTITIONS
-from benchmarks.quality.synthetic import BOOSTING
+from benchmarks.quality.full.supervised import average_weights
+from benchmarks.quality.settings import BOOSTING, PARTITIONS
 from benchmarks.suite import cases as suite
+from benchmarks.suite.scores import PooledData
 from fedkd._utils.cache.keys import code_hash
 from fedkd._utils.runtime import use_runtime
 from fedkd.app.experiment.runner import open_engine, run_seed
@@ -86,7 +86,6 @@ _LELP = {"method": [{"name": "lelp"}]}
 _IMAGES = suite.Case("Images", {"model": "cnn", "channels": [8]}, _iid_images)
 _MANY_CLIENTS = {"clients": {"count": 100, "partition": PARTITIONS["non-iid"]}}
 ROWS = {
-    **{f"one/{n}": Row(suite.CASES[f"{n}/skew"], runs=("one round",)) for n in suite.TABLES},
     **{f"bounded/{n}": Row(suite.CASES[f"{n}/skew"], runs=("bounded",)) for n in suite.TABLES},
     "100/banking77": Row(suite.CASES["banking77/minilm"], _MANY_CLIENTS, runs=("rounds",)),
     "lelp/tic_tac_toe": Row(suite.CASES["tic_tac_toe/skew"], _LELP, runs=("rounds",)),
@@ -104,7 +103,7 @@ def measure(case: str, run: str, seed: int) -> Record:
     with TemporaryDirectory() as folder:
         scenario = ROWS[case].scenario(run, seed, Path(folder))
         if run == "fedavg":
-            scores = average_weights(PooledData.of(scenario), run, {})["models"][run]
+            scores = average_weights(PooledData.of(scenario), {})["student"]
             return {"models": {run: _rounded(scores)}}
         with use_runtime(scenario.run), open_engine(scenario) as grid_for:
             result = read_result(run_seed(scenario, seed, grid_for))

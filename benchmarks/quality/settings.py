@@ -2,38 +2,33 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import os
+from pathlib import Path
 from typing import Any
+
+from benchmarks.quality.clinical_schemas import LABELS, SCHEMAS
+from fedkd._utils.files import write_json
 
 MINILM = {"model": "encoder", "name": "sentence-transformers/all-MiniLM-L6-v2"}
 PARTITIONS = {"non-iid": {"by": "dirichlet", "alpha": 0.1}, "iid": {"by": "iid"}}
-UNCORRECTED = {"instance_weights": "none", "prior_correction": "none"}
+MLP = {"model": "mlp"}
+BOOSTING = {"model": "sklearn"}
+BOW = {"model": "bow"}
 
 
-@dataclass(frozen=True)
-class Dataset:
-    """A dataset's ``[data]`` table, and the model of its teachers, students and baselines."""
-
-    title: str
-    data: dict[str, Any]
-    model: dict[str, Any]
-
-
-DATASETS = {
-    "banking77": Dataset("Banking77", {"source": "banking77"}, MINILM),
-    "clinc150": Dataset("CLINC150", {"source": "clinc150"}, MINILM),
-    "snips": Dataset("SNIPS", {"source": "snips"}, MINILM),
-    "ag_news": Dataset("AG News", {"source": "ag_news"}, MINILM),
-    "sst2": Dataset("SST-2", {"source": "sst2", "max_samples": 10_000}, MINILM),
-    "adult": Dataset(
-        "Adult", {"source": "adult", "input_type": "table", "max_samples": 6000}, {"model": "mlp"}
-    ),
-    "fashion_mnist": Dataset(
-        "Fashion-MNIST",
-        {"source": "fashion_mnist", "max_samples": 4000},
-        {"model": "cnn", "channels": [8]},
-    ),
-}
+def data_tables(dataset: str, folder: Path) -> dict[str, Any]:
+    """Return the ``[data]`` and ``[clients]`` tables, writing any files that they need."""
+    if dataset in SCHEMAS:
+        write_json(folder / "schema.json", {"fields": SCHEMAS[dataset]})
+        sites = sorted(Path(os.environ["FEDKD_DATA"], dataset).glob("*.csv"))
+        data = {"source": list(map(str, sites)), "label_column": LABELS[dataset]}
+        data |= {"input_type": "table", "schema": str(folder / "schema.json")}
+        return {"data": data | {"on_bad_cells": "repair"}}
+    if dataset == "amazon_domains":
+        data = {"source": str(Path(os.environ["FEDKD_DATA"], dataset)), "domain_column": "domain"}
+        return {"data": data, "clients": {"count": 14, "partition": {"by": "domain"}}}
+    clients = {"count": 10, "partition": PARTITIONS["non-iid"]}
+    return {"data": {"source": dataset}, "clients": clients}
 
 
 def method(name: str, display_name: str | None = None, **settings: Any) -> dict[str, Any]:

@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from benchmarks.evidence import read_results, write_results
-from benchmarks.quality.synthetic import data_tables
+from benchmarks.quality.settings import data_tables
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.results import read_result
 from fedkd.app.scenario.config import Scenario

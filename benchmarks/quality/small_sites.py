@@ -15,9 +15,9 @@ import numpy as np
 from sklearn.metrics import roc_auc_score
 
 from benchmarks.evidence import Record, write_results
-from benchmarks.quality.full.supervised import PooledData
 from benchmarks.quality.statistic_attacks import Dataset, reconstruct_only_patient
 from benchmarks.suite.cases import CASES
+from benchmarks.suite.scores import PooledData
 from fedkd import run
 from fedkd.data.schema import draft_schema
 from fedkd.data.types.table import TableRows

@@ -1,7 +1,7 @@
 """One dishonest client of ten against noisy class sums without secure aggregation.
 
 ``python -m benchmarks.quality.statistic_poisoning`` prints the table in
-docs/evidence/statistics.md. It scores the classifier that a linear student starts from, on held-out
+reports/statistics.md. It scores the classifier that a linear student starts from, on held-out
 training texts of AG News.
 """
 

@@ -1,4 +1,4 @@
-"""The experiment of Adhya & Sanyal (ECIR 2023), with controls. See docs/evidence/topic-paper.md.
+"""The experiment of Adhya & Sanyal (ECIR 2023), with controls. See reports/topic-paper.md.
 
 ``python -m benchmarks.quality.topic_paper [CORPUS ...]`` trains the missing models and updates that
 page. It calls the library's training functions, which ``fedkd run topics-m10`` also uses.
@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from scipy import stats
 
-from benchmarks.evidence import read_results, write_results
+from benchmarks.evidence import REPORTS, read_results, write_results
 from fedkd._utils.cache.stages import shared_cache_dir
 from fedkd._utils.files import write_text
 from fedkd._utils.progress import disable_progress
@@ -43,7 +43,7 @@ from fedkd.topics.model.text_encoder import embed_documents
 from fedkd.topics.model.training import Objective, negative_elbo
 
 RESULTS = Path(__file__).parents[1] / "results" / "topic_paper.json"
-PAGE = Path(__file__).parents[2] / "docs" / "evidence" / "topic-paper.md"
+PAGE = REPORTS / "topic-paper.md"
 STUDENT_ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
 NUM_TOPICS = 50
 EPOCHS = 100

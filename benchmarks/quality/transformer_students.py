@@ -24,12 +24,16 @@ from typing import Any
 import pandas as pd
 
 from benchmarks.evidence import Record, grid, measure_or_exit
-from benchmarks.quality.full.cases import BERT_TINY, FEW_TEXTS
-from benchmarks.quality.settings import MINILM
+from benchmarks.quality.settings import MINILM, PARTITIONS
 from benchmarks.suite.cases import data_dir
 from benchmarks.suite.scores import score_fedkd
 from fedkd.app.scenario.load import parse_scenario
 
+BERT_TINY = {"model": "transformer", "name": "google/bert_uncased_L-2_H-128_A-2"}
+FEW_TEXTS = {
+    "data": {"max_samples": 1500},
+    "clients": {"count": 4, "partition": PARTITIONS["non-iid"]},
+}
 RESULTS = Path(__file__).parents[1] / "results" / "transformer_students.json"
 OUTPUT_DIR = Path("runs", "transformer_students").absolute()
 SEEDS = {

@@ -12,8 +12,7 @@ from typing import Any
 import pandas as pd
 
 from benchmarks.quality.clinical_schemas import LABELS, SCHEMAS
-from benchmarks.quality.settings import MINILM, PARTITIONS
-from benchmarks.quality.synthetic import BOW, MLP, data_tables
+from benchmarks.quality.settings import BOW, MINILM, MLP, PARTITIONS, data_tables
 from fedkd._utils.files import write_json
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import parse_scenario

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -12,12 +13,11 @@ from sklearn.feature_extraction.text import TfidfVectorizer
 from sklearn.impute import SimpleImputer
 from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import accuracy_score, log_loss, roc_auc_score
-from sklearn.model_selection import GridSearchCV, KFold
+from sklearn.model_selection import GridSearchCV, KFold, StratifiedKFold
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder, StandardScaler
 
 from benchmarks.evidence import Record
-from benchmarks.quality.full.supervised import PooledData
 from fedkd._utils.arrays import FloatArray, Int64Array
 from fedkd._utils.cache.stages import shared_cache_dir
 from fedkd._utils.runtime import use_runtime
@@ -26,12 +26,74 @@ from fedkd.app.experiment.runner import open_engine, run_seed
 from fedkd.app.report.results import read_result
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.task_type import get_task
+from fedkd.data.federation import split_federation
+from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.server_config import GENERATOR_BASELINE
 from fedkd.data.types.table import TableRows
 from fedkd.federation.public_facts import generator_features
+from fedkd.metrics.calibration import expected_calibration_error
+from fedkd.models import parse_model
+from fedkd.models.base import Classifier, TrainableModel
+from fedkd.pipeline.student import student_seed
 
 METRICS = ("accuracy", "nll", "auroc", "predicted_observed")
 INVERSE_PENALTIES = (0.03, 1.0, 30.0)  # scikit-learn's C, selected by cross-validation
+
+
+@dataclass(frozen=True)
+class PooledData:
+    """All clients' samples in one seed of a scenario. Their ``domain`` is the client's index."""
+
+    scenario: Scenario
+    train: Samples
+    test: Samples
+    num_classes: int
+
+    @classmethod
+    def of(cls, scenario: Scenario) -> PooledData:
+        """Partition the data as a run of the scenario's only seed does."""
+        (seed,) = scenario.seeds
+        federation = split_federation(scenario.plan.data, scenario.labels, scenario.clients, seed)
+        clients = federation.clients
+        return cls(
+            scenario,
+            train=_pool([client.train for client in clients]),
+            test=_pool([client.test for client in clients]),
+            num_classes=len(federation.class_names),
+        )
+
+    @property
+    def seed(self) -> int:
+        """The seed of the scenario's students."""
+        return student_seed(self.scenario.seeds[0])
+
+    def build_student(self) -> tuple[Classifier, TrainableModel]:
+        """Return the scenario's untrained student and its training settings."""
+        settings = parse_model(self.scenario.student, "student")
+        inputs = self.train.inputs
+        model = settings.build(
+            self.num_classes,
+            seed=self.seed,
+            public_inputs=inputs,
+            fit_inputs=inputs,
+            cache_dir=shared_cache_dir(self.scenario.run.output_dir),
+        )
+        return model, settings
+
+    def score(self, probs: FloatArray) -> Record:
+        """Return the metrics of test probabilities of shape (num_samples, num_classes)."""
+        ece = expected_calibration_error(probs, self.test.label)
+        return score(probs, self.test.label) | {"ece": round(float(ece), 4)}
+
+
+def owners(samples: Samples) -> Int64Array:
+    """Return the index of each pooled sample's client, shape (num_samples,)."""
+    return np.array(samples.domain, np.int64)
+
+
+def _pool(parts: list[Samples]) -> Samples:
+    domain = tuple(str(index) for index, part in enumerate(parts) for _ in range(len(part)))
+    return replace(concat_datasets(parts), domain=domain)
 
 
 def score(probs: FloatArray, y_true: Int64Array) -> Record:
@@ -81,13 +143,7 @@ def score_pooled(scenario: Scenario) -> Record:
     """Score logistic regression, and for tables boosted trees, trained on all clients' samples."""
     data = PooledData.of(scenario)
     x_train, x_test = _features(data)
-    folds = KFold(3, shuffle=True, random_state=0)
-    logistic = LogisticRegression(max_iter=300)
-    models = {
-        "logistic": GridSearchCV(
-            logistic, {"C": INVERSE_PENALTIES}, scoring="neg_log_loss", cv=folds
-        )
-    }
+    models = {"logistic": _tuned_logistic_regression()}
     if isinstance(data.train.inputs, TableRows):
         models["boosting"] = HistGradientBoostingClassifier(
             l2_regularization=1, early_stopping=True, random_state=0
@@ -96,6 +152,28 @@ def score_pooled(scenario: Scenario) -> Record:
         name: score(model.fit(x_train, data.train.label).predict_proba(x_test), data.test.label)
         for name, model in models.items()
     }
+
+
+def score_alone(scenario: Scenario) -> Record:
+    """Score each site's own logistic regression on its own test samples, all taken together.
+
+    Every site needs samples of every class.
+    """
+    data = PooledData.of(scenario)
+    probs = np.empty((len(data.test), data.num_classes))
+    for site in np.unique(owners(data.test)):
+        train, test = (np.flatnonzero(owners(split) == site) for split in (data.train, data.test))
+        own = replace(data, train=data.train.select(train), test=data.test.select(test))
+        x_train, x_test = _features(own)
+        model = _tuned_logistic_regression(StratifiedKFold).fit(x_train, own.train.label)
+        probs[test] = model.predict_proba(x_test)
+    return {"student": data.score(probs)}
+
+
+def _tuned_logistic_regression(splitter: type = KFold) -> GridSearchCV:
+    folds = splitter(3, shuffle=True, random_state=0)
+    logistic = LogisticRegression(max_iter=300)
+    return GridSearchCV(logistic, {"C": INVERSE_PENALTIES}, scoring="neg_log_loss", cv=folds)
 
 
 def _features(data: PooledData) -> tuple[Any, Any]:

@@ -16,7 +16,7 @@ from sklearn.metrics import brier_score_loss
 from sklearn.preprocessing import OneHotEncoder
 
 from benchmarks.evidence import Record
-from benchmarks.quality.full.supervised import PooledData, owners
+from benchmarks.suite.scores import PooledData, owners
 from fedkd._utils.arrays import Float64Array, Int64Array
 
 MAX_DEPTHS = (2, 4, 6)
@@ -112,7 +112,7 @@ def train_xgboost(data: PooledData, hyperparameters: Record) -> Record:
     models, up, down = zip(*islice(rounds, hyperparameters["num_rounds"]), strict=True)
     risks = models[-1].predict(xgboost.DMatrix(x_test, nthread=1))
     return {
-        "models": {"xgboost": data.score(np.column_stack([1 - risks, risks]))},
+        "student": data.score(np.column_stack([1 - risks, risks])),
         "up": sum(up),
         "down": sum(down),
         "hyperparameters": hyperparameters,

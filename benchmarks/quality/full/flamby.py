@@ -22,15 +22,15 @@ TRAIN_FRACTION = 0.66
 SPLIT_SEED = 43
 # Training and test patients, from flamby/datasets/fed_heart_disease/README.md.
 SIZES = {"cleveland": (199, 104), "hungarian": (172, 89), "switzerland": (30, 16), "va": (85, 45)}
-# Accuracy of logistic regression on all test patients, and as a mean over the four hospitals. Both
-# are means of the five files in flamby/results/results_benchmark_fed_heart_disease/.
+# Accuracy of logistic regression on all test patients: the mean of the five files in
+# flamby/results/results_benchmark_fed_heart_disease/.
 PUBLISHED = {
-    "FedAvg, FedProx": (0.748, 0.685),
-    "Scaffold": (0.748, 0.684),
-    "FedAdagrad, FedYogi": (0.779, 0.731),
-    "FedAdam": (0.779, 0.726),
-    "Cyclic training": (0.785, 0.718),
-    "Pooled": (0.795, 0.735),
+    "FedAvg, FedProx": 0.748,
+    "Scaffold": 0.748,
+    "FedAdagrad, FedYogi": 0.779,
+    "FedAdam": 0.779,
+    "Cyclic training": 0.785,
+    "Pooled": 0.795,
 }
 
 

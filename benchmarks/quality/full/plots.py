@@ -10,63 +10,56 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from benchmarks.quality.full import tables
-from benchmarks.quality.full.cases import CASES, LABEL_SKEW, NATURAL, is_planned
 from benchmarks.quality.full.records import Results
 
 PLOT = tables.PAGE.parent / "assets" / "benchmark.svg"
-TITLE = "Test scores on real sites (top) and with ten non-IID clients. Each dot is a seed."
+TITLE = "Test accuracy or AUROC, without public data. Each dot is a seed."
 TEAL, PURPLE, ORANGE, GRAY = "#00796b", "#8e7cc3", "#e69f00", "#999999"
-COLORS = {
-    tables.LOCAL: GRAY,
-    tables.AVERAGING: PURPLE,
-    tables.STATISTICS: PURPLE,
-    tables.KNOT: TEAL,
-    tables.PUBLIC: TEAL,
-    tables.FEDAVG: ORANGE,
-    tables.XGBOOST: ORANGE,
-    tables.POOLED: GRAY,
-}
+COLORS = dict(zip(tables.MAIN, (PURPLE, TEAL, TEAL, ORANGE, GRAY), strict=True))
 STYLE = {
     "font.size": 9,
     "svg.hashsalt": "fedkd",  # makes the file reproducible
     "axes.spines.top": False,
     "axes.spines.right": False,
 }
-METRICS = dict.fromkeys(NATURAL, "auroc") | dict.fromkeys(LABEL_SKEW, "accuracy")
+MIN_AXIS_RANGE = 0.05  # so that a negligible difference looks small
 
 
 def plotted_hash(results: Results) -> str:
     """Hash the plotted results. The plot stores it, so that a test can detect a stale one."""
-    values = [row.values(results, *panel) for panel in METRICS.items() for row in COLORS]
+    values = [column.values(results, row) for row in tables.ROWS.values() for column in COLORS]
     return hashlib.sha256(repr(values).encode()).hexdigest()
 
 
 def write_plot(results: Results) -> None:
     """Draw one panel per case."""
     with mpl.rc_context(STYLE):
-        figure = Figure(figsize=(9.5, 6.6), layout="constrained")
+        figure = Figure(figsize=(9.5, 5.4), layout="constrained")
         figure.suptitle(TITLE)
-        for ax, case in zip(figure.subplots(3, 3).ravel(), METRICS, strict=True):
-            _draw(ax, results, case)
+        for ax, row in zip(figure.subplots(3, 3).ravel(), tables.ROWS.values(), strict=True):
+            _draw(ax, results, row)
         metadata = {"Date": None, "Title": TITLE, "Identifier": plotted_hash(results)}
         figure.savefig(PLOT, metadata=metadata)
 
 
-def _draw(ax: Axes, results: Results, case: str) -> None:
-    metric = METRICS[case]
+def widen_x_axis(ax: Axes) -> None:
+    """Extend the horizontal axis on both sides until it spans ``MIN_AXIS_RANGE``."""
+    low, high = ax.get_xlim()
+    padding = max(0.0, MIN_AXIS_RANGE - (high - low)) / 2
+    ax.set_xlim(low - padding, high + padding, auto=None)
+
+
+def _draw(ax: Axes, results: Results, row: tables.Row) -> None:
     beside = {"transform": ax.get_yaxis_transform(), "va": "center", "size": 8}
-    for position, (row, color) in enumerate(COLORS.items()):
-        values = list(row.values(results, case, metric).values())
-        if values:
-            ax.plot(values, [position] * len(values), "o", color=color, alpha=0.7, markersize=5)
-            weight = "bold" if row is tables.KNOT else "normal"
-            ax.text(1.02, position, f"{fmean(values):.3f}", weight=weight, **beside)
-        elif is_planned(case, row.run):
-            ax.text(0.02, position, "not measured", color=GRAY, **beside)
-    dataset = CASES[case].title.removesuffix(" (AUROC)")
-    ax.set_title(f"{dataset} ({'AUROC' if metric == 'auroc' else metric})", size=9)
+    for position, (column, color) in enumerate(COLORS.items()):
+        values = list(column.values(results, row).values())
+        ax.plot(values, [position] * len(values), "o", color=color, alpha=0.7, markersize=5)
+        weight = "bold" if column is tables.ROUNDS else "normal"
+        ax.text(1.02, position, f"{fmean(values):.3f}" if values else "–", weight=weight, **beside)
+    ax.set_title(row.title, size=9)
+    widen_x_axis(ax)
     ax.set_ylim(len(COLORS) - 0.4, -0.6)
-    ax.set_yticks(range(len(COLORS)), [row.title for row in COLORS])
+    ax.set_yticks(range(len(COLORS)), [column.title for column in COLORS])
     ax.locator_params(axis="x", nbins=4)
     ax.grid(axis="y", color="#eeeeee")
     ax.tick_params(left=False, labelleft=ax.get_subplotspec().is_first_col())

@@ -1,77 +1,41 @@
 """The stored results of the benchmark.
 
-A record has its ``case``, ``run``, ``seed`` and ``cpu_seconds``, and under ``models`` the test
-metrics of each model that the run trained. With real sites, these include the metrics of each of
-the ``sites``. A federated run also has the bytes that all clients sent ``up`` and got ``down``, and
-a tuned one has the selected ``hyperparameters`` and the validation scores of its ``trials``.
+A record has its ``case``, ``run``, ``seed`` and ``cpu_seconds``, and the test metrics of its
+``student``. A federated run also has the bytes that all clients sent ``up`` and got ``down``, and a
+tuned one has the selected ``hyperparameters`` and the validation scores of its ``trials``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
-
-import numpy as np
+from statistics import fmean
 
 from benchmarks.evidence import Record, read_results
-from fedkd._utils.arrays import FloatArray, Int64Array
-from fedkd.metrics.risk import positive_class
-from fedkd.metrics.scores import score_by_client
 
 RESULTS = Path(__file__).parents[2] / "results" / "full.json"
-METRICS = ("accuracy", "macro_f1", "nll", "ece", "brier", "auroc", "predicted_observed")
-SITE_METRICS = ("accuracy", "brier")
-
-
-def select_metrics(scores: Mapping[str, Any], *, by_site: bool) -> Record:
-    """Round the stored metrics in a result of :func:`fedkd.metrics.scores.score_by_client`."""
-    metrics = {name: round(scores[name], 5) for name in METRICS if scores.get(name) is not None}
-    if by_site:
-        metrics["sites"] = {
-            site: {name: round(values[name], 5) for name in SITE_METRICS}
-            for site, values in scores["clients"].items()
-        }
-    return metrics
-
-
-def score(probs: FloatArray, y_true: Int64Array, owner: Int64Array, sites: list[str]) -> Record:
-    """Return the stored metrics of test predictions.
-
-    Args:
-        probs: Class probabilities, shape (num_samples, num_classes).
-        y_true: True labels, shape (num_samples,).
-        owner: Index of each sample's client, shape (num_samples,).
-        sites: Names of the clients, or none if they are not real sites.
-    """
-    cost = 1 - np.eye(probs.shape[1])
-    positive = positive_class(np.bincount(y_true, minlength=2))
-    scores = score_by_client(
-        probs.astype(np.float64),
-        y_true,
-        owner,
-        sites,
-        cost=cost,
-        coordinates=None,
-        positive=positive,
-    )
-    return select_metrics(scores, by_site=bool(sites))
+# The runs that the quality suite stores.
+SUITE_FILES = {"rounds": "0.4.0.json", "0.3.0": "0.3.0.json", "scikit-learn": "pooled.json"}
 
 
 class Results:
-    """Stored records, looked up by case and run."""
+    """The benchmark's records, together with those of the suite in the same directory."""
 
     def __init__(self, file: Path = RESULTS) -> None:
         self.records = read_results(file)
+        for run, name in SUITE_FILES.items():
+            stored = read_results(file.parent / "suite" / name)
+            self.records += [record | {"run": run} for record in stored]
 
-    def by_seed(self, case: str, run: str, *path: str) -> dict[int, Any]:
-        """Return a nested field, such as ``"models", "knot", "ece"``, of the seeds that have it."""
-        values = {}
-        for record in self.records:
-            if (record["case"], record["run"]) == (case, run):
-                value = record
-                for name in path:
-                    value = None if value is None else value.get(name)
-                if value is not None:
-                    values[record["seed"]] = value
-        return values
+    def of(self, case: str, run: str) -> dict[int, Record]:
+        """Return the records of one case and run by seed."""
+        return {r["seed"]: r for r in self.records if (r["case"], r["run"]) == (case, run)}
+
+    def by_seed(self, cases: Sequence[str], run: str, model: str, metric: str) -> dict[int, float]:
+        """Return a metric's mean over ``cases``, for each seed in which all of them have it."""
+        values = []
+        for case in cases:
+            scores = {seed: record.get(model, {}) for seed, record in self.of(case, run).items()}
+            values.append({seed: each[metric] for seed, each in scores.items() if metric in each})
+        seeds = set.intersection(*map(set, values))
+        return {seed: fmean(each[seed] for each in values) for seed in sorted(seeds)}

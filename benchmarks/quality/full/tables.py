@@ -1,4 +1,4 @@
-"""Generate the tables between ``<!-- results:NAME -->`` and ``<!-- end -->`` in the page.
+"""Generate the tables between ``<!-- results:NAME -->`` and ``<!-- end -->`` in the pages.
 
 A cell names its number of seeds if that is below the planned three, and has a dash if it is zero.
 """
@@ -12,228 +12,208 @@ from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
-import numpy as np
-
+from benchmarks.evidence import REPORTS, Record, read_results
 from benchmarks.quality.full import flamby
-from benchmarks.quality.full.cases import (
-    ABLATED,
-    CASES,
-    LABEL_SKEW,
-    MULTI_ROUND,
-    NATURAL,
-    SEEDS,
-    is_planned,
-)
-from benchmarks.quality.full.records import Results
+from benchmarks.quality.full.records import RESULTS, Results
+from benchmarks.quality.full.runs import CLINICAL, LOSSES, NON_IID, PRIVATE, SEEDS, SKEWED
+from benchmarks.quality.round_leakage import __main__ as round_leakage
 from fedkd.app.report.formatting import DASH, format_interval, format_number
-from fedkd.metrics.intervals import confidence_interval, paired_difference
+from fedkd.metrics.intervals import paired_difference
 
 PAGE = Path(__file__).parents[3] / "docs" / "benchmark.md"
-README = PAGE.parents[1] / "README.md"
+PAGES = (PAGE, PAGE.parents[1] / "README.md", REPORTS / "suite.md")
 _MARKER = re.compile(r"(<!-- results:(\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 
 class Row(NamedTuple):
-    """A model of a run. A ``variant``, such as "/dp", is appended to the name of the case."""
+    """One case, or the mean of several."""
+
+    title: str
+    cases: tuple[str, ...]
+    metric: str = "accuracy"
+
+
+class Column(NamedTuple):
+    """One model of one run."""
 
     title: str
     run: str
-    model: str
-    variant: str = ""
+    model: str = "student"
 
-    def values(self, results: Results, case: str, *path: str) -> dict[int, float]:
-        """Return one of the model's metrics by seed."""
-        return results.by_seed(case + self.variant, self.run, "models", self.model, *path)
+    def values(self, results: Results, row: Row) -> dict[int, float]:
+        """Return the row's metric by seed."""
+        return results.by_seed(row.cases, self.run, self.model, row.metric)
 
 
-LOCAL = Row("Local-only", "synthetic", "local")
-AVERAGING = Row("Plain averaging", "synthetic", "averaging")
-STATISTICS = Row("Statistics only", "synthetic", "statistics")
-KNOT = Row("fedkd", "synthetic", "knot")
-PUBLIC = Row("fedkd, public samples", "public", "knot")
-FEDAVG = Row("FedAvg", "fedavg", "fedavg")
-XGBOOST = Row("Federated XGBoost", "xgboost", "xgboost")
-POOLED = Row("Pooled", "pooled", "pooled")
-LOGISTIC = Row("Pooled logistic regression", "pooled", "logistic")
-LELP = Row("fedkd, `lelp`", "lelp", "lelp")
-PRIVATE = Row("fedkd, ε = 1", "synthetic", "knot", "/dp")
-ROWS = (LOCAL, AVERAGING, STATISTICS, KNOT, LELP, PRIVATE, PUBLIC, FEDAVG, XGBOOST, POOLED)
-ABLATION = (
-    Row("Student of the plain average", "ablation", "uniform"),
-    Row("+ size weights", "ablation", "size"),
-    Row("+ prior correction", "ablation", "prior"),
-    Row("+ open-set weights", "ablation", "open-set"),
-    Row("+ KNOT's loss and temperature", "synthetic", "knot"),
+ALONE = Column("Each site alone", "alone")
+STATISTICS = Column("Statistics alone", "rounds", "statistics")
+ONE_ROUND = Column("One round", "one-round")
+ROUNDS = Column("fedkd", "rounds")
+FEDAVG = Column("FedAvg", "fedavg")
+POOLED = Column("Pooled", "pooled")
+XGBOOST = Column("Federated XGBoost", "xgboost")
+LOGISTIC = Column("Pooled logistic regression", "scikit-learn", "logistic")
+BOOSTING = Column("Pooled boosted trees", "scikit-learn", "boosting")
+MAIN = (STATISTICS, ONE_ROUND, ROUNDS, FEDAVG, POOLED)
+PRIVACY = (Column("No DP", "rounds"), Column("ε = 8", "epsilon-8"), Column("ε = 1", "epsilon-1"))
+METHODS = (
+    Column("KNOT", "rounds"),
+    Column("Cross-entropy", "cross-entropy"),
+    Column("LELP", "lelp"),
 )
-ROUNDS = (
-    Row("FedMD, 5 rounds", "feddf", "fedmd"),
-    Row("FedDF, 5 rounds", "feddf", "feddf"),
-    Row("DS-FL, 5 rounds", "ds-fl", "ds-fl"),
-    PUBLIC._replace(title="fedkd, 1 round"),
-    FEDAVG,
-    Row("FedProx", "fedprox", "fedprox"),
-)
-RISK_COLUMNS = {
-    "auroc": "AUROC",
-    "brier": "Brier",
-    "ece": "ECE",
-    "predicted_observed": "Predicted / observed",
+ROWS = {
+    "heart": Row("Heart, 4 hospitals (AUROC)", ("heart",), "auroc"),
+    "gusto": Row("GUSTO, 16 regions (AUROC)", ("gusto",), "auroc"),
+    "gusto/200": Row("GUSTO, small sites (AUROC)", ("gusto/200",), "auroc"),
+    "amazon/bow": Row("Amazon reviews (AUROC)", ("amazon/bow",), "auroc"),
+    "tables": Row("Twelve tables", SKEWED),
+    "banking77/minilm": Row("Banking77, MiniLM", ("banking77/minilm",)),
+    "clinc150/minilm": Row("CLINC150, MiniLM", ("clinc150/minilm",)),
+    "banking77/bow": Row("Banking77, bag of words", ("banking77/bow",)),
+    "ag_news/bow": Row("AG News, bag of words", ("ag_news/bow",)),
 }
 
 
-def _with_seeds(text: str, num_seeds: int) -> str:
-    if num_seeds >= len(SEEDS):
-        return text
-    return f"{text} ({num_seeds} seed{'s' * (num_seeds > 1)})"
+def format_mean(values: Mapping[int, float]) -> str:
+    """Format the mean of values by seed."""
+    return _with_seeds(format_number(fmean(values.values())), len(values)) if values else DASH
 
 
-def format_mean(values: Mapping[int, float], decimals: int = 3) -> str:
-    """Format the mean and 95% interval of values by seed."""
-    if not values:
-        return DASH
-    text = format_interval(confidence_interval(list(values.values())), decimals)
-    return _with_seeds(text, len(values))
-
-
-def format_difference(
-    values: Mapping[int, float], baseline: Mapping[int, float], decimals: int = 3
-) -> str:
+def format_difference(values: Mapping[int, float], baseline: Mapping[int, float]) -> str:
     """Format the paired difference on the common seeds, in bold if its interval excludes zero."""
     seeds = sorted(values.keys() & baseline.keys())
     if not seeds:
         return DASH
     difference = paired_difference([values[s] for s in seeds], [baseline[s] for s in seeds])
-    text = format_interval(difference.interval, decimals, signed=True)
+    text = format_interval(difference.interval, 3, signed=True)
     return _with_seeds(f"**{text}**" if difference.excludes_zero else text, len(seeds))
 
 
-def site_gains(results: Results, case: str, row: Row) -> list[float]:
-    """Return how much lower each site's Brier score is than its own model's, over common seeds."""
-    own, other = (each.values(results, case, "sites") for each in (LOCAL, row))
-    seeds = sorted(own.keys() & other.keys())
-    return [
-        fmean(own[seed][site]["brier"] - other[seed][site]["brier"] for seed in seeds)
-        for site in (own[seeds[0]] if seeds else ())
-    ]
+def fedavg_cost(fedavg: Record, accuracy: float) -> Record:
+    """Return FedAvg's rounds and bytes until it first has ``accuracy``, or else its final one."""
+    curve = fedavg["accuracy_by_round"]
+    goal = min(accuracy, curve[-1])
+    needed = next(number for number, value in enumerate(curve, 1) if value >= goal)
+    return {name: fedavg[name] * needed / len(curve) for name in ("num_rounds", "up", "down")}
+
+
+def _with_seeds(text: str, num_seeds: int) -> str:
+    if num_seeds >= len(SEEDS):
+        return text
+    return f"{text} ({num_seeds} {'seed' if num_seeds == 1 else 'seeds'})"
 
 
 def _table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    lines = (f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *rows))
-    return "\n".join(lines).replace(" ± ", "\N{NO-BREAK SPACE}±\N{NO-BREAK SPACE}")
+    first, *others = (f"| {' | '.join(cells)} |" for cells in (header, *rows))
+    return "\n".join([first, "|---" * len(header) + "|", *others])
 
 
-def _planned(rows: Iterable[Row], cases: Sequence[str]) -> list[Row]:
-    return [row for row in rows if any(is_planned(case + row.variant, row.run) for case in cases)]
+def _rows(names: Iterable[str]) -> list[Row]:
+    return [ROWS.get(name, Row(f"`{name}`", (name,))) for name in names]
 
 
-def _natural(results: Results, case: str) -> str:
-    """Tabulate the discrimination, calibration and per-site gain of each model."""
-    is_table = is_planned(case, XGBOOST.run)
+def _scores(rows: Iterable[Row], columns: Sequence[Column], results: Results) -> str:
+    lines = [[row.title, *(format_mean(c.values(results, row)) for c in columns)] for row in rows]
+    return _table(["", *(column.title for column in columns)], lines)
+
+
+def _differences(results: Results) -> str:
+    controls = (STATISTICS, FEDAVG, POOLED)
     lines = []
-    for row in _planned([*ROWS, LOGISTIC] if is_table else ROWS, [case]):
-        columns = {metric: row.values(results, case, metric) for metric in RISK_COLUMNS}
-        means = [
-            format_number(fmean(values.values()), 4 if metric == "brier" else 3) if values else DASH
-            for metric, values in columns.items()
-        ]
-        gains = [] if row is LOCAL else site_gains(results, case, row)
-        sites = [DASH, DASH]
-        if gains:
-            count = f"{sum(gain > 0 for gain in gains)} of {len(gains)}"
-            sites = [count, format_number(min(gains), 4, signed=True)]
-        lines.append([row.title, str(len(columns["auroc"])), *means, *sites])
-    differences = (
-        format_difference(KNOT.values(results, case, name), FEDAVG.values(results, case, name), 4)
-        for name in ("auroc", "brier", "ece")
-    )
-    lines.append(["fedkd − FedAvg", "", *differences, "", "", ""])
-    return _table(["", "Seeds", *RISK_COLUMNS.values(), "Sites that gain", "Smallest gain"], lines)
+    for row in _rows([*ROWS, *SKEWED]):
+        ours = ROUNDS.values(results, row)
+        lines.append(
+            [row.title, *(format_difference(ours, c.values(results, row)) for c in controls)]
+        )
+    return _table(["fedkd minus", *(column.title for column in controls)], lines)
+
+
+def _traffic(results: Results) -> str:
+    """Tabulate the rows scored by accuracy, the only metric that FedAvg records by round."""
+
+    def cell(records: Sequence[Record]) -> str:
+        if not records:
+            return DASH
+        up, down = (fmean(record[name] for record in records) / 1e6 for name in ("up", "down"))
+        return f"{up:.1f} / {down:.1f} ({fmean(record['num_rounds'] for record in records):.0f})"
+
+    lines = []
+    for row in (row for row in ROWS.values() if row.metric == "accuracy"):
+        one, ours, theirs = (
+            {(case, seed): r for case in row.cases for seed, r in results.of(case, c.run).items()}
+            for c in (ONE_ROUND, ROUNDS, FEDAVG)
+        )
+        paired = sorted(ours.keys() & theirs.keys())
+        needed = [fedavg_cost(theirs[key], ours[key]["student"]["accuracy"]) for key in paired]
+        lines.append([row.title, cell([*one.values()]), cell([*ours.values()]), cell(needed)])
+    return _table(["MB up / down (rounds)", ONE_ROUND.title, ROUNDS.title, FEDAVG.title], lines)
 
 
 def _flamby(results: Results) -> str:
+    row = Row("", ("flamby",))
+    columns = (STATISTICS, ROUNDS, FEDAVG, POOLED)
+    ours = [[column.title, format_mean(column.values(results, row))] for column in columns]
+    published = [[f"Published: {name}", f"{score:.3f}"] for name, score in flamby.PUBLISHED.items()]
+    return _table(["", "Accuracy"], ours + published)
+
+
+def _leakage(_: Results) -> str:
+    measured = round_leakage.rows(read_results(round_leakage.RESULTS))
+    attacks = {"honest": "Honest server", "crafted": "Hostile server"}
     lines = []
-    for row in _planned([*ROWS, LOGISTIC], ["flamby"]):
-        means = {
-            seed: fmean(scores["accuracy"] for scores in sites.values())
-            for seed, sites in row.values(results, "flamby", "sites").items()
-        }
-        overall = row.values(results, "flamby", "accuracy")
-        lines.append([row.title, format_mean(overall), format_mean(means)])
-    for name, scores in flamby.PUBLISHED.items():
-        lines.append([f"*Published:* {name}", *map(format_number, scores)])
-    return _table(["", "All test patients", "Mean over hospitals"], lines)
+    for setting in round_leakage.SETTINGS:
+        runs = [measured[data, setting, max(round_leakage.ROUNDS)] for data in round_leakage.TITLES]
+        cells = (" / ".join(f"{run[name]:.2f}" for run in runs if name in run) for name in attacks)
+        title = setting.replace("epsilon=", "ε = ").replace("per client", "no protection")
+        lines.append([title, *(cell or "not run" for cell in cells)])
+    return _table([" / ".join(round_leakage.TITLES.values()), *attacks.values()], lines)
 
 
-def _by_case(
-    cases: Sequence[str],
-    rows: Iterable[Row],
-    cell: Callable[[str, Row], str],
-    *footer: Sequence[str],
-) -> str:
-    lines = [[row.title, *(cell(case, row) for case in cases)] for row in _planned(rows, cases)]
-    titles = (CASES[case].title.removesuffix(" (AUROC)") for case in cases)
-    return _table(["", *titles], [*lines, *footer])
+def _backdoors(_: Results) -> str:
+    stored = read_results(RESULTS.with_name("adversaries.json"))
+    records = [record for record in stored if record["attack"] == "backdoor"]
+    datasets = {"ag_news": "AG News", "banking77": "Banking77"}
+
+    def success(defense: str, dataset: str) -> str:
+        runs = [r for r in records if (r["defense"], r["dataset"]) == (defense, dataset)]
+        return f"{fmean(run['success'] for run in runs):.2f}"
+
+    defenses = ("default rounds", "bounded rounds", "one round")
+    lines = [[defense, *(success(defense, name) for name in datasets)] for defense in defenses]
+    return _table(["Backdoor success", *datasets.values()], lines)
 
 
-def _metric(results: Results, metric: str, case: str, row: Row) -> str:
-    return format_mean(row.values(results, case, metric))
+def _speed(_: Results) -> str:
+    ratios: dict[str, dict[str, str]] = {}
+    for record in read_results(RESULTS.with_name("peers.json")):
+        ratios.setdefault(record["tool"], {})[record["job"]] = f"{record['ratio']:.2f}"
+    lines = [[tool, *by_job.values()] for tool, by_job in ratios.items()]
+    return _table(["CPU time ÷ Flower's", *ratios["Flower"]], lines)
 
 
-def _against_fedavg(results: Results, cases: Sequence[str], ours: Row = KNOT) -> str:
-    differences = (
-        format_difference(*(row.values(results, case, "accuracy") for row in (ours, FEDAVG)))
-        for case in cases
-    )
-    footer = [f"{ours.title} − FedAvg", *differences]
-    return _by_case(cases, ROWS, partial(_metric, results, "accuracy"), footer)
+_HEADLINES = _rows(["gusto", "amazon/bow", "tables", "banking77/minilm"])
+_DETAILS = (Column("0.3.0", "0.3.0"), *MAIN, LOGISTIC, BOOSTING)
+_OTHER_MODELS = (ROUNDS, ALONE, XGBOOST, LOGISTIC, BOOSTING)
+TABLES: dict[str, Callable[[Results], str]] = {
+    "readme": partial(_scores, _HEADLINES, (STATISTICS, ROUNDS, FEDAVG, POOLED)),
+    "main": partial(_scores, ROWS.values(), MAIN),
+    "other-models": partial(_scores, _rows([*CLINICAL, "amazon/bow", "tables"]), _OTHER_MODELS),
+    "privacy": partial(_scores, _rows(PRIVATE), PRIVACY),
+    "losses": partial(_scores, _rows(LOSSES), METHODS),
+    "differences": _differences,
+    "traffic": _traffic,
+    "flamby": _flamby,
+    "leakage": _leakage,
+    "backdoors": _backdoors,
+    "speed": _speed,
+    **{
+        metric: partial(_scores, [Row(name, (name,), metric) for name in NON_IID], _DETAILS)
+        for metric in ("accuracy", "nll", "ece")
+    },
+}
 
 
-def _megabytes(results: Results, case: str, row: Row) -> str:
-    """Return the mean traffic. FedAvg pays only for the rounds until it reaches its accuracy."""
-    needed = {
-        seed: (np.argmax(np.array(curve) >= curve[-1]) + 1) / len(curve)
-        for seed, curve in results.by_seed(case, row.run, "accuracy_by_round").items()
-    }
-    up, down = (
-        [size * needed.get(seed, 1) for seed, size in results.by_seed(case, row.run, key).items()]
-        for key in ("up", "down")
-    )
-    return f"{fmean(up) / 1e6:.1f} / {fmean(down) / 1e6:.1f}" if up else DASH
-
-
-def render_readme(results: Results) -> str:
-    """Return the text of the README with its table of the two clinical federations updated."""
-    sites = {"heart_disease": "Heart disease, 4 hospitals", "gusto": "GUSTO, 16 regions"}
-    rows = {
-        "Each site alone": LOCAL,
-        "**fedkd**": KNOT,
-        "**fedkd, ε = 1**": PRIVATE,
-        "FedAvg, 50 rounds": FEDAVG,
-        "Pooled logistic regression": LOGISTIC,
-    }
-
-    def cell(case: str, row: Row) -> str:
-        values = row.values(results, case, "auroc").values()
-        return _with_seeds(format_number(fmean(values)), len(values)) if values else DASH
-
-    lines = [[title, *(cell(case, row) for case in sites)] for title, row in rows.items()]
-    table = _table(["Test AUROC", *sites.values()], lines)
-    return _MARKER.sub(lambda m: f"{m[1]}\n{table}\n\n{m[3]}", README.read_text("utf-8"))
-
-
-def render(results: Results) -> str:
-    """Return the text of the page with all tables updated."""
-    accuracy = partial(_metric, results, "accuracy")
-    senders = (KNOT, PUBLIC, FEDAVG, XGBOOST)
-    tables = {
-        **{case: _natural(results, case) for case in NATURAL},
-        "flamby": _flamby(results),
-        "label-skew": _against_fedavg(results, LABEL_SKEW),
-        "calibration": _by_case(LABEL_SKEW, ROWS[2:], partial(_metric, results, "ece")),
-        "fine-tuned": _against_fedavg(results, ["fine-tuned"]),
-        "iid": _against_fedavg(results, ["fashion_mnist/iid"], PUBLIC),
-        "ablation": _by_case(ABLATED, ABLATION, accuracy),
-        "rounds": _by_case(MULTI_ROUND, ROUNDS, accuracy),
-        "traffic": _by_case((*NATURAL, *LABEL_SKEW), senders, partial(_megabytes, results)),
-    }
-    return _MARKER.sub(lambda m: f"{m[1]}\n{tables[m[2]]}\n\n{m[3]}", PAGE.read_text("utf-8"))
+def render(page: Path, results: Results) -> str:
+    """Return the text of one of ``PAGES`` with all its tables updated."""
+    text = page.read_text("utf-8")
+    return _MARKER.sub(lambda match: f"{match[1]}\n{TABLES[match[2]](results)}\n\n{match[3]}", text)

@@ -1,4 +1,4 @@
-"""Measure membership leakage against accuracy by rounds, and update docs/evidence/leakage.md.
+"""Measure membership leakage against accuracy by rounds, and update reports/leakage.md.
 
 python -m benchmarks.quality.round_leakage [--data NAME ...] [--settings NAME ...] [--seeds N]
 
@@ -20,8 +20,7 @@ from typing import Any
 from benchmarks.evidence import Record, grid, measure_missing, read_results
 from benchmarks.quality.leakage import PAGE, review_aucs
 from benchmarks.quality.round_leakage import attacks
-from benchmarks.quality.settings import MINILM, PARTITIONS
-from benchmarks.quality.synthetic import MLP, data_tables
+from benchmarks.quality.settings import MINILM, MLP, PARTITIONS, data_tables
 from fedkd._utils.files import read_json, write_text
 from fedkd._utils.progress import disable_progress
 from fedkd.app.experiment.runner import open_engine, run_seed

@@ -25,9 +25,9 @@ import psutil
 import tomli_w
 
 from benchmarks.evidence import Record, write_results
-from benchmarks.quality.full.supervised import PooledData, owners
 from benchmarks.speed.peers.task import LABEL, Model, write_split
 from benchmarks.suite.cases import CASES, data_dir
+from benchmarks.suite.scores import PooledData, owners
 from fedkd.app.report.results import read_result
 from fedkd.app.scenario.load import load_scenario
 from fedkd.data.samples import Samples

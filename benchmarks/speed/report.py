@@ -12,8 +12,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-PAGE = Path(__file__).with_name("performance.md")
-RESULTS = Path(__file__).resolve().parents[1] / "benchmarks" / "results"
+from benchmarks.evidence import REPORTS
+
+PAGE = REPORTS / "performance.md"
+RESULTS = Path(__file__).resolve().parents[1] / "results"
 _MARKER = re.compile(r"(<!-- results:(\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
 Row = Mapping[str, Any]
 
@@ -112,3 +114,7 @@ PARTS: dict[str, Callable[[], str]] = {
     "peers": _peers,
     "scale": _scaling,
 }
+
+
+if __name__ == "__main__":
+    PAGE.write_text(render(), encoding="utf-8")
