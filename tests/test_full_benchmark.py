@@ -53,7 +53,7 @@ def test_concurrent_runners_measure_each_record_once(tmp_path):
 @pytest.fixture
 def tiny_case(monkeypatch):
     def tables(folder, seed):
-        return {"data": {"source": "generated:moods", "max_samples": 200}, "clients": {"count": 2}}
+        return {"data": {"source": "generated:moods", "max_samples": 200}, "clients": {"count": 4}}
 
     model = {"model": "bow", "epochs": 1, "num_features": 256, "hidden_size": 8}
     monkeypatch.setitem(runs.CASES, "gusto", Case("Tiny", model, tables))
