@@ -2,7 +2,8 @@
 
 A session pins its terms, neighbors, participants and survivors on first use. Retries get identical
 replies and conflicting requests are refused, because reusing a mask on different values or
-revealing both secrets of a client would expose its input. See ``docs/secure-aggregation.md``.
+revealing both secrets of a client would expose its input.
+:mod:`fedkd.federation.privacy.secure_aggregation` has the protocol and its security argument.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
 """Federated knowledge distillation: train a student from the predictions of private teachers.
 
+Clients send statistics and predictions instead of gradients. Without differential privacy, these
+can reveal as much.
+
 Public names are imported lazily, so ``import fedkd`` is fast.
 """
 

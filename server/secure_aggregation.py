@@ -1,7 +1,8 @@
 """The server side of secure aggregation, which sums the clients' integer arrays.
 
 This module decides who takes part and when it is safe to upload. The cryptographic steps are in
-:mod:`server.secure_protocol`. See ``docs/secure-aggregation.md``.
+:mod:`server.secure_protocol`.
+:mod:`fedkd.federation.privacy.secure_aggregation` has the protocol and its security argument.
 """
 
 from __future__ import annotations

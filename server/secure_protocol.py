@@ -1,7 +1,8 @@
 """The messages of one secure aggregation, and the server's checks of them.
 
 Everything that unmasking depends on is verified before any client uploads, so an invalid message
-only excludes its sender. See ``docs/secure-aggregation.md``.
+only excludes its sender.
+:mod:`fedkd.federation.privacy.secure_aggregation` has the protocol and its security argument.
 """
 
 from __future__ import annotations

@@ -101,7 +101,7 @@ def run_python(snippet: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert expected == printed[len(printed) - len(expected) :]
 
 
-@pytest.mark.parametrize("name", ["distill", "inspection", "losses", "merging-topics"])
+@pytest.mark.parametrize("name", ["inspection", "merging-topics"])
 @pytest.mark.slow
 def test_standalone_api_examples_print_documented_output(
     name: str, capsys: pytest.CaptureFixture[str]
@@ -119,7 +119,7 @@ def test_tutorials_run_and_reach_documented_accuracy(
     """The privacy tutorial reuses the first tutorial's run, so both share one directory."""
     monkeypatch.chdir(tmp_path)
     fence = re.compile(r'^```(\w*)(?: title="([^"]+)")?\n(.*?)^```', re.S | re.M)
-    for page in ("own-data", "private-run"):
+    for page in ("own-data", "privacy"):
         for language, title, text in fence.findall(page_text(page)):
             if title:
                 with Path(title.removeprefix("Append to ")).open("a", encoding="utf-8") as file:
@@ -164,6 +164,13 @@ def test_page_references_are_valid_links() -> None:
     links = re.findall(r"\]\(([^)#:]+)\)", "".join(page.read_text("utf-8") for page in PAGES[:2]))
     assert "docs/index.md" in links
     assert not [link for link in links if not (ROOT / link).exists()]
+
+
+@pytest.mark.slow
+def test_own_code_examples_print_documented_output(capsys: pytest.CaptureFixture[str]) -> None:
+    """The Flower snippets need a federation, so ``examples/flower_app`` is tested instead."""
+    page, _ = page_text("own-code").split("## In a Flower app")
+    run_python("\n".join(re.findall(r"^```python\n(.*?)^```", page, re.S | re.M)), capsys)
 
 
 def test_documented_example_scenarios_exist() -> None:

@@ -2,6 +2,10 @@
 
 To prevent differencing attacks, the transfer and test sets must be disjoint, a job keeps its
 weights across seeds and rounds, and all teachers in a sum must train on the same soft labels.
+
+Otherwise the server could solve differently weighted sums for one client, or steer the others to
+known outputs (Pasquini et al., 2022). An unchanged teacher cancels between two sums, so with
+co-distillation a client contributes only one that was trained in this round.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Federated distillation in your own Flower app, using only Flower's public API."""
+"""Federated distillation in your own Flower app, using only Flower's public API.
+
+Nodes send predictions instead of weights or gradients, but these can reveal as much. This package
+has no differential privacy or secure aggregation.
+"""
 
 from fedkd.flower.follow_ups import reply_to_follow_up
 from fedkd.flower.node import AnchoredNode

@@ -1,4 +1,8 @@
-"""Creation and validation of a client's reply to the distillation strategy."""
+"""Creation and validation of a client's reply to the distillation strategy.
+
+A reply needs ``arrays["probs"]`` of shape (num_samples, num_classes), ``metrics["num-examples"]``,
+and a ``task`` record whose ``class-names`` and ``transfer-hash`` equal the server's.
+"""
 
 from __future__ import annotations
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import subprocess
 import sys
 import tracemalloc
@@ -244,12 +243,6 @@ def test_semantic_distance_rejects_a_cost_matrix():
 def test_semantic_distance_is_translation_invariant_in_half_precision():
     probs = torch.full((1, 3), 1 / 3, dtype=torch.bfloat16)
     assert semantic_distance(probs, [0], [2020, 2021, 2022]) == pytest.approx(1)
-
-
-def test_documented_examples_run():
-    torch.manual_seed(0)
-    page = (ROOT / "docs/aggregation.md").read_text(encoding="utf-8")
-    exec("".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL)), {})
 
 
 @pytest.mark.slow

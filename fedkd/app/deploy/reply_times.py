@@ -1,4 +1,22 @@
-"""Delay a deployed client's replies and automatic approvals, whose time epsilon does not cover."""
+"""Delay a deployed client's replies and automatic approvals, whose time epsilon does not cover.
+
+No reply or refusal is sent within ``min_reply_seconds``. Slower ones wait for a randomly shifted
+grid whose steps double, up to ten minutes. This relies on one record being unable to trigger extra
+work:
+
+- DP-SGD takes a fixed number of passes. Non-finite gradients are masked without a branch, subnormal
+  numbers are flushed to zero, and records are featurized once, so their length does not affect the
+  steps. Its hyperparameters are bounded.
+- Each cell is tokenized once, whichever words a schema looks for. A schema cannot repeat a word,
+  and its spellings and formats are bounded. A received student is evaluated without subnormal
+  numbers.
+- A deployed client charges DP-SGD, or all approved votes of PATE, when training starts. An
+  interrupted training resumes at no further cost, even in a new job.
+
+This is no formal guarantee. Time still shows the rough size of the data, and averaging many slow
+replies narrows it down. PATE's sub-teachers stop early, depending on their data, and DP-SGD's time
+grows with a person's number of records. Crashes are not delayed.
+"""
 
 from __future__ import annotations
 

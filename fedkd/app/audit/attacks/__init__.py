@@ -1,1 +1,42 @@
-"""Inference attacks by an honest-but-curious server, as pure functions of arrays."""
+"""Inference attacks by a curious or hostile server, as pure functions of arrays.
+
+These membership attacks query the teachers of a simulation:
+
+- ``confidence``: Threshold the teacher's confidence in the true label (Yeom et al., 2018).
+- ``open-set``: Multiply the probability of the true class by the client's open-set odds, if it
+  sends them.
+- ``cooperative-lira``: Compare that confidence with the other clients' teachers (Shi et al.;
+  Carlini et al., 2022).
+- ``distilled-lira``: Compare it with four shadow models distilled from the client's predictions.
+
+In the following, the attacker has each candidate with its label, and knows two thirds of the
+client's training set, but no candidate's membership. From these it computes a reference: a model
+trained like the teacher, or the expected statistics.
+
+- ``chosen-queries`` (public samples): Put the candidates in the transfer set, and thus in the
+  open-set background. Multiply the odds by the probability of the label.
+- ``reference-model`` (all predictions): Subtract the reference model's score (Watson et al., 2022).
+- ``combined`` (public samples): A cross-validated logistic regression on both models' predictions,
+  and on LELP's embeddings or subclasses.
+- ``word-probes`` (public texts): Query single words, and compare those of each candidate with the
+  reference model.
+- ``distilled-copy`` (synthetic samples): Distill a model from the predictions, and threshold its
+  confidence.
+- ``forged-generator`` (synthetic samples, only in ``review``): Put a whole class of the generator
+  on each candidate, and score its samples like chosen queries. ``forged-reference-model`` and
+  ``forged-combined`` add the reference model.
+- ``anchored-update`` (anchored rounds without DP): Send the reference model as the student, then
+  each teacher as the next student, for up to ten rounds, and measure how much they raise the
+  label's probability. The server is assumed to recover each teacher from its answers. A teacher of
+  another architecture starts anew, so it gets one round.
+- ``crafted-student`` (validation without DP, only in ``review``): Send a student that predicts one
+  class only next to the candidate, so that the validation sums count the samples there.
+- ``class-sums`` (statistics): Test whether the unknown part of the sums deviates toward the
+  candidate (Homer et al., 2008).
+- ``counts`` (histograms and word counts): A Poisson likelihood ratio, in which one empty cell rules
+  a candidate out.
+- ``second-moments`` (gram matrices): Compare the candidate's leverage with that among the known
+  samples.
+- ``word-counts`` (topic jobs, only in ``review``): ``counts``, on the word frequencies that a
+  client lists or that its responses reveal.
+"""

@@ -1,4 +1,9 @@
-"""Metrics for membership inference attacks, with small-sample confidence intervals."""
+"""Metrics for membership inference attacks, with small-sample confidence intervals.
+
+Intervals are 95% confidence intervals: Newcombe for AUC and Clopper–Pearson for rates. The bound on
+ε selects its threshold on half of the challenge set and is evaluated on the other half. It treats
+samples as independent, although one model was trained on all of them.
+"""
 
 from __future__ import annotations
 

@@ -356,7 +356,11 @@ def _describe_uploads(
         )
     if scenario.plan.clients.evaluate_student:
         yield "student", _describe_client_evaluation(scenario.method[0].name, policies)
-    yield "", "Clients send nothing else: no texts, model weights or private sample values."
+    yield (
+        "",
+        "Clients send nothing else: no records, model weights or gradients. Without DP, "
+        "predictions can reveal as much as gradients.",
+    )
     averaging = [b.name for b in scenario.baseline if b.name in ("fedavg", "fedprox")]
     if averaging:
         text = (

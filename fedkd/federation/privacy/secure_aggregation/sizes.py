@@ -3,6 +3,12 @@
 A server that could overstate the total would round the small clients' terms to zero, and be left
 with the predictions of the largest. The terms therefore list every size. All members sign the same
 terms, each checks its own entry, and the roster caps the entries of the others.
+
+With n samples, a client's weight is min(n / Z, cap). Z is the total size, lowered so that the
+excess of capped clients goes to the others, and is kept for the whole job. Nobody can verify the
+size of a server teacher, so it counts as at most 100 times the clients' total. A client also
+refuses if n / Z < 2⁻²⁰, which would round its predictions away. The cap is not recomputed after a
+dropout, so the survivors' shares grow in proportion.
 """
 
 from __future__ import annotations

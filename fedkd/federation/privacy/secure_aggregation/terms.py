@@ -1,7 +1,7 @@
 """The public parameters of a secure aggregation: roster, thresholds and committee.
 
 The server proposes them. Each client checks them against its own policy and signs them with its
-keys. ``docs/secure-aggregation.md`` has the security argument.
+keys. The package's docstring has the security argument.
 """
 
 from __future__ import annotations
