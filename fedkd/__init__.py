@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from fedkd.methods.base import Method, Requirements
     from fedkd.models.student import Student
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 __all__ = [
     "DistillResult",
     "DryRun",
