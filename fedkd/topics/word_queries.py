@@ -2,7 +2,7 @@
 
 A teacher responds to the query "which words accompany *w*?" for every word of a shared vocabulary.
 Responses do not depend on the type of the teacher, nor on the number or order of its topics, so
-they can be summed over clients. ``docs/methods/topics.md`` has the equations and measurements.
+they can be summed over clients. ``docs/methods/topics.md`` has the equations.
 
 Example:
     >>> assignments = np.array([[1.0, 0.0], [1.0, 0.0], [0.0, 1.0]])

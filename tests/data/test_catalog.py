@@ -189,7 +189,8 @@ def test_recipes_are_pinned_consistent_and_documented(name) -> None:
         assert re.match(
             r"https://(archive\.ics\.uci\.edu|ndownloader\.figshare\.com|.*/[0-9a-f]{40})/", url
         )
-    assert f"`{name}`" in (Path(__file__).parents[2] / "docs" / "datasets.md").read_text("utf-8")
+    attribution = Path(__file__).parents[2] / "fedkd/data/catalog/README.md"
+    assert f"`{name}`" in attribution.read_text("utf-8")
 
 
 def convert(folder: Path, name: str, *contents: str | bytes, **changes) -> None:

@@ -45,7 +45,7 @@ from tests.report.html_page import Page
 from tests.sweep.fake_results import fake_results
 
 CANARY = "quill"
-# As listed in docs/sharing.md.
+# As listed in docs/serving.md.
 SHAREABLE = [
     "report.html",
     "comparison.html",

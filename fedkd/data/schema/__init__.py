@@ -1,7 +1,7 @@
 """The public data schema: each column's type, range or categories, and missing-value codes.
 
 A schema is a Frictionless Table Schema (https://datapackage.org/standard/table-schema/) with a few
-extra properties; see ``docs/schema.md``.
+extra properties; see ``docs/tables.md``.
 
 Example:
     >>> schema = draft_schema([{"age": [23, 35, 47, 88, -999, -999]}])

@@ -25,7 +25,7 @@ MAX_CATEGORIES = 1000  # per column
 MAX_SPELLINGS = 100  # of missing values, of true and of false
 MAX_FORMAT_LENGTH = 100
 Spellings = Annotated[tuple[str, ...], Field(max_length=MAX_SPELLINGS)]
-_HINT = "See docs/schema.md for the supported properties."
+_HINT = "See docs/tables.md for the supported properties."
 
 
 class _Descriptor(BaseModel):
