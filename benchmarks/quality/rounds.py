@@ -1,7 +1,8 @@
 """Anchored rounds where the quality suite does not run them, beside student 0 and one round.
 
 It covers the strict bound on the suite's tables, 100 clients, LELP, public queries
-without statistics, boosted trees as teachers, and IID clients with a CNN against FedAvg. Like the
+without statistics, boosted trees as teachers, a frozen image backbone,
+and IID clients with a CNN against FedAvg. Like the
 suite, it resumes, and measures again when the code changes.
 """
 
@@ -84,6 +85,8 @@ def _iid_images(folder: Path, seed: int) -> suite.Tables:
 
 _LELP = {"method": [{"name": "lelp"}]}
 _IMAGES = suite.Case("Images", {"model": "cnn", "channels": [8]}, _iid_images)
+_DINO = {"model": "backbone", "name": "facebook/dinov2-small", "image_size": 28}
+_SKEWED = {"clients": {"count": suite.NUM_CLIENTS, "partition": PARTITIONS["non-iid"]}}
 _MANY_CLIENTS = {"clients": {"count": 100, "partition": PARTITIONS["non-iid"]}}
 ROWS = {
     **{f"bounded/{n}": Row(suite.CASES[f"{n}/skew"], runs=("bounded",)) for n in suite.TABLES},
@@ -94,6 +97,7 @@ ROWS = {
     "public/banking77": Row(suite.CASES["banking77/minilm"], num_public=1500),
     "boosting/tic_tac_toe": Row(suite.CASES["tic_tac_toe/skew"], {"teacher": BOOSTING}),
     "boosting/car": Row(suite.CASES["car/skew"], {"teacher": BOOSTING}),
+    "backbone/optdigits": Row(suite.Case("Images", _DINO, _iid_images), _SKEWED),
     "cnn/optdigits": Row(_IMAGES, num_public=1000, runs=("rounds", "one round", "fedavg")),
 }
 

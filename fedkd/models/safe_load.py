@@ -23,12 +23,15 @@ from fedkd.models.serialization import WEIGHTS_FILE, read_metadata, read_weights
 
 _LOAD_ERRORS = (SafetensorError, ValueError, TypeError, KeyError, RuntimeError, OverflowError)
 _PATH_KEY = "encoder"  # differs between machines; the fingerprint identifies the encoder
+_WEIGHT_DIRS = (*HEAD_DIRS, "backbone")  # a sentence encoder's head, and a fine-tuned vision model
 
 
 def architecture_hash(folder: Path) -> str:
     """Return a machine-independent hash of a saved classifier's settings, classes and tokenizer."""
     metadata = read_metadata(folder)
     values = {key: value for key, value in metadata.values.items() if key != _PATH_KEY}
+    if metadata.kind == "backbone":  # Its name can be a local path too.
+        values["settings"] = values["settings"] | {"name": None}
     tokenizer = read_json_or_none(folder / "tokenizer.json") or {}
     tokenizer |= {"truncation": None}  # state left over from the last call
     structure = [metadata.kind, metadata.class_names, values, tokenizer]
@@ -107,8 +110,8 @@ def load_untrusted_weights(
 
 
 def _weight_prefixes(folder: Path) -> list[str]:
-    """List the directories with weights: "", and the head of a fine-tuned sentence encoder."""
-    return ["", *(f"{name}/" for name in HEAD_DIRS if (folder / name / WEIGHTS_FILE).is_file())]
+    """List the directories with weights, of which "" is ``folder`` itself."""
+    return ["", *(f"{name}/" for name in _WEIGHT_DIRS if (folder / name / WEIGHTS_FILE).is_file())]
 
 
 def _read_weights_by_prefix(folder: Path) -> dict[str, dict[str, Tensor]]:

@@ -378,7 +378,8 @@ def test_heads_on_one_encoder_read_synthetic_embeddings(tmp_path, changes):
 
 
 @pytest.mark.slow
-def test_heads_on_one_backbone_read_synthetic_embeddings(tmp_path):
+@pytest.mark.parametrize("fine_tune", [False, True])
+def test_backbones_take_anchored_rounds_and_frozen_ones_need_no_public_images(tmp_path, fine_tune):
     from tests.models.tiny_backbone import save_checkpoint
 
     save_checkpoint(tmp_path / "resnet")
@@ -387,7 +388,11 @@ def test_heads_on_one_backbone_read_synthetic_embeddings(tmp_path):
     np.savez(tmp_path / "images.npz", x=pixels, y=np.arange(120) % 2)
     backbone = {"model": "backbone", "name": str(tmp_path / "resnet")}
     source = {"data.source": str(tmp_path / "images.npz")}
+    if fine_tune:
+        backbone |= {"fine_tune": True}
+        source |= {"data.transfer": {"from": "train", "max_samples": 30}, "rounds.count": 2}
     result = run(build(tmp_path, teacher=backbone, student=backbone, **source))
-    assert "embedding_statistics" in releases(result)
+    assert ("embedding_statistics" in releases(result)) != fine_tune
+    assert "anchor" in {entry["kind"] for entry in result.folder.records("ledger")}
     assert accuracy(result) > 0.9
     assert len(fedkd.load_student(result.folder.root / "student").predict(pixels[:2])) == 2

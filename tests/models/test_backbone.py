@@ -9,6 +9,7 @@ import torch
 from fedkd.errors import ModelError
 from fedkd.models.classifier import load_classifier
 from fedkd.models.head import capture_inputs, output_layer
+from fedkd.models.safe_load import architecture_hash, load_untrusted_weights, pack_weights
 from fedkd.models.training import trainer
 from fedkd.models.vision.backbone import BackboneModel
 from tests.errors import raises
@@ -71,3 +72,24 @@ def test_precision_and_batch_size_are_used_and_saved(fine_tune, tmp_path):
     ):
         np.testing.assert_allclose(trainer.predict_proba(loaded, IMAGES), exact, atol=0.03)
     assert calls == [(5, True)] * 4
+
+
+@pytest.mark.parametrize("fine_tune", [False, True])
+def test_client_rebuilds_a_student_on_its_own_copy_of_the_backbone(fine_tune, tmp_path):
+    def config(machine):
+        save_checkpoint(tmp_path / machine)
+        name = str(tmp_path / machine)
+        return BackboneModel(name=name, fine_tune=fine_tune, max_steps=3, learning_rate=0.1)
+
+    first, sent, received = (tmp_path / name for name in ("first", "sent", "received"))
+    settings = config("server")
+    settings.build(2, seed=0).save(first, "ab")
+    student = BackboneModel.load(first)  # as in a later round
+    trainer.fit(student, IMAGES, trainer.hard_label_loss(Y_TRUE), settings, seed=0)
+    student.save(sent, "ab")
+
+    config("client").build(2, seed=1).save(received, "ab")
+    assert architecture_hash(received) == architecture_hash(sent)
+    load_untrusted_weights(received, pack_weights(sent), ())
+    actual = trainer.predict_proba(BackboneModel.load(received), IMAGES)
+    np.testing.assert_allclose(actual, trainer.predict_proba(student, IMAGES), atol=1e-6)

@@ -60,6 +60,7 @@ class BackboneModel(TrainableModel):
     input_types = ("image",)
     relative_cost = 2
     cosine_decay = True
+    is_portable = True
 
     model: Literal["backbone"] = "backbone"
     name: str = Field(description="Hub ID or directory of a Transformers or timm vision model.")
@@ -200,6 +201,8 @@ class Backbone(nn.Module):
     def metadata(self, head: Head, **settings: Any) -> dict[str, Any]:
         """Return the saved values that rebuild a classifier with this backbone and ``head``."""
         settings |= {"image_size": self.shape[0], "hidden_size": head.hidden_sizes[0]}
+        if settings.get("fine_tune"):  # It is saved too, and no longer the pretrained one.
+            return {"settings": settings}
         return {"settings": settings, "fingerprint": self.fingerprint}
 
 
