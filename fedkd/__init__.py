@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from fedkd.app.scenario.load import load_scenario
     from fedkd.app.sweep.api import sweep
     from fedkd.app.sweep.results import SweepResults
+    from fedkd.callbacks import Callback, RoundMetrics
     from fedkd.distillation.api import DistillResult, distill
     from fedkd.distillation.augmentation import augment
     from fedkd.distillation.classifier import TrainedClassifier
@@ -30,12 +31,14 @@ if TYPE_CHECKING:
 
 __version__ = "0.3.0"
 __all__ = [
+    "Callback",
     "DistillResult",
     "DryRun",
     "Mechanism",
     "Method",
     "Plan",
     "Requirements",
+    "RoundMetrics",
     "RunResults",
     "Scenario",
     "Student",
@@ -61,6 +64,7 @@ __getattr__, __dir__, _ = lazy_loader.attach(
         "app.api": ["load_student", "plan", "redistill", "run"],
         "app.sweep.api": ["sweep"],
         "app.sweep.results": ["SweepResults"],
+        "callbacks": ["Callback", "RoundMetrics"],
         "distillation.api": ["DistillResult", "distill"],
         "distillation.open_set": ["open_set_odds"],
         "distillation.augmentation": ["augment"],

@@ -7,6 +7,7 @@ from typing import Any
 from flwr.serverapp import Grid
 
 from fedkd._utils.files import write_text
+from fedkd.callbacks import RoundMetrics
 from fedkd.errors import Notice, QuorumError
 from fedkd.federation.plan import Plan, TopicPlan
 from fedkd.federation.run_directory import RunDirectory
@@ -65,6 +66,7 @@ def _run_rounds(task: ServerTask[OutcomeT], context: AnyContext) -> list[Outcome
         folder = context.folder.at_round(index) if rounds.count > 1 else context.folder
         dispatcher.folder = folder
         dispatcher.title_prefix = f"round {index + 1}: " if rounds.count > 1 else ""
+        context.progress.start()
         try:
             history.append(task.run_round(ClientSample(index, clients, quorum, folder), history))
         except QuorumError as error:
@@ -76,6 +78,9 @@ def _run_rounds(task: ServerTask[OutcomeT], context: AnyContext) -> list[Outcome
             message = f"Stopped before round {index + 1}: privacy budgets are exhausted. {error}"
             folder.warn(Notice(message, code="rounds_out_of_budget", num_rounds=index))
             break
+        # Anchored rounds report themselves, and `fedkd redistill` has no rounds.
+        if not (context.progress.has_reported or folder.origin.is_file()):
+            context.progress.end_round(RoundMetrics(index + 1, rounds.count))
         stopping = rounds.early_stopping
         if stopping is not None and len(history) < rounds.count:
             scores.append(task.score(history[-1]))

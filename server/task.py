@@ -11,6 +11,7 @@ from flwr.serverapp import Grid
 from fedkd.app.report.results import SeedResult
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.plan import BasePlan, Plan, TopicPlan
+from fedkd.federation.progress import RoundReporter
 from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.run_directory import RunDirectory
 
@@ -36,6 +37,7 @@ class Context(Generic[PlanT_co]):
         self.plan = plan
         self.seed = seed
         self.folder = folder
+        self.progress = RoundReporter(folder, seed)
         self.manifest = folder.read_manifest()
         self.clients = tuple(self.manifest.clients)
         self.label_id = fingerprint(self.manifest.class_names)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from time import monotonic
 from typing import Self, TypeVar
 
@@ -81,6 +82,7 @@ class ProgressDisplay:
 
 
 _DISPLAY = ProgressDisplay()
+_STAGE_STYLE = ContextVar("stage_style", default=("", False))  # see `label_stages`
 
 
 def is_interactive() -> bool:
@@ -117,10 +119,28 @@ def spinner(text: str) -> Iterator[None]:
             print("\r\x1b[K", end="", file=sys.stderr, flush=True)
 
 
+@contextmanager
+def label_stages(label: str, *, throttle: bool = False) -> Iterator[None]:
+    """Name the run to which this thread's stages belong, after any enclosing label.
+
+    With ``throttle``, a stage is only printed if no line was for ``LOG_INTERVAL_SECONDS``.
+    """
+    outer, is_throttled = _STAGE_STYLE.get()
+    token = _STAGE_STYLE.set((", ".join(filter(None, (outer, label))), throttle or is_throttled))
+    try:
+        yield
+    finally:
+        _STAGE_STYLE.reset(token)
+
+
 def log_stage(name: str, seconds: float) -> None:
     """Print the duration and name of a completed stage of a run."""
-    if not _DISPLAY.muted:
-        _DISPLAY.write_persistent(f"{seconds:8.1f} s  {name}")
+    label, is_throttled = _STAGE_STYLE.get()
+    if is_throttled:
+        log_status(label, name)
+    elif not _DISPLAY.muted:
+        title = f"{label}, {name}" if label else name
+        _DISPLAY.write_persistent(f"{seconds:8.1f} s  {title}")
 
 
 def log_status(name: str, status: str) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,7 @@ from fedkd.app.experiment.results import RunResults, find_student_dir
 from fedkd.app.experiment.reuse import add_cache_forecast, describe_reuse
 from fedkd.app.report.terminal.dry_run import DryRun
 from fedkd.app.tasks.task_type import make_plan, task_from_student
+from fedkd.callbacks import Callback
 from fedkd.errors import ScenarioError
 from fedkd.federation.run_directory import completed_seeds
 from fedkd.models.student import Student
@@ -35,7 +36,11 @@ def plan(scenario: ScenarioLike, overrides: Mapping[str, Any] | None = None) -> 
 
 
 def run(
-    scenario: ScenarioLike, overrides: Mapping[str, Any] | None = None, *, fresh: bool = False
+    scenario: ScenarioLike,
+    overrides: Mapping[str, Any] | None = None,
+    *,
+    fresh: bool = False,
+    callbacks: Sequence[Callback] = (),
 ) -> RunResults:
     """Simulate a scenario on this machine, once per seed.
 
@@ -50,6 +55,7 @@ def run(
         overrides: Settings to change, with dotted keys or as nested dicts. None removes a key.
         fresh: Whether to first delete earlier results of the same configuration. Stages
             with unchanged inputs still come from the cache, unless ``FEDKD_CACHE`` is ``off``.
+        callbacks: :class:`Callback` objects, which receive each round's validation loss live.
 
     Returns:
         The metrics as a DataFrame, the student, and the paths of the results and the HTML report.
@@ -75,7 +81,7 @@ def run(
                 value="remote",
                 hint="For a deployment, use `fedkd run FILE --server HOST:PORT --ca ca.crt`.",
             )
-        results = runner.run_scenario(resolved, fresh=fresh)
+        results = runner.run_scenario(resolved, fresh=fresh, callbacks=callbacks)
     if seeds := list(results.reused_seeds):
         message = f"Reused seeds {seeds} from {results.folder}. Pass fresh=True to rerun them."
         print(message, file=sys.stderr)

@@ -8,7 +8,7 @@ from fedkd.config import BaseConfig, Fraction, PositiveInt
 
 SERVER = "server"  # name of the server teacher in lists of clients
 SERVER_MODEL = "server-model"  # name of the server model among the baselines
-GENERATOR_BASELINE = "generator-classifier"  # the classifier from a synthetic set's statistics
+GENERATOR_BASELINE = "generator-classifier"  # the classifier from the clients' statistics
 SERVER_LABELS_BASELINE = "student-server-labels"
 
 

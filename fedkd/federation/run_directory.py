@@ -291,17 +291,18 @@ class RunDirectory:
         append_jsonl(self.root / f"{name}.jsonl", record)
 
     @contextmanager
-    def stage(self, name: str, title: str = "") -> Iterator[None]:
-        """Time the enclosed block and log it as a stage of the run, shown under any ``title``."""
+    def stage(self, name: str, *, shown: bool = True) -> Iterator[None]:
+        """Time the enclosed block and log it as a stage of the run, and print it if ``shown``."""
         logger.debug("Starting stage %r in %s", name, self.root)
         start = time.perf_counter()
         yield
-        self.end_stage(name, time.perf_counter() - start, title)
+        self.end_stage(name, time.perf_counter() - start, shown=shown)
 
-    def end_stage(self, name: str, seconds: float, title: str = "") -> None:
-        """Write a stage's duration to the event log and the progress output."""
+    def end_stage(self, name: str, seconds: float, *, shown: bool = True) -> None:
+        """Write a stage's duration to the event log and, if ``shown``, the progress output."""
         self.log("events", {"event": "stage", "stage": name, "seconds": seconds})
-        log_stage(title or name, seconds)
+        if shown:
+            log_stage(name, seconds)
 
     def warn(self, text: str) -> None:
         """Write a warning to the event log, to be shown with the results.

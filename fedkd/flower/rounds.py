@@ -14,6 +14,7 @@ from fedkd._utils.arrays import Float64Array
 from fedkd._utils.compression import compress
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.calibration.validation import ValidationSums
+from fedkd.callbacks import RoundMetrics
 from fedkd.distillation.rounds import AnchoredRounds
 from fedkd.errors import ArgumentError, Notice, ReleaseError
 from fedkd.flower.replies import Reply as TeacherReply
@@ -85,12 +86,14 @@ class NodeRounds:
         task: The class order and transfer set hash that replies must have.
         num_classes: Number of classes.
         offers: The nodes that take part, by ID.
+        on_round_end: Receives the outcome of each round.
     """
 
     exchange: Exchange
     task: ConfigRecord
     num_classes: int
     offers: Mapping[int, Offer]
+    on_round_end: Callable[[RoundMetrics], None]
 
     def __post_init__(self) -> None:
         self._students: list[ConfigRecord] = []  # student 0, and then the latest
@@ -123,6 +126,10 @@ class NodeRounds:
         replies = self.exchange(MESSAGE_TYPE, contents, check)
         for node in sorted(replies, key=lambda node: content_key(replies[node])):
             yield Reply([_name(node)], self._read_probs(replies[node], len(rows)))
+
+    def report(self, metrics: RoundMetrics) -> None:
+        """Pass the outcome of a round to the strategy."""
+        self.on_round_end(metrics)
 
     def warn(self, notice: Notice) -> None:
         """Write to Flower's log."""
@@ -216,6 +223,7 @@ class RoundPlanner:
         exchange: Exchange,
         task: ConfigRecord,
         num_classes: int,
+        on_round_end: Callable[[RoundMetrics], None],
     ) -> AnchoredRounds | None:
         """Return the anchored rounds, or None and a logged reason if the offers cannot be used.
 
@@ -224,6 +232,7 @@ class RoundPlanner:
             exchange: The connection to the nodes.
             task: The class order and transfer set hash that replies must have.
             num_classes: Number of classes.
+            on_round_end: Receives the outcome of each round.
         """
         if not self.offers:
             return None
@@ -237,7 +246,7 @@ class RoundPlanner:
             return None
         for notice in check_roster(roster, replace(self._pipeline, rounds=self._settings)):
             logger.warning("%s", notice)
-        collector = NodeRounds(exchange, task, num_classes, self.offers)
+        collector = NodeRounds(exchange, task, num_classes, self.offers, on_round_end)
         settings = replace(self._settings, starts_from_statistics=not teachers)
         return AnchoredRounds(settings, Anchoring(roster, collector))
 

@@ -7,6 +7,7 @@ import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import deepcopy
+from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -18,6 +19,7 @@ from torch import nn
 
 from fedkd._utils.array_checks import as_array
 from fedkd._utils.arrays import AnyArray
+from fedkd.callbacks import Callback, CallbackList, RoundMetrics
 from fedkd.data.config import DEFAULT_NUM_SAMPLED
 from fedkd.data.types.base import Inputs
 from fedkd.distillation.api import DistillResult, distill
@@ -79,6 +81,7 @@ class DistillationStrategy(Strategy):
         num_samples: Size of a synthetic transfer set, 8,000 by default.
         bounded: Whether to strictly limit each node's influence on anchored rounds, which stops
             backdoors but slows learning. By default, only with ``robust``.
+        callbacks: ``fedkd.Callback`` objects, which receive each round's validation loss live.
         options: Further arguments of ``distill``, such as ``method``, ``cost`` and ``epochs``.
 
     Attributes:
@@ -109,8 +112,10 @@ class DistillationStrategy(Strategy):
         input_column: str | Sequence[str] = "text",
         num_samples: int | None = None,
         bounded: bool | None = None,
+        callbacks: Sequence[Callback] = (),
         **options: Any,
     ) -> None:
+        self._callback = CallbackList(callbacks)
         method, aggregation = check_options(options)
         self._needs = method.requirements
         self.min_replies = check_count("min_replies", min_replies)
@@ -121,7 +126,7 @@ class DistillationStrategy(Strategy):
         self._kind = transfer if isinstance(transfer, GeneratorKind) else None
         self._seed = options.get("seed", 0)
         self._recipe: dict[str, ConfigRecord] = {}  # of a synthetic transfer set, for each request
-        self._reset(timeout=3600, max_rounds=DEFAULT_NUM_ROUNDS)
+        self._reset(timeout=3600, num_rounds=None)
         self._has_raw_inputs = is_module(student)
         if isinstance(transfer, GeneratorKind | Generator):
             input_column = self._plan_synthetic(transfer, num_samples)
@@ -157,11 +162,12 @@ class DistillationStrategy(Strategy):
         with warnings.catch_warnings(action="ignore"):
             self._distill(teachers=[uniform], **trial)
 
-    def _reset(self, timeout: float, max_rounds: int) -> None:
+    def _reset(self, timeout: float, num_rounds: int | None) -> None:
         """Forget the state of any earlier run."""
         self.distilled: DistillResult | None = None
         self._timeout = timeout
-        self._max_rounds = max_rounds
+        self._max_rounds = num_rounds or DEFAULT_NUM_ROUNDS
+        self._num_flower_rounds = num_rounds or 1
         self._grid: Grid | None = None
         self._config = ConfigRecord()
         self._node_ids: list[int] = []
@@ -205,7 +211,7 @@ class DistillationStrategy(Strategy):
             arrays = _weights(self._model)
         elif initial_arrays:
             raise ArgumentError("$key requires an `nn.Module` student.", key="initial_arrays")
-        self._reset(timeout, num_rounds or DEFAULT_NUM_ROUNDS)
+        self._reset(timeout, num_rounds)
 
         def evaluate(server_round: int, weights: ArrayRecord) -> MetricRecord | None:
             # A built-in student does not exist before the first round.
@@ -213,7 +219,12 @@ class DistillationStrategy(Strategy):
             return evaluate_fn(server_round, weights) if evaluate_fn and is_new else None
 
         hook = evaluate if evaluate_fn else None
-        return super().start(grid, arrays, num_rounds or 1, timeout, train_config, None, hook)
+        self._callback.on_train_begin(self._seed)
+        result = super().start(
+            grid, arrays, self._num_flower_rounds, timeout, train_config, None, hook
+        )
+        self._callback.on_train_end(self._seed)
+        return result
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
@@ -279,13 +290,17 @@ class DistillationStrategy(Strategy):
             arguments["generator"] = self.generator
         if self._needs.follow_ups:
             arguments["follow_up"] = partial(self._follow_up, [reply.node_id for reply in valid])
-        rounds = self._planner.plan(valid, self._exchange, self._task, len(self._classes))
+        rounds = self._planner.plan(
+            valid, self._exchange, self._task, len(self._classes), self._report
+        )
         self.distilled = self._distill(transfer=self._transfer, rounds=rounds, **arguments)
         self._is_finished = rounds is not None
         num_teachers = len({*self._planner.offers, *(reply.node_id for reply in valid)})
         metrics = MetricRecord({"num-teachers": num_teachers, "num-failures": len(self.failures)})
         if rounds is not None:
             metrics["best-round"] = self.distilled.best_round
+        else:
+            self._report(RoundMetrics(server_round, self._num_flower_rounds))
         return _weights(self.distilled.model.module), metrics
 
     def configure_evaluate(
@@ -307,6 +322,10 @@ class DistillationStrategy(Strategy):
     def summary(self) -> None:
         """Log the size of the transfer set."""
         logger.info("\t└──> Transfer set: %d samples, %d classes", *self._shape)
+
+    def _report(self, metrics: RoundMetrics) -> None:
+        logger.info("%s", metrics)
+        self._callback.on_round_end(replace(metrics, seed=self._seed))
 
     def _plan_synthetic(self, source: GeneratorKind | Generator, size: int | None) -> list[str]:
         """Use a fitted generator, or placeholders until there is one. Return the input columns."""

@@ -26,6 +26,7 @@ from fedkd.aggregation.anchored import (
 )
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.calibration.noisy_validation import NUM_PASSES, Candidates
+from fedkd.callbacks import RoundMetrics
 from fedkd.errors import Notice
 from fedkd.methods.subclass.query import FollowUpQuery
 from fedkd.pipeline.rounds import Refit, Reply, Round, RoundsResult, RoundStudent
@@ -35,6 +36,7 @@ from fedkd.pipeline.settings import query_range
 # probabilities then stay linear in the step, so that opposite steps of clients cancel.
 TEACHER_STEP = 0.25
 _TINY = 1e-300
+_NO_LOSS = "not released under DP"
 
 
 class NoisySums(NamedTuple):
@@ -62,6 +64,9 @@ class PrivateCollector(Protocol):
         The teachers have the student's hidden layers, so no client needs to send them.
         """
 
+    def report(self, metrics: RoundMetrics) -> None:
+        """Show the outcome of a round to the user, after filling in the seed."""
+
     def warn(self, notice: Notice) -> None:
         """Show a warning to the user."""
 
@@ -86,12 +91,15 @@ class PrivateRounds:
         """Distill student 0 from the generator's classifier in ``view``, and improve it."""
         first = student = refit(0, view, None, None)
         history = [Round(first, None, "none")]
+        self.collector.report(RoundMetrics(0, self.count, note=_NO_LOSS))
         for index in range(1, self.count + 1):
             rows = query_range(index, view.num_samples)
             anchor = softmax(student.logits[rows], ANCHOR_TEMPERATURE)
             replies = self.collector.teach_from(index, student, rows)
             change = self._total_change(anchor, replies)
             if change is None:
+                note = "discarded: too few replies"
+                self.collector.report(RoundMetrics(index, self.count, kept=False, note=note))
                 text = f"No teacher answered round {index}, so student {index - 1} is kept."
                 self.collector.warn(Notice(text, code="rounds_interrupted", num_rounds=index - 1))
                 break
@@ -100,6 +108,7 @@ class PrivateRounds:
             targets = view.with_soft_labels(softmax(logits).astype(np.float32))
             student = refit(index, targets, np.array(rows), student)
             history.append(Round(student, None, "anchored"))
+            self.collector.report(RoundMetrics(index, self.count, note=_NO_LOSS))
         assert view.class_prior is not None, "the statistics have class sizes"
         candidates = Candidates.fit(student.logits, first.logits, view.class_prior)
         soft_labels = softmax(self._calibrated(student, candidates)).astype(np.float32)

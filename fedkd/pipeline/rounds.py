@@ -31,6 +31,7 @@ from fedkd.aggregation.chunks import chunk_slices, iter_chunks
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.priors import cap_client_sizes
 from fedkd.calibration.validation import VALIDATION_FRACTION, ValidationSums
+from fedkd.callbacks import RoundMetrics
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
 from fedkd.generators.perturbation import COUNT_NOISE
@@ -141,6 +142,9 @@ class AnchoredCollector(Protocol):
 
     def teach(self, index: int, sizes: Mapping[str, int], rows: range) -> Iterable[Reply]:
         """Have clients train on the student of round ``index`` − 1 and predict these queries."""
+
+    def report(self, metrics: RoundMetrics) -> None:
+        """Show the outcome of a round to the user, after filling in the seed."""
 
     def warn(self, notice: Notice) -> None:
         """Show a warning to the user."""
@@ -272,49 +276,78 @@ def run_rounds(
     validations = [_bounded(first_sums, first_sums, settings, roster)]
     history = [Round(first, _loss(validations[0], roster=validations[0]), kinds[0])]
     best = 0
-    for index in range(1, len(starts) + (settings.count if first_sums else 0)):
+    last = len(starts) - 1 + (settings.count if first_sums else 0)
+
+    def report(index: int, note: str) -> None:
+        loss = history[index].loss if index < len(history) else None
+        collector.report(RoundMetrics(index, last, loss, kept=index == best, note=note))
+
+    report(0, "starting point" if first_sums else "too few replies")
+    for index in range(1, last + 1):
         is_anchored = index >= len(starts)
-        sizes = settings.sample(roster.sizes, index)
         if is_anchored:
-            rows = query_range(index, view.num_samples)
-            replies = collector.teach(index, sizes, rows)
-            anchor = softmax(student.logits[rows], ANCHOR_TEMPERATURE)
-            change = _total_change(anchor, replies, sizes, bounded=settings.bounded)
-            if change is None:
+            targets = _ask_teachers(index, view, student, settings, anchoring)
+            if targets is None:
+                report(index, "discarded: too few replies")
                 collector.warn(_interruption(best))
                 break
-            if roster.others:
-                change += _independent_change(view, roster.others, student, settings)[rows]
-            targets = _with_change(view, student, rows, anchored_targets(anchor, change))
-            student = refit(index, targets, np.array(rows), student)
+            student = refit(index, targets, np.array(query_range(index, view.num_samples)), student)
         elif settings.bounded and settings.count:
             # One client can bring about this round, so it must not be a way around the bound.
-            rows = range(view.num_samples)
-            change = _independent_change(view, view.teacher_names, student, settings)
-            moved = anchored_targets(softmax(student.logits, ANCHOR_TEMPERATURE), change)
-            student = refit(index, _with_change(view, student, rows, moved), None, student)
+            student = refit(index, _bounded_targets(view, student, settings), None, student)
         else:
             student = refit(index, view, None, None)
 
         sums = collector.validate(index, student) if first_sums else {}
         sums = _bounded(sums, first_sums, settings, roster)
         validations.append(sums)
-        kind: Teachers = "anchored" if is_anchored else "independent"
-        history.append(Round(student, _loss(sums, roster=sums), kind))
+        history.append(
+            Round(student, _loss(sums, roster=sums), "anchored" if is_anchored else "independent")
+        )
         # Compare on the same clients, since losses differ more between clients than rounds.
         now = _loss(sums, roster=validations[best])
         before = _loss(validations[best], roster=sums)
         if now is None or before is None:
             best = best if is_anchored else index  # Independent teachers need no validation.
+            report(index, "discarded: too few replies" if is_anchored else "too few replies")
             if first_sums:
                 collector.warn(_interruption(best))
             break
+        asked_all = is_anchored and len(settings.sample(roster.sizes, index)) == len(roster.sizes)
         if now < before or not roster.can_judge:  # If in doubt, the blend weighs both students.
             best = index
-        elif is_anchored and len(sizes) == len(roster.sizes):  # Other clients could still help.
+            report(index, "best so far" if roster.can_judge else "too few samples to judge")
+        elif asked_all or index == last:  # Otherwise, other teachers could still help.
+            report(index, "discarded: no better")
             break
+        else:
+            report(index, f"no better than round {best}")
     logits = _calibrated(history[best].student, first, validations[best], settings, roster)
     return RoundsResult(tuple(history), best, softmax(logits).astype(np.float32))
+
+
+def _ask_teachers(
+    index: int, view: Ensemble, student: RoundStudent, settings: RoundSettings, anchoring: Anchoring
+) -> Ensemble | None:
+    """Return the soft labels of an anchored round, or None if no teacher replies."""
+    roster = anchoring.roster
+    sizes = settings.sample(roster.sizes, index)
+    rows = query_range(index, view.num_samples)
+    replies = anchoring.collector.teach(index, sizes, rows)
+    anchor = softmax(student.logits[rows], ANCHOR_TEMPERATURE)
+    change = _total_change(anchor, replies, sizes, bounded=settings.bounded)
+    if change is None:
+        return None
+    if roster.others:
+        change += _independent_change(view, roster.others, student, settings)[rows]
+    return _with_change(view, student, rows, anchored_targets(anchor, change))
+
+
+def _bounded_targets(view: Ensemble, student: RoundStudent, settings: RoundSettings) -> Ensemble:
+    """Return the student's soft labels after one bounded step toward the independent teachers."""
+    change = _independent_change(view, view.teacher_names, student, settings)
+    moved = anchored_targets(softmax(student.logits, ANCHOR_TEMPERATURE), change)
+    return _with_change(view, student, range(view.num_samples), moved)
 
 
 def _with_change(

@@ -15,6 +15,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array, FloatArray
 from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
 from fedkd.calibration.validation import ValidationSums
+from fedkd.callbacks import RoundMetrics
 from fedkd.errors import Notice, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting, fixed_point_scale
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
@@ -120,6 +121,10 @@ class RoundsCollector:
                 probs = predictions.read(position, slice(0, len(rows)))
                 yield Reply(groups[name], probs, self._as_received)
 
+    def report(self, metrics: RoundMetrics) -> None:
+        """Record and show the outcome of a round."""
+        self.context.progress.end_round(metrics)
+
     def warn(self, notice: Notice) -> None:
         """Record a warning in the run directory."""
         self.context.folder.warn(notice)
@@ -147,7 +152,7 @@ class RoundsCollector:
             if not dispatcher.nodes:  # A resumed run may not have contacted any client yet.
                 discover_clients(dispatcher, context.clients, 1, context.label_id)
             dispatcher.folder = folder
-            with folder.stage(stage, f"round {index}: {stage}"):
+            with folder.stage(stage, shown=False):
                 yield
         except (PolicyError, QuorumError, ReleaseError) as error:
             error.hint = None  # It says to run again, which would not repeat this round.

@@ -68,7 +68,7 @@ class RoundCollector(StatisticStore, Collector[TeacherPredictions]):
             QuorumError: If too few clients reply.
         """
         folder = self.folder
-        with folder.stage("clients"):
+        with folder.stage("clients", shown=self.settings.has_teachers):
             checkpoint = read_checkpoint(folder, self.settings)
             received = checkpoint or self._request(queries)
         self._is_complete = checkpoint is not None and not folder.origin.is_file()

@@ -194,7 +194,7 @@ class StudentTrainer:
         assert isinstance(view, TeacherPredictions)
         folder = self.folder.at_round(index)
         trainer = replace(self, folder=folder, init_from=start.folder if start else self.init_from)
-        with folder.stage("round students", f"round {index}: student"):
+        with folder.stage("round students", shown=False):
             task = Task(
                 _refit_student,
                 (trainer, method, view, space, rows),

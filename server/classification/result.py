@@ -18,6 +18,7 @@ from fedkd.aggregation.robust import leave_one_out_influence
 from fedkd.app.report.results import SeedResult
 from fedkd.calibration.decisions import DecisionRule
 from fedkd.calibration.scaling import Calibration
+from fedkd.data.server_config import GENERATOR_BASELINE
 from fedkd.errors import Notice
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.protocol.predictions import TeacherPredictions
@@ -67,9 +68,11 @@ def evaluate_classifiers(
     students = {**outcome.students, **sharpness_controls(outcome)}
     teachers = teacher_prediction_loaders(replies.test)
     baselines: dict[str, FloatArray] = {**ensemble_predictions(replies.test, teachers)}
+    mean = baselines.get("teachers-mean")
+    if mean is not None and not outcome.has_teachers:  # The statistics' classifier stands in.
+        baselines = {GENERATOR_BASELINE: mean}
     baselines |= server_predictions
     ensemble = outcome.ensembles.get(outcome.methods[0].key)
-    mean = baselines.get("teachers-mean")
     if ensemble is not None and (mean is None or not np.allclose(ensemble, mean, atol=1e-6)):
         baselines["ensemble"] = ensemble
     truth = read_arrays(folder.test_labels)

@@ -37,7 +37,7 @@ JOB = "teacher.num_features=64", "privacy={epsilon=3, mechanism.name='gaussian'}
 
 def test_each_client_spends_its_budget_on_one_release(tmp_path):
     run = complete(tiny(tmp_path, PRIVATE, public=True))
-    assert outcome(run)["baselines"]["teachers-mean"]["accuracy"] > 0.7
+    assert outcome(run)["baselines"]["generator-classifier"]["accuracy"] > 0.7
     releases = [entry for entry in run.records("ledger") if entry["kind"] != "describe"]
     assert [entry["kind"] for entry in releases] == ["class_sums"] * 3
     assert all(7.9 < entry["epsilon_spent"] <= 8 for entry in releases)
@@ -153,7 +153,7 @@ def test_linear_student_on_the_same_features_is_the_prototype_head(tmp_path):
     changes = {"data.input_type": "table", "teacher": model, "student": model}
     changes["method.0.calibration"] = "none"  # It would shift the head's intercepts.
     result = outcome(complete(tiny(tmp_path, PRIVATE, changes, public=True)))
-    head, student = result["baselines"]["teachers-mean"], result["methods"]["cross-entropy"]
+    head, student = result["baselines"]["generator-classifier"], result["methods"]["cross-entropy"]
     assert student["nll"] == pytest.approx(head["nll"], abs=0.01) and student["accuracy"] > 0.8
 
 
@@ -162,7 +162,7 @@ def test_class_sums_work_without_dp(tmp_path, secure):
     privacy = {"statistics": [{"name": "class_sums"}], "secure_aggregation": secure}
     dry_run(scenario := tiny(tmp_path, {"privacy": privacy}, public=True))
     run = complete(scenario)
-    assert outcome(run)["baselines"]["teachers-mean"]["accuracy"] > 0.8
+    assert outcome(run)["baselines"]["generator-classifier"]["accuracy"] > 0.8
     releases = [entry for entry in run.records("ledger") if entry["arrays"]]
     assert [(entry["kind"], entry["unit"]) for entry in releases] == [("class_sums", None)] * 3
     assert not (run.client(0) / "teacher").exists()
@@ -203,5 +203,5 @@ def test_client_with_negated_sums_does_not_steer_the_classifier(tmp_path, monkey
 
     monkeypatch.setattr(app, "release_statistic", release)
     run = complete(tiny(tmp_path, PRIVATE, public=True))
-    assert outcome(run)["baselines"]["teachers-mean"]["accuracy"] > 0.7
+    assert outcome(run)["baselines"]["generator-classifier"]["accuracy"] > 0.7
     assert "clipped_statistic" in codes(run.warnings())

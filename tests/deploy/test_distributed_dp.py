@@ -130,7 +130,7 @@ def test_loopback_deployment(tmp_path):
     scenario = tiny(tmp_path, changes, {"data.transfer.max_samples": 150}, public=True)
     file = write_scenario(tmp_path / "private.toml", scenario)
     run = RunDirectory(run_demo(tmp_path / "demo", file, print).parent / "0")
-    assert outcome(run)["baselines"]["teachers-mean"]["accuracy"] > 0.6
+    assert outcome(run)["baselines"]["generator-classifier"]["accuracy"] > 0.6
     (event,) = events(run, event="secure aggregation", masked=True, left_out=[])
     for name in event["clients"]:
         (entry,) = charges(tmp_path / "demo/clients" / name)

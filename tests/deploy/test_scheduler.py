@@ -9,12 +9,14 @@ from unittest.mock import Mock
 
 import pytest
 
+from fedkd import RoundMetrics
 from fedkd._utils.disk import disk_full_error
 from fedkd._utils.files import write_text
-from fedkd.app.deploy import scheduler
+from fedkd.app.deploy import scheduler, submit
 from fedkd.app.deploy.node import APPROVED, Heartbeat
 from fedkd.app.deploy.status import JobStatus
 from fedkd.errors import DataError, DeployError, QuorumError
+from fedkd.federation.progress import RoundReporter
 from fedkd.federation.run_directory import RunDirectory
 from tests.errors import raises
 
@@ -195,3 +197,20 @@ def test_running_job_names_a_client_for_as_long_as_it_cannot_answer(queue, run, 
     for heartbeat in (READY, absent, READY):
         assert step(queue, {"north": READY, "south": heartbeat})[0] == "running"
         assert ("south" in job.detail) == (heartbeat is absent) and "north" not in job.detail
+
+
+def test_status_has_the_losses_so_far_and_waiting_logs_each_once(queue, task, run, monkeypatch):
+    replies = []
+    queue.step(ALL)
+    for index, loss in enumerate([0.625, 0.375, 0.125]):
+        RoundReporter(run, 0).end_round(RoundMetrics(index, 2, loss))
+        task.done.return_value = index == 2
+        queue.step(ALL)
+        replies.append(queue.find(FIRST).model_dump(mode="json"))
+    assert all(loss in str(JobStatus(**replies[1])) for loss in ("0.625", "0.375"))
+
+    monkeypatch.setattr(submit, "POLL_SECONDS", 0)
+    monkeypatch.setattr(submit.JobClient, "_call", Mock(side_effect=replies))
+    lines = []
+    submit.JobClient("host:1", run.root, run.root).wait(FIRST, lines.append)
+    assert [" ".join(lines).count(loss) for loss in ("0.625", "0.375", "0.125")] == [1, 1, 1]

@@ -28,6 +28,7 @@ from fedkd.distillation.students import ModuleConfig
 from fedkd.errors import ArgumentError, PolicyError, ReleaseError
 from fedkd.flower import AnchoredNode, DistillationStrategy, reply_with_predictions
 from fedkd.generators import Perturbation, TableKind, load_generator
+from tests.callbacks import History
 from tests.errors import assert_error, raises
 from tests.system import small
 
@@ -139,8 +140,11 @@ def test_result_is_independent_of_node_ids():
 
 def test_flowers_later_rounds_are_idle():
     nodes, student = module_nodes(max_steps=2)
-    result = run(nodes, PUBLIC, student, num_rounds=2, class_names=CLASSES)
+    history = History()
+    result = run(nodes, PUBLIC, student, num_rounds=2, class_names=CLASSES, callbacks=[history])
     assert result.steps() == ["train", ("validate", 0), ("teach", 1), ("validate", 1)]
+    assert history.steps() == ["begin", 0, 1, "end"]
+    assert history.losses() == list(result.strategy.distilled.held_out_losses)
 
 
 def test_one_round_has_independent_teachers_and_validation():

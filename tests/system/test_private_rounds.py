@@ -18,6 +18,7 @@ from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import ModelError, PolicyError
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.dp_teacher import UNITS
+from fedkd.federation.progress import read_rounds
 from fedkd.federation.run_directory import RunDirectory
 from tests.classification.scenarios import build, hospitals, shops
 from tests.deploy.reviews import write_csv
@@ -207,3 +208,14 @@ def test_check_refuses_teachers_that_cannot_be_had(tmp_path):
         make_plan(hospitals(tmp_path, **FORCED, **{"privacy.allow_anchored_rounds": False}))
     with raises(ModelError, key="student.hidden_size"):
         make_plan(shops(tmp_path, method=[{"name": "lelp"}], **{"privacy.epsilon": 8}))
+
+
+def test_private_rounds_are_reported_without_a_loss(forced):
+    _, folder = forced
+    assert [(m.round, m.val_loss) for m in read_rounds(folder)] == [(0, None), (1, None), (2, None)]
+
+
+def test_no_baseline_is_named_after_independent_teachers_that_do_not_exist(tmp_path):
+    changes = {"privacy.epsilon": 1, "privacy.statistics_only": True, "run.baselines": True}
+    baselines = read_result(run(hospitals(tmp_path, **QUICK | changes))).baselines
+    assert "generator-classifier" in baselines and "teachers-mean" not in baselines

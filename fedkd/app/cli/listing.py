@@ -39,21 +39,25 @@ def list_results(
 
 
 def show(run_folder: RunPath) -> None:
-    """Print a run's status, summary and all metrics of all models."""
-    from fedkd.app.experiment.listing import list_runs, read_run
+    """Print a run's status, rounds, summary and all metrics of all models."""
+    from fedkd.app.experiment.listing import RunInfo, list_runs, read_run
     from fedkd.app.experiment.results import open_results
     from fedkd.app.report.summary_text import print_metrics
     from fedkd.app.report.terminal.table import print_text
 
+    def print_status(run: RunInfo) -> None:
+        for line in (run.describe(), *run.describe_rounds()):
+            print_text(line)
+
     runs = list_runs(run_folder) if run_folder.is_dir() else ()
     started = [run for run in runs if run.state != "incompatible"]
     if started and not any(run.completed_seeds for run in started):
-        print_text(started[-1].describe())
+        print_status(started[-1])
         typer.echo(f"\nresults  {started[-1].folder}")
         return
     with open_results(run_folder) as (task, folder):
         if run := read_run(folder):
-            print_text(run.describe())
+            print_status(run)
         summary = task.load_metrics(folder)
         for sentence in task.headline(summary):
             print_text(sentence)
@@ -62,3 +66,7 @@ def show(run_folder: RunPath) -> None:
     typer.echo(f"\nresults  {folder}")
     if (folder / "report.html").is_file():
         typer.echo(f"report   {folder / 'report.html'}")
+    for other in started:
+        if other.state == "running" and other.folder.resolve() != folder.resolve():
+            typer.echo(f"\nrunning  {other.folder}")
+            print_status(other)

@@ -35,6 +35,7 @@ from fedkd.app.scenario.paths import resolve_paths
 from fedkd.errors import BudgetError, DeployError, FedkdError, PolicyError, QuorumError, closest
 from fedkd.federation._flower.executor import open_run
 from fedkd.federation._flower.node import RunConfig
+from fedkd.federation.progress import read_rounds
 from fedkd.federation.protocol.messages import max_reply_bytes
 from fedkd.federation.protocol.roster import read_roster
 from fedkd.federation.requests import REQUESTS
@@ -197,8 +198,11 @@ class Scheduler:
             self.update(job, "waiting", _describe_wait(job, "; ".join(reasons)))
 
     def _watch(self, job: JobStatus, task: ForkedCall[None], clients: Heartbeats) -> None:
-        if not task.done():
-            runs = (RunDirectory(self.folder / run) for run in job.runs)
+        is_done = task.done()  # before reading, or the last round could be missed
+        runs = [RunDirectory(self.folder / run) for run in job.runs]
+        with suppress(OSError):
+            job.rounds = [metrics for run in runs for metrics in read_rounds(run)]
+        if not is_done:
             if run := next((run for run in runs if not run.done), None):
                 lines = [f"seed {run.root.name}, {task.stage}", *_describe_absent(job, clients)]
                 self.update(job, "running", "\n".join(lines))

@@ -37,10 +37,12 @@ from fedkd.app.deploy.settings import (
     is_server,
     split_address,
 )
+from fedkd.callbacks import RoundMetrics
 from fedkd.errors import DeployError
 from fedkd.federation.client_settings import ClientSettings, ServiceSettings
 
 JobState = Literal["waiting", "running", "completed", "failed", "canceled"]
+_SHOWN_ROUNDS = 12
 _STALE_SECONDS = 90
 _HOUSEKEEPING_SECONDS = 30
 _FAILED_WRITE_SECONDS = 10
@@ -59,6 +61,7 @@ class JobStatus(BaseModel):
         error: Why the last attempt failed.
         stopped: When the last attempt ended.
         finish: Whether the next attempt does without a quorum.
+        rounds: The rounds that have ended, of all seeds in order.
     """
 
     id: str
@@ -76,16 +79,23 @@ class JobStatus(BaseModel):
     error: str = ""
     stopped: datetime | None = None
     finish: bool = False
+    rounds: list[RoundMetrics] = []
 
     @property
     def is_open(self) -> bool:
         """Whether the job has yet to finish."""
         return self.state in ("waiting", "running")
 
+    @property
+    def round_lines(self) -> list[str]:
+        """One line for each round that has ended."""
+        return [f"seed {metrics.seed}, {metrics}" for metrics in self.rounds]
+
     def __str__(self) -> str:
         title = f"job {self.id}  {self.submitted:%F %R}  {self.state:9}  {self.name}"
-        lines = self.runs if self.state == "completed" else self.detail.splitlines()
-        return "\n  ".join([title, *lines])
+        if self.state == "completed":
+            return "\n  ".join([title, *self.runs])
+        return "\n  ".join([title, *self.round_lines[-_SHOWN_ROUNDS:], *self.detail.splitlines()])
 
 
 class Status(BaseModel):

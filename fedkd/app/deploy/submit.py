@@ -71,11 +71,15 @@ class JobClient:
     def wait(self, job: str, log: LogFunction) -> JobStatus:
         """Log a job's progress, across server restarts, until it ends; raise if it fails."""
         shown = ""
+        num_shown_rounds = 0
         last_seen = float("-inf")
         while True:
             try:
                 status = JobStatus(**self._call("GET", f"/{job}"))
                 last_seen = time.monotonic()
+                for line in status.round_lines[num_shown_rounds:]:
+                    log(line)
+                    num_shown_rounds += 1
                 if not status.is_open:
                     break
                 text = f"job {job} {status.state}  {status.detail}".strip()

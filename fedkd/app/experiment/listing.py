@@ -14,6 +14,7 @@ from fedkd.app.experiment.settings import diff_settings, flatten_settings, read_
 from fedkd.app.report.formatting import format_epsilon, format_interval, join_words
 from fedkd.app.tasks.task_type import task_from_results
 from fedkd.errors import DataError
+from fedkd.federation.progress import read_rounds
 from fedkd.federation.run_directory import RunDirectory, lock_file, started_seeds
 
 RunState = Literal["running", "stopped", "done", "incompatible"]
@@ -46,6 +47,12 @@ class RunInfo:
         finished = f"{noun} {join_words(seeds)}" if seeds else "no completed seeds"
         missing = f"; missing: {join_words(self.missing_seeds)}" if self.missing_seeds else ""
         return f"{self.scenario}: {self.state}, {finished}{missing}"
+
+    def describe_rounds(self) -> Iterator[str]:
+        """Yield a line per round of the unfinished seeds, or of the first if all are finished."""
+        for seed in self.missing_seeds or self.completed_seeds[:1]:
+            for metrics in read_rounds(RunDirectory(self.folder / str(seed))):
+                yield f"  seed {seed}, {metrics}"
 
     def best(self) -> tuple[str, str, str] | None:
         """Return the best method, its formatted metric and its ε, or None if unavailable."""
@@ -94,7 +101,8 @@ def read_run(folder: Path) -> RunInfo | None:
     finished = sorted(seed for seed in seeds if RunDirectory(folder / str(seed)).done)
     missing = sorted((wanted_seeds | set(seeds)) - set(finished))
     state: RunState = "stopped" if missing else "done"
-    if is_running(folder):
+    # A deployed job locks only the directory of its current seed.
+    if is_running(folder) or any(is_running(folder / str(seed)) for seed in missing):
         state = "running"
     scenario = next(filter(None, scenarios), {})
     name = str(scenario.get("name", folder.parent.name))
@@ -116,7 +124,7 @@ def distinguishing_settings(runs: Sequence[RunInfo]) -> dict[Path, str]:
 
 
 def is_running(folder: Path) -> bool:
-    """Return whether a process currently holds the lock on a configuration directory."""
+    """Return whether a process currently holds the lock on a configuration or seed."""
     lock = lock_file(folder)
     if not lock.is_file():
         return False

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from itertools import starmap
@@ -14,7 +14,7 @@ from flwr.clientapp import ClientApp
 
 from fedkd._utils.cache.keys import code_hash, digest
 from fedkd._utils.files import list_files, read_text_or_none, write_text
-from fedkd._utils.progress import LogFunction
+from fedkd._utils.progress import LogFunction, label_stages
 from fedkd._utils.registry import load_plugins
 from fedkd._utils.runtime import use_runtime
 from fedkd.app.engines import apps
@@ -27,6 +27,8 @@ from fedkd.app.experiment.results import RunResults
 from fedkd.app.experiment.settings import read_scenario_values
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.tasks.task_type import TaskType, check_execution, check_resumable, get_task
+from fedkd.callbacks import Callback, CallbackList
+from fedkd.federation.progress import read_rounds, watch_rounds
 from fedkd.federation.run_directory import RunDirectory, lock_run_directory
 
 
@@ -34,6 +36,7 @@ def run_scenario(
     scenario: AnyScenario,
     *,
     fresh: bool = False,
+    callbacks: Sequence[Callback] = (),
     log: LogFunction = lambda line: None,
     on_message: MessageHook | None = None,
     client_app: ClientApp | None = None,
@@ -43,6 +46,7 @@ def run_scenario(
     Args:
         scenario: Scenario to run.
         fresh: Whether to delete existing results of this configuration instead of resuming.
+        callbacks: Follow the rounds of each seed, including those that are already complete.
         log: Called with a progress line for each seed.
         on_message: Test hook that observes all messages.
         client_app: Replacement for the ClientApp, for tests.
@@ -50,6 +54,7 @@ def run_scenario(
     Raises:
         FedkdError: If there is a problem that the user can fix. Calling again resumes the run.
     """
+    callback = CallbackList(callbacks)
     task = get_task(scenario)
     task.check(scenario)
     check_execution(scenario.run)
@@ -64,11 +69,14 @@ def run_scenario(
         pending = pending_seeds(scenario)
         for seed in sorted(set(reused) - set(pending)):
             log(f"seed {seed}: already complete")
+        for seed in reused:
+            _replay(RunDirectory(scenario.folder(seed)), seed, callback)
         if pending:
             # A worker pool is better spent on the tasks of one seed at a time.
             map_seeds = coordinate if scenario.run.backend == "ray" else starmap
             with open_engine(scenario, on_message, client_app) as grid_for:
-                list(map_seeds(_finish_seed, [(scenario, s, grid_for, log) for s in pending]))
+                calls = [(scenario, seed, grid_for, log, callback) for seed in pending]
+                list(map_seeds(_finish_seed, calls))
         report = _update_report(task, base)
         return RunResults(base, tuple(folders), report, reused)
 
@@ -101,11 +109,25 @@ def pending_seeds(scenario: AnyScenario) -> list[int]:
     ]
 
 
-def _finish_seed(scenario: AnyScenario, seed: int, grid_for: GridFactory, log: LogFunction) -> None:
+def _replay(folder: RunDirectory, seed: int, callback: Callback) -> None:
+    """Report a completed seed as if it were running."""
+    callback.on_train_begin(seed)
+    for metrics in read_rounds(folder):
+        callback.on_round_end(metrics)
+    callback.on_train_end(seed)
+
+
+def _finish_seed(
+    scenario: AnyScenario, seed: int, grid_for: GridFactory, log: LogFunction, callback: Callback
+) -> None:
     folder = RunDirectory(scenario.folder(seed))
     log(f"seed {seed}: {folder.root}")
     if not folder.done:
-        run_seed(scenario, seed, grid_for)
+        seeds_overlap = scenario.run.backend == "ray" and len(scenario.seeds) > 1
+        callback.on_train_begin(seed)
+        with watch_rounds(folder, callback), label_stages(f"seed {seed}" if seeds_overlap else ""):
+            run_seed(scenario, seed, grid_for)
+        callback.on_train_end(seed)
     elif read_scenario_values(folder.scenario).get("run", {}).get("baselines") is False:
         log("         ran without run.baselines; use --fresh to evaluate the teachers too")
     if scenario.run.has_baselines:

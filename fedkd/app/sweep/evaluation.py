@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Collection, Mapping
-from contextlib import nullcontext
 from dataclasses import dataclass
 from math import isfinite
 
 from fedkd._utils.cache.stages import read_stamps
-from fedkd._utils.progress import disable_progress
+from fedkd._utils.progress import label_stages
 from fedkd._utils.registry import load_plugins
 from fedkd.app.experiment.integrity import describe_crash, report_corruption
 from fedkd.app.experiment.runner import pending_seeds, run_scenario
@@ -49,13 +48,14 @@ class TrialResult:
         return students[method].get(name) if method < len(students) else None
 
 
-def run_trial(trial: Trial, metric_names: Collection[str]) -> TrialResult:
+def run_trial(trial: Trial, metric_names: Collection[str], label: str = "trial") -> TrialResult:
     """Run a trial as ``fedkd run`` would, unless it is already complete, and evaluate it.
 
     Errors other than a full disk are returned in the result, so that the sweep can continue.
+    Occasional lines of progress start with ``label``.
     """
     try:
-        with report_corruption(trial.scenario.folder()):
+        with report_corruption(trial.scenario.folder()), label_stages(label, throttle=True):
             _run_if_incomplete(trial)
             seeds = trial.scenario.seeds
             return TrialResult({s: _evaluate_seed(trial.scenario, s, metric_names) for s in seeds})
@@ -74,9 +74,7 @@ def _run_if_incomplete(trial: Trial) -> None:
     if pending_seeds(scenario):
         # The workers already run trials in parallel, so each trial runs its clients serially.
         run = scenario.run.model_copy(update={"num_workers": 1})
-        # On Ray, trials are threads, so muting them would mute the sweep too.
-        with nullcontext() if run.backend == "ray" else disable_progress():
-            run_scenario(scenario.model_copy(update={"run": run}))
+        run_scenario(scenario.model_copy(update={"run": run}))
 
 
 def _evaluate_seed(

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from fedkd._utils.files import write_json
-from fedkd._utils.progress import LogFunction, Progress
+from fedkd._utils.progress import LogFunction, announce
 from fedkd.app.engines.tasks import coordinate
 from fedkd.app.experiment.reuse import describe_reuse
 from fedkd.app.experiment.runner import start_workers
@@ -21,15 +21,15 @@ from fedkd.errors import DataError
 from fedkd.federation.run_directory import lock_run_directory
 
 
-def _run_trials(plan: SweepPlan, trials: Sequence[Trial]) -> list[EvaluatedTrial]:
+def _run_trials(plan: SweepPlan, trials: Sequence[Trial], noun: str) -> list[EvaluatedTrial]:
     """Run the trials in parallel and return their results in grid order."""
     names = (*plan.metrics, TEST_ACCURACY, size_metric(next(iter(plan.metrics))))
-    jobs = [(trial, names) for trial in trials]
+    jobs = [(trial, names, f"{noun} {i}/{len(trials)}") for i, trial in enumerate(trials, 1)]
     num_workers = min(plan.scenario.run.num_workers, len(jobs))
     evaluated = []
-    with start_workers(plan.scenario, num_workers), Progress("Sweep", len(jobs)) as progress:
-        for trial, result in zip(trials, coordinate(run_trial, jobs), strict=True):
-            progress.advance(postfix=trial.name)
+    with start_workers(plan.scenario, num_workers):
+        for (trial, _, label), result in zip(jobs, coordinate(run_trial, jobs), strict=True):
+            announce(f"[{label}] {'failed' if result.error else 'done'}: {trial.name}")
             evaluated.append(EvaluatedTrial(trial, result))
     return evaluated
 
@@ -52,9 +52,9 @@ def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> Sweep
         done = sum(all(folder.done for folder in trial.folders) for trial in plan.trials)
         if done:
             log(f"         {done} of {len(plan.trials)} trials already completed")
-        evaluated = _run_trials(plan, plan.trials)
+        evaluated = _run_trials(plan, plan.trials, "trial")
         if plan.budgets and (statistics := list_statistics(plan.budgets, _completed(evaluated))):
-            evaluated += _run_trials(plan, statistics)
+            evaluated += _run_trials(plan, statistics, "control")
         if reused := describe_reuse({f for item in evaluated for f in item.trial.folders}):
             log(f"reused   {reused}")
         results = SweepResults(
