@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -18,10 +18,14 @@ _WATCHER: ContextVar[tuple[Path, Callback] | None] = ContextVar("watcher", defau
 
 
 def read_rounds(folder: RunDirectory) -> list[RoundMetrics]:
-    """Return the rounds that a seed has ended so far, in order. It may still be running."""
-    events = (event for event in folder.records("events") if event["event"] == "round")
-    rounds = (RoundMetrics(**event["metrics"]) for event in events)
-    return list({metrics.round: metrics for metrics in rounds}.values())  # Resuming repeats them.
+    """Return the rounds that a seed has ended so far, in order, up to any damage in its log."""
+    rounds = {}  # by number, since a resumed run repeats them
+    with suppress(OSError, KeyError, TypeError):  # Watching must not stop a server's job queue.
+        for event in folder.records("events"):
+            if event["event"] == "round":
+                metrics = RoundMetrics(**event["metrics"])
+                rounds[metrics.round] = metrics
+    return list(rounds.values())
 
 
 @contextmanager

@@ -29,7 +29,7 @@ from fedkd.calibration.noisy_validation import NUM_PASSES, Candidates
 from fedkd.callbacks import RoundMetrics
 from fedkd.errors import Notice
 from fedkd.methods.subclass.query import FollowUpQuery
-from fedkd.pipeline.rounds import Refit, Reply, Round, RoundsResult, RoundStudent
+from fedkd.pipeline.rounds import UNANSWERED, Refit, Reply, Round, RoundsResult, RoundStudent
 from fedkd.pipeline.settings import query_range
 
 # A teacher takes this fraction of its step, and the server scales the change up again. Its
@@ -98,8 +98,7 @@ class PrivateRounds:
             replies = self.collector.teach_from(index, student, rows)
             change = self._total_change(anchor, replies)
             if change is None:
-                note = "discarded: too few replies"
-                self.collector.report(RoundMetrics(index, self.count, kept=False, note=note))
+                self.collector.report(RoundMetrics(index, self.count, kept=False, note=UNANSWERED))
                 text = f"No teacher answered round {index}, so student {index - 1} is kept."
                 self.collector.warn(Notice(text, code="rounds_interrupted", num_rounds=index - 1))
                 break

@@ -38,6 +38,7 @@ from fedkd.generators.perturbation import COUNT_NOISE
 from fedkd.pipeline.settings import PipelineSettings, RoundSettings, query_range
 
 MIN_HELD_OUT_SAMPLES = 20  # over all clients; with fewer, validation would pick rounds at random
+UNANSWERED = "discarded: too few replies"
 _TINY = 1e-300
 
 Teachers = Literal["none", "independent", "anchored"]
@@ -279,8 +280,9 @@ def run_rounds(
     last = len(starts) - 1 + (settings.count if first_sums else 0)
 
     def report(index: int, note: str) -> None:
-        loss = history[index].loss if index < len(history) else None
-        collector.report(RoundMetrics(index, last, loss, kept=index == best, note=note))
+        collector.report(
+            RoundMetrics(index, last, history[index].loss, kept=index == best, note=note)
+        )
 
     report(0, "starting point" if first_sums else "too few replies")
     for index in range(1, last + 1):
@@ -288,7 +290,7 @@ def run_rounds(
         if is_anchored:
             targets = _ask_teachers(index, view, student, settings, anchoring)
             if targets is None:
-                report(index, "discarded: too few replies")
+                collector.report(RoundMetrics(index, last, kept=False, note=UNANSWERED))
                 collector.warn(_interruption(best))
                 break
             student = refit(index, targets, np.array(query_range(index, view.num_samples)), student)
@@ -309,7 +311,7 @@ def run_rounds(
         before = _loss(validations[best], roster=sums)
         if now is None or before is None:
             best = best if is_anchored else index  # Independent teachers need no validation.
-            report(index, "discarded: too few replies" if is_anchored else "too few replies")
+            report(index, UNANSWERED if is_anchored else "too few replies")
             if first_sums:
                 collector.warn(_interruption(best))
             break

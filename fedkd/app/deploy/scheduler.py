@@ -200,8 +200,7 @@ class Scheduler:
     def _watch(self, job: JobStatus, task: ForkedCall[None], clients: Heartbeats) -> None:
         is_done = task.done()  # before reading, or the last round could be missed
         runs = [RunDirectory(self.folder / run) for run in job.runs]
-        with suppress(OSError):
-            job.rounds = [metrics for run in runs for metrics in read_rounds(run)]
+        job.rounds = [metrics for run in runs for metrics in read_rounds(run)]
         if not is_done:
             if run := next((run for run in runs if not run.done), None):
                 lines = [f"seed {run.root.name}, {task.stage}", *_describe_absent(job, clients)]
