@@ -22,6 +22,7 @@ from fedkd.app.experiment.runner import open_engine, run_scenario
 from fedkd.app.scenario.config import Scenario
 from fedkd.errors import EngineError
 from fedkd.federation.run_directory import RunDirectory
+from tests.callbacks import History
 from tests.classification.scenarios import BRIEF, hospitals
 from tests.errors import raises
 from tests.system.anchored import held_out_losses, kept_round
@@ -114,7 +115,9 @@ def test_ray_matches_inline_backend_despite_shadowing_packages_and_stale_ray_add
         patch.setenv("RAY_ADDRESS", "127.0.0.1:9")
         scenario = ray_scenario(Path("runs"))
         with open_engine(scenario):
-            assert_same_run(inline, run_scenario(scenario).seeds[0])
+            history = History()
+            assert_same_run(inline, run_scenario(scenario, callbacks=[history]).seeds[0])
+            assert history.losses() == held_out_losses(inline)
             on_ray = hospitals(tmp_path, **BRIEF, run=scenario.run.model_dump(exclude_unset=True))
             assert same_result(table, run_scenario(on_ray).seeds[0])
             assert list(run_tasks([Task(time.sleep, (600,), timeout=0.5)])) == [None]
