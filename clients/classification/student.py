@@ -209,9 +209,15 @@ def _build_student(
 def _build_untrained(client: Client, model: TrainableModel) -> Classifier:
     num_classes = len(client.config.class_names)
     inputs = client.public_inputs("transfer")
+    # A vocabulary arrives with the weights, so one that is fitted here would be discarded.
+    fit_inputs = inputs[:1] if model.vocab_weight_names else inputs
     try:
         return model.build(
-            num_classes, seed=0, public_inputs=inputs, fit_inputs=inputs, cache_dir=client.cache_dir
+            num_classes,
+            seed=0,
+            public_inputs=inputs,
+            fit_inputs=fit_inputs,
+            cache_dir=client.cache_dir,
         )
     except FedkdError as error:  # The message can contain local paths, so it is not sent.
         log_error(client, error)

@@ -77,6 +77,7 @@ class Federation:
             ``transfer`` then has as many placeholders, for checks and forecasts only.
         has_drafted_schema: Whether the run completed the schema from the clients' training sets.
         pool: Public texts from which the generator will select the transfer set, if any.
+        peak_memory_bytes: The forecast for a run on these datasets, or 0 before it is made.
     """
 
     class_names: tuple[str, ...]
@@ -92,6 +93,7 @@ class Federation:
     is_sampled: bool = False
     has_drafted_schema: bool = False
     pool: Inputs = field(default_factory=Texts)
+    peak_memory_bytes: int = field(default=0, compare=False)
 
     def with_drafted_schema(self, schema: DataSchema) -> Federation:
         """Read all tables with a schema that was drafted from the clients' training sets.

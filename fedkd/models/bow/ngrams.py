@@ -27,16 +27,23 @@ _ENTRY_NGRAMS = 64  # The Python objects of a cached text take as much memory as
 
 @dataclass(frozen=True)
 class NgramBag:
-    """The n-grams that stand in for a training text. No text, however crafted, equals a bag."""
+    """The n-grams that stand in for a training text. No text, however crafted, equals a bag.
 
-    ngrams: tuple[str, ...]
+    Bags are cache keys, and a string remembers its hash, unlike a tuple.
+
+    Attributes:
+        words: The tokens and prefixes, one per line.
+        bigrams: The bigrams, one per line.
+    """
+
+    words: str
+    bigrams: str
 
 
 class _Hashed(NamedTuple):
-    """One text's sorted buckets with their counts, and the buckets of its tokens and prefixes."""
+    """The sorted buckets of one text's n-grams, with repeats, and of its tokens and prefixes."""
 
     buckets: Int32Array
-    counts: Int32Array
     words: Int32Array
 
 
@@ -78,10 +85,12 @@ def count_ngrams(texts: Sequence[str], num_buckets: int) -> scipy.sparse.csr_mat
     """
     if not len(texts):
         return scipy.sparse.csr_matrix((0, num_buckets))
-    buckets, counts, _ = zip(*_hash_texts(tuple(texts), num_buckets), strict=True)
+    buckets = [text.buckets for text in _hash_texts(tuple(texts), num_buckets)]
     offsets = np.cumsum([0, *map(len, buckets)])
-    arrays = np.concatenate(counts), np.concatenate(buckets), offsets
-    return scipy.sparse.csr_matrix(arrays, shape=(len(texts), num_buckets))
+    arrays = np.ones(offsets[-1], np.int32), np.concatenate(buckets), offsets
+    counts = scipy.sparse.csr_matrix(arrays, shape=(len(texts), num_buckets))
+    counts.sum_duplicates()
+    return counts
 
 
 def word_buckets(texts: Sequence[str], num_buckets: int) -> Int32Array:
@@ -96,16 +105,15 @@ def _hash_text(text: str | NgramBag, num_buckets: int) -> _Hashed:
     from sklearn.utils import murmurhash3_32  # noqa: PLC0415  # slow to import
 
     if isinstance(text, NgramBag):
-        words = [ngram for ngram in text.ngrams if " " not in ngram]
-        ngrams = words + [ngram for ngram in text.ngrams if " " in ngram]
+        words = text.words.splitlines()
+        ngrams = words + text.bigrams.splitlines()
     else:
         tokens = tokenize(text)  # Punctuation and one-letter words often decide the label.
         words = list_ngrams(tokens, bigrams=False)
         ngrams = [*words, *map(" ".join, pairwise(tokens))]
     hashes = np.fromiter(map(murmurhash3_32, ngrams), np.int64, len(ngrams))
     occurrences = (np.abs(hashes) % num_buckets).astype(np.int32)
-    buckets, counts = np.unique(occurrences, return_counts=True)
-    return _Hashed(buckets, counts.astype(np.int32), occurrences[: len(words)].copy())
+    return _Hashed(np.sort(occurrences), occurrences[: len(words)].copy())
 
 
 # Rounds, folds, baselines and simulated clients all featurize other selections of the same texts.

@@ -9,10 +9,10 @@ common words is still learned.
 from __future__ import annotations
 
 import re
-import sys
 from collections import Counter, defaultdict
 from collections.abc import Collection, Hashable, Sequence
 from dataclasses import replace
+from itertools import chain, pairwise
 from typing import Any
 
 from fedkd._utils.cache.memory import SizedCache
@@ -23,9 +23,10 @@ from fedkd.data.schema.common_values import count_words
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.models.base import ModelConfig
 from fedkd.models.bow.model import BagOfWords
-from fedkd.models.bow.ngrams import MAX_CACHED_NGRAMS, NgramBag, as_documents, list_ngrams, prefix
+from fedkd.models.bow.ngrams import NgramBag, as_documents, list_ngrams
 
 RARE_CATEGORY = "<rare>"  # encoded like any unknown category, and unlike a missing one
+MAX_CACHED_CHARACTERS = 2**26
 
 
 def drop_rare_features(
@@ -48,8 +49,8 @@ def drop_rare_features(
     Example:
         >>> from fedkd.data.types.text import Texts
         >>> texts = Texts(["flu for Ada", "flu for Bob"])
-        >>> drop_rare_features(BagOfWords(), texts, 2)[0].ngrams
-        ('flu', 'for', 'flu for')
+        >>> drop_rare_features(BagOfWords(), texts, 2)[0].words.split()
+        ['flu', 'for']
     """
     if min_frequency <= 1:
         return inputs
@@ -72,7 +73,7 @@ def common_terms(
     by_person: dict[Hashable, set[str]] = defaultdict(set)
     for person, terms in zip(groups or range(len(documents)), documents, strict=True):
         by_person[person].update(terms)
-    counts = Counter(term for terms in by_person.values() for term in terms)
+    counts = Counter(chain.from_iterable(by_person.values()))
     return {term for term, count in counts.items() if count >= min_frequency}
 
 
@@ -81,21 +82,28 @@ def _common_ngrams(
 ) -> tuple[NgramBag, ...]:
     """Count the n-grams themselves: in a hash bucket, a rare one could pass as a common one."""
     tokens = list(map(tokenize, texts))
-    ngrams = [list_ngrams(row, prefixes=False) for row in tokens]
-    common = common_terms(ngrams, min_frequency, groups)
-    bags = []
-    for row, candidates in zip(tokens, ngrams, strict=True):
-        # A rare word's prefix goes with it. Otherwise, the prefix would show the word's presence.
-        kept = [ngram for ngram in candidates if ngram in common]
-        prefixes = filter(None, (prefix(token) for token in row if token in common))
-        bags.append(NgramBag(tuple(map(sys.intern, (*kept, *prefixes)))))  # to save memory
-    return tuple(bags)
+    bigrams = [list(map(" ".join, pairwise(row))) for row in tokens]
+    common_bigrams = common_terms(bigrams, min_frequency, groups)
+    # A rare word's prefix goes with it. Otherwise, the prefix would show the word's presence.
+    lines = {
+        token: "\n".join(list_ngrams([token]))
+        for token in common_terms(tokens, min_frequency, groups)
+    }
+    return tuple(
+        NgramBag(
+            words="\n".join([lines[token] for token in row if token in lines]),
+            bigrams="\n".join([pair for pair in pairs if pair in common_bigrams]),
+        )
+        for row, pairs in zip(tokens, bigrams, strict=True)
+    )
+
+
+def _num_characters(bags: Sequence[NgramBag]) -> int:
+    return sum(len(bag.words) + len(bag.bigrams) + 1 for bag in bags)
 
 
 # A client needs the same bags twice in every anchored round.
-_cached_ngrams = SizedCache(
-    _common_ngrams, lambda bags: sum(len(bag.ngrams) + 1 for bag in bags), MAX_CACHED_NGRAMS
-)
+_cached_ngrams = SizedCache(_common_ngrams, _num_characters, MAX_CACHED_CHARACTERS)
 
 
 def _drop_rare_cells(rows: TableRows, min_frequency: int, groups: Sequence[str]) -> TableRows:

@@ -25,7 +25,6 @@ from fedkd.app.tasks.classification.communication import (
 )
 from fedkd.app.tasks.classification.fits import count_fits
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces, describe_labels
-from fedkd.app.tasks.classification.memory import forecast_memory
 from fedkd.app.tasks.classification.policies import (
     ClientPolicies,
     build_policies,
@@ -143,7 +142,7 @@ def dry_run(scenario: Scenario) -> DryRun:
         num_transfer=num_original,
         num_test=num_test,
         clients=clients,
-        peak_memory_bytes=forecast_memory(scenario, federation).num_bytes,
+        peak_memory_bytes=federation.peak_memory_bytes,
         fits=count_fits(scenario, federation, anchored, len(weighted)),
         data=(
             ("engine", f"{run.backend}: {placement}"),

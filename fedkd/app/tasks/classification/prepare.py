@@ -78,8 +78,8 @@ def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
     for index, client in enumerate(federation.clients):
         if client.name in resolved.policies:
             write_policy(folder.client(index), resolved.policies[client.name])
-    if scenario.plan.generator:
-        forecast_generator(scenario, federation)  # Refuse an impossible one before any work.
+    if scenario.plan.generator:  # Refuse an impossible one before any work.
+        forecast_generator(scenario, federation, exact_size=False)
     if federation.server is not None:
         federation.server.write(folder.server)
         if scenario.server and scenario.server.pretrain_teachers:
@@ -219,8 +219,9 @@ def _load_federation(scenario: Scenario, seed: int) -> Federation:
         federation = draft_missing_domains(federation, scenario)
     notes = (*schema_warnings(scenario), *check_columns(federation, scenario))
     # Before any sample is drawn or model built, either of which could exhaust the memory.
-    notes += forecast_memory(scenario, federation).check(scenario)
-    federation = replace(federation, warnings=(*federation.warnings, *notes))
+    memory = forecast_memory(scenario, federation)
+    warnings = (*federation.warnings, *notes, *memory.check(scenario))
+    federation = replace(federation, warnings=warnings, peak_memory_bytes=memory.num_bytes)
     return add_placeholders(federation, scenario) if scenario.plan.sampling else federation
 
 

@@ -142,13 +142,15 @@ def forecast_split(scenario: Scenario, data: Federation) -> BudgetSplit:
 
 
 def forecast_generator(
-    scenario: Scenario, data: Federation
+    scenario: Scenario, data: Federation, *, exact_size: bool = True
 ) -> tuple[GeneratorKind, dict[str, Query]]:
     """Return the kind that a run would plan, and its query of each statistic by name.
 
     Args:
         scenario: A scenario whose plan has a generator.
         data: The datasets of one seed.
+        exact_size: Whether to count the words of all clients. Any one client's words show that a
+            built-in generator can be planned.
 
     Raises:
         FedkdError: If no such generator can be planned.
@@ -161,6 +163,7 @@ def forecast_generator(
     share = forecast_split(scenario, data).statistics_share
     census = take_census(plan.privacy, sizes, share_noise(noise, share))
 
+    is_built_in = plan.generator.name in GENERATORS.builtin_paths
     base = _plain_query(plan, data)
     queries = {}
     vocabulary: Sequence[str] = ()
@@ -169,11 +172,11 @@ def forecast_generator(
         queries[WORDS] = replace(base, parameters=Words().parameters(sketch))
         vocabulary = [f"word{index}" for index in range(sketch.capacity)]
         if has_data:
-            vocabulary = _forecast_vocabulary(scenario, data, queries[WORDS])
+            complete = exact_size or not is_built_in
+            vocabulary = _forecast_vocabulary(scenario, data, queries[WORDS], complete=complete)
     facts = public_facts(
         plan, data.transfer.inputs, num_classes, census, vocabulary=vocabulary, is_forecast=True
     )
-    is_built_in = plan.generator.name in GENERATORS.builtin_paths
     kind = plan.generator.from_facts(facts) if is_built_in else _try_plugin(plan, data, facts)
     statistic = plan.privacy.released_statistics[kind.statistic]
     assert isinstance(statistic, GeneratorStatistic)
@@ -222,13 +225,17 @@ def _plain_query(plan: Plan, data: Federation) -> Query:
     return Query(len(data.class_names), data.transfer.inputs)
 
 
-def _forecast_vocabulary(scenario: Scenario, data: Federation, query: Query) -> list[str]:
+def _forecast_vocabulary(
+    scenario: Scenario, data: Federation, query: Query, *, complete: bool
+) -> list[str]:
     words = Words()
     sketch = words.sketch(query)
     total = np.zeros(sketch.shape, np.int64)
     for train in (client.train for client in data.clients):
         private = PrivateData(train.inputs, train.label, scenario.student, groups=train.group)
         total += words.compute(private, query)["sketch"]
+        if not complete and total.any():
+            break
     return list(sketch.decode(total)[0])
 
 
