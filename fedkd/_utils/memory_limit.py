@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import resource
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -16,14 +17,20 @@ MEMORY_VARIABLE = "FEDKD_MEMORY_GB"
 
 
 def memory_limit() -> int:
-    """Return ``$FEDKD_MEMORY_GB``, or else the least of the RAM and all cgroup limits, in bytes.
+    """Return the least of the RAM, all cgroup limits and ``ulimit -v``, in bytes.
+
+    ``$FEDKD_MEMORY_GB`` replaces them all.
 
     Raises:
         ScenarioError: If the variable is not a positive number.
     """
     setting = os.environ.get(MEMORY_VARIABLE)
     if not setting:
-        return int(min([psutil.virtual_memory().total, *cgroup_limits()]))
+        limits = [psutil.virtual_memory().total, *cgroup_limits()]
+        address_space, _ = resource.getrlimit(resource.RLIMIT_AS)
+        if address_space != resource.RLIM_INFINITY:
+            limits.append(address_space)
+        return int(min(limits))
     with suppress(ValueError):
         if 0 < float(setting) < math.inf:
             return round(float(setting) * 1e9)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import resource
+
 import numpy as np
 import pandas as pd
 import pytest
@@ -130,7 +132,7 @@ def test_job_that_cannot_fit_is_stopped_before_any_work(command, key, value, tmp
     scenario = tiny(tmp_path, table(tmp_path), {key: value})
     with raises(ScenarioError, code="insufficient_memory", key=key, value=value):
         command(scenario)
-    assert not list(tmp_path.rglob("clients"))
+    assert not scenario.folder().parent.exists()
 
 
 @pytest.mark.parametrize("command", [make_plan, run_scenario])
@@ -141,10 +143,23 @@ def test_topic_model_that_cannot_fit_is_stopped(command, tmp_path):
 
 
 def test_file_larger_than_the_memory_is_not_read(tmp_path, monkeypatch):
-    (tmp_path / "data.csv").write_bytes(bytes(2000))  # Reading it would fail.
-    monkeypatch.setenv("FEDKD_MEMORY_GB", "1e-6")
+    with (tmp_path / "data.csv").open("wb") as file:
+        file.truncate(600_000_000)  # It takes no space, and reading it would fail.
+    monkeypatch.setenv("FEDKD_MEMORY_GB", "0.5")
     with raises(ScenarioError, code="insufficient_memory", key="data.source"):
         make_plan(tiny(tmp_path))
+
+
+def test_limit_below_the_libraries_blames_no_scenario_key(tmp_path, monkeypatch):
+    monkeypatch.setenv("FEDKD_MEMORY_GB", "0.1")
+    with raises(ScenarioError, code="insufficient_memory", key="FEDKD_MEMORY_GB"):
+        make_plan(tiny(tmp_path))
+
+
+def test_address_space_limit_counts(monkeypatch):
+    limits = {resource.RLIMIT_AS: (12345, resource.RLIM_INFINITY)}
+    monkeypatch.setattr(resource, "getrlimit", limits.get)
+    assert memory_limit() == 12345
 
 
 @pytest.mark.parametrize(("factor", "is_warned"), [(1.5, True), (2.5, False)])

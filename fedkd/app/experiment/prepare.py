@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import platform
+import shutil
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import cache
@@ -30,7 +31,7 @@ from fedkd.data.schema.common_values import find_common_values
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.storage import write_dataset
 from fedkd.data.types.table import TableRows, to_data_schema
-from fedkd.errors import shareable_text
+from fedkd.errors import FedkdError, shareable_text
 from fedkd.federation.adversaries import attacks_by_client
 from fedkd.federation.misbehavior import Misbehavior
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
@@ -55,10 +56,16 @@ def prepare_run(scenario: AnyScenario, seed: int) -> RunDirectory:
     """Create a seed's run directory and partition the data, unless it is already prepared."""
     folder = RunDirectory(scenario.folder(seed))
     folder.check_format()
+    is_new = not folder.root.exists()
     if not folder.scenario.is_file():
         write_scenario(folder, scenario)
     if not folder.manifest.is_file():
-        federation = get_task(scenario).prepare(scenario, seed, folder)
+        try:
+            federation = get_task(scenario).prepare(scenario, seed, folder)
+        except FedkdError:
+            if is_new:  # No client has been asked yet, so no budget is forgotten.
+                shutil.rmtree(folder.root, ignore_errors=True)
+            raise
         write_federation(scenario, seed, federation, folder)
         forget_large_splits(federation)
         del federation

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from itertools import starmap
 from pathlib import Path
@@ -55,7 +55,7 @@ def run_scenario(
     check_execution(scenario.run)
     plan_placement(scenario)
     base = scenario.folder()
-    with use_runtime(scenario.run), lock_run_directory(base):
+    with use_runtime(scenario.run), _remove_if_unused(base), lock_run_directory(base):
         if fresh and base.is_dir():
             shutil.rmtree(base)
         check_resumable(scenario)
@@ -71,6 +71,18 @@ def run_scenario(
                 list(map_seeds(_finish_seed, [(scenario, s, grid_for, log) for s in pending]))
         report = _update_report(task, base)
         return RunResults(base, tuple(folders), report, reused)
+
+
+@contextmanager
+def _remove_if_unused(base: Path) -> Iterator[None]:
+    """Remove the directories down to ``base`` that a refused run has created and left empty."""
+    new = [folder for folder in (base, *base.parents) if not folder.exists()]
+    try:
+        yield
+    finally:
+        for folder in new:
+            with suppress(OSError):  # It has results.
+                folder.rmdir()
 
 
 def _update_report(task: TaskType[AnyScenario], base: Path) -> Path:

@@ -51,11 +51,21 @@ class PeakMemory:
         """Return a warning if the run may not fit in memory.
 
         Raises:
-            ScenarioError: If it cannot fit. The key is the setting behind the largest part.
+            ScenarioError: If it cannot fit. The key is the setting behind the largest part, or
+                ``FEDKD_MEMORY_GB`` if no job could fit.
         """
         limit = memory_limit()
         if UNCERTAINTY * self.num_bytes <= limit:
             return ()
+        if limit <= PROCESS_BYTES:
+            raise ScenarioError(
+                f"Any job needs more than {format_bytes(round(PROCESS_BYTES))} of memory for Python "
+                f"and its libraries, but the limit is {format_bytes(limit)}.",
+                key=MEMORY_VARIABLE,
+                code="insufficient_memory",
+                hint=f"Raise {MEMORY_VARIABLE} if it is set, or else the limit of the container "
+                "or batch job.",
+            )
         largest = max(self.parts, key=lambda part: part.num_bytes)
         text = (
             f"The job needs about {format_bytes(self.num_bytes)} of memory, and this machine "

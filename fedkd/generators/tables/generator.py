@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import dataclass
 from typing import Any
 
@@ -70,12 +71,13 @@ class TableGenerator(Generator):
     def warnings(self) -> list[Notice]:
         """Also name the columns that the statistics cannot resolve."""
         coarse = []
-        thin = []
+        thin: dict[str, list[str]] = defaultdict(list)  # by remedy
         pooled = np.average(self.parameters["probs"], axis=0, weights=self.class_counts + 1e-9)
         for cells, span in zip(self.kind.columns, self.kind.spans, strict=True):
             present = pooled[span][:-1]
             if pooled[span] @ self.parameters["resolved"][span] < 1 - MAX_UNRESOLVED_SHARE:
-                thin.append(cells.column.feature_name)
+                remedy = "" if isinstance(cells, Bins) else ", or merge rare categories"
+                thin[remedy].append(cells.column.feature_name)
             elif isinstance(cells, Bins):
                 largest = present[~cells.is_exact].max(initial=0)
                 if largest > MAX_BIN_SHARE * present.sum():
@@ -88,13 +90,12 @@ class TableGenerator(Generator):
                 "`data.schema`."
             )
             notices.append(Notice(text, code="coarse_columns", columns=coarse))
-        if thin:
+        for remedy, names in thin.items():
             text = (
-                f"Most values of {format_truncated(thin)} are too rare to stand out from the "
-                "noise, so the statistics say little about them. Merge rare categories, or use "
-                "more samples."
+                f"Most values of {format_truncated(names)} are too rare to stand out from the "
+                f"noise, so the statistics say little about them. Use more samples{remedy}."
             )
-            notices.append(Notice(text, code="thin_columns", columns=thin))
+            notices.append(Notice(text, code="thin_columns", columns=names))
         return notices
 
     @property

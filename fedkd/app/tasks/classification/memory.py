@@ -7,11 +7,10 @@ samples, features, outputs and weights while it is trained. The clients' replies
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from statistics import fmean
-from typing import Any
 
 from fedkd.app.forecast import sizes
 from fedkd.app.forecast.models import Workload, embedding_dim, model_demands
@@ -123,13 +122,12 @@ class _Run:
     def _features(self, model: ModelConfig, count: int, key: str) -> Demand:
         """Return the memory of a task's own copy of its samples, their features and outputs."""
         examples = self._examples
-        values = model.model_dump()
-        if model.model in ("encoder", "backbone") and not values.get("fine_tune"):
+        if model.has_frozen_encoder:
             features: float = count * FEATURE_BYTES * embedding_dim(model)
         elif isinstance(examples, Images):
             features = min(count * self._width, MAX_DECODED_BYTES)
         elif isinstance(examples, TableRows):
-            features = count * _row_feature_bytes(values, len(examples.columns), self._width)
+            features = count * _row_feature_bytes(model, len(examples.columns), self._width)
         else:
             features = count * CHARACTER_BYTES * self._width
         others = self._sample_bytes + OUTPUT_BYTES * len(self.data.class_names)
@@ -182,12 +180,8 @@ class _Run:
         return SAMPLE_BYTES + (0 if isinstance(examples, Images) else self._width)
 
 
-def _row_feature_bytes(model: Mapping[str, Any], num_columns: int, width: float) -> float:
+def _row_feature_bytes(model: ModelConfig, num_columns: int, width: float) -> float:
     """Return the size of a row's ``width`` features, for a model with these settings."""
-    coded = FEATURE_BYTES * num_columns
-    if model["model"] == "mlp":  # It expands the categories of one batch at a time.
-        return coded
-    estimator = model.get("estimator")  # A student has its settings, and a teacher its name.
-    is_sparse = isinstance(estimator, dict) and estimator.get("estimator") == "LogisticRegression"
     # Each float64 value comes with its index, or with its float32 original.
-    return coded + (FEATURE_BYTES + FLOAT_BYTES) * (num_columns if is_sparse else width)
+    expanded = (FEATURE_BYTES + FLOAT_BYTES) * model.num_stored_features(num_columns, width)
+    return FEATURE_BYTES * num_columns + expanded
