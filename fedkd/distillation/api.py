@@ -63,15 +63,11 @@ from fedkd.models.serialization import save_calibration
 from fedkd.models.standalone import make_standalone
 from fedkd.models.subclass_head import LAYOUT_FILE
 from fedkd.models.training.trainer import History
+from fedkd.pipeline.fitting import StudentSetup
 from fedkd.pipeline.queries import Queries, QuerySource
 from fedkd.pipeline.run import Collector
 from fedkd.pipeline.settings import PipelineSettings
-from fedkd.pipeline.student import (
-    StudentSetup,
-    TrainedStudent,
-    check_student_loss,
-    student_seed,
-)
+from fedkd.pipeline.student import TrainedStudent, check_student_loss, student_seed
 from fedkd.pipeline.targets import Replies
 
 MAX_CHECKED_SAMPLES = 256

@@ -14,11 +14,12 @@ from fedkd.methods import Method
 from fedkd.models import Classifier
 from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
 from fedkd.models.serialization import read_weights, write_weights
+from fedkd.pipeline.fitting import StudentSetup
 from fedkd.pipeline.queries import QuerySource, draw_queries
 from fedkd.pipeline.rounds import Anchoring, RoundStudent, choose_first_round
 from fedkd.pipeline.run import Collector, LocalTrainer, Outcome, run_pipeline
 from fedkd.pipeline.settings import PipelineSettings, RoundSettings
-from fedkd.pipeline.student import StudentSetup, TrainedStudent, refit_student
+from fedkd.pipeline.student import TrainedStudent, refit_student
 from fedkd.transport.ground_cost import LabelSpace
 
 

@@ -23,7 +23,7 @@ from fedkd.models import MODELS, Classifier, TrainableModel
 from fedkd.models.base import Epochs, LearningRate, Patience
 from fedkd.models.serialization import METADATA_FILE, WEIGHTS_FILE
 from fedkd.models.training.trainer import EVAL_BATCH_SIZE
-from fedkd.pipeline.student import min_epochs
+from fedkd.pipeline.fitting import min_epochs
 
 TRANSFORMER_STUDENT = "`{'model': 'transformer', 'name': DIRECTORY_OR_HUB_ID}`"
 

@@ -8,6 +8,8 @@
 :mod:`~fedkd.pipeline.rounds`       anchored rounds, selected by the clients' validation
 :mod:`~fedkd.pipeline.local_data`   a client's side of them: its split, sums and teacher
 :mod:`~fedkd.pipeline.calibration`  the student's temperature and intercepts
-:mod:`~fedkd.pipeline.student`      tuning and training of one student
+:mod:`~fedkd.pipeline.student`      a method's tuned and calibrated student
+:mod:`~fedkd.pipeline.tuning`       trial students that select its hyperparameters
+:mod:`~fedkd.pipeline.fitting`      a student's model and data, and a single fit
 ==================================  ======================================================
 """

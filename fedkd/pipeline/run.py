@@ -16,12 +16,12 @@ from fedkd.aggregation.ensemble import Ensemble, EnsembleT, smooth_probs
 from fedkd.methods.base import Method, follow_up_queries
 from fedkd.methods.subclass.query import FollowUpQuery
 from fedkd.models import Classifier
+from fedkd.pipeline.fitting import StudentSetup
 from fedkd.pipeline.private_rounds import PrivateRounds
 from fedkd.pipeline.queries import Queries, QuerySource, StatisticsCollector, draw_queries
 from fedkd.pipeline.rounds import Anchoring, RoundsResult, RoundStudent, Teachers, run_rounds
 from fedkd.pipeline.settings import PipelineSettings
 from fedkd.pipeline.student import (
-    StudentSetup,
     TrainedStudent,
     default_positive,
     start_from_prototypes,

@@ -2,163 +2,49 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Sequence
 from contextlib import suppress
-from copy import deepcopy
-from dataclasses import dataclass, field, replace
-from functools import partial
-from pathlib import Path
-from typing import Any
+from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
-from torch import Tensor
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd._utils.seeds import derive_seed, make_rng
+from fedkd._utils.seeds import derive_seed
 from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.calibration.decisions import DecisionRule
 from fedkd.calibration.scaling import Calibration, fit_to_labels
-from fedkd.data.samples import Samples, format_truncated
-from fedkd.errors import ModelError, Notice, ScenarioError
+from fedkd.data.samples import format_truncated
+from fedkd.errors import ModelError, Notice
 from fedkd.generators.prototypes import ClassPrototypes
 from fedkd.methods.base import Method, Targets, TunableMixin, checked_targets
-from fedkd.methods.feature_distillation import FeatureMethod
 from fedkd.methods.kd import KD
 from fedkd.methods.transfer import StudentSamples
-from fedkd.metrics.calibration import negative_log_likelihood
 from fedkd.metrics.risk import positive_class
-from fedkd.models import Classifier, TrainableModel, classifier
-from fedkd.models.base import SCHEDULE_KEYS
-from fedkd.models.determinism import fork_rng, single_thread
+from fedkd.models import Classifier, TrainableModel
+from fedkd.models.determinism import single_thread
 from fedkd.models.head import output_layer
-from fedkd.models.inputs import ModelInputs, Subset
-from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
-from fedkd.models.shallow import ShallowModel
-from fedkd.models.subclass_head import MarginalizedClassifier
+from fedkd.models.output_layout import DEFAULT_LAYOUT
 from fedkd.models.training.calibration import (
     apply_calibration,
     calibrate,
-    estimate_temperature,
-    fold_calibration,
-    temper,
 )
-from fedkd.models.training.feature_hooks import FeatureDistillationWrapper
 from fedkd.models.training.trainer import (
     History,
-    LossFunction,
-    TargetLoss,
-    as_inputs,
-    fit,
-    mean_loss,
     predict_logits,
     predict_proba,
-    reindex,
-    train_val_split,
     validation_indices,
 )
 from fedkd.pipeline.calibration import Population, fit_calibration
+from fedkd.pipeline.fitting import StudentSetup, fit_student
 from fedkd.pipeline.queries import Queries
+from fedkd.pipeline.tuning import score_candidates
 from fedkd.transport.ground_cost import LabelSpace
 
-TUNING_FRACTION = 0.25
-MIN_QUICK_TUNING_SAMPLES = 1000  # with fewer, the selection is noisy and the default does well
-MAX_TRIAL_SAMPLES = 1500  # of quick tuning
 MIN_CLASS_SUPPORT = 5  # a student may miss a class that the teachers predict less often
 MAX_PROBE_SAMPLES = 20  # per class
 MAX_VERIFIED_SAMPLES = 256  # on which a calibrated student is compared with the intended one
 NUM_COMPARED_SAMPLES = 4  # on which a student must equal the classifier that it starts from
-MIN_STEPS = 120  # on a few hundred samples, the default epochs and patience are too few steps
-ROUND_STEPS = 200  # of a student in an anchored round, and twice as many for student 0
-
-
-@dataclass(frozen=True)
-class StudentSetup:
-    """The model and data of a student. All methods share them, so that they are comparable.
-
-    Attributes:
-        model: Model type and training hyperparameters.
-        num_classes: Number of classes.
-        transfer: The transfer set, in the order of the teachers' predictions.
-        seed: Seed of initialization and shuffling; see :func:`student_seed`.
-        samples: Which transfer samples to train and validate on.
-        fit_inputs: Samples to fit the featurizer on, if not ``transfer``.
-        validation: Labeled data for model selection. If None, held-out soft labels are used.
-        calibration_set: Labeled data on which the calibration is refined, if any.
-        init_from: Directory of a saved classifier to warm-start from, if any.
-        cache_dir: Directory for caching expensive features, such as embeddings.
-        device: Device to move the student to. By default, the model chooses.
-        positive: Index of the positive class, for the decision rules.
-        features: Datasets that are already featurized, by name. Training adds to it.
-    """
-
-    model: TrainableModel
-    num_classes: int
-    transfer: Sequence[Any]
-    seed: int
-    samples: StudentSamples = field(default_factory=StudentSamples)
-    fit_inputs: Sequence[Any] | None = None
-    validation: Samples | None = None
-    calibration_set: Samples | None = None
-    init_from: Path | None = None
-    cache_dir: Path | None = None
-    device: str | torch.device | None = None
-    positive: int = 1
-    features: dict[str, ModelInputs] = field(default_factory=dict, repr=False)
-
-    @property
-    def settings(self) -> TrainableModel:
-        """The hyperparameters, with ``bow``'s default epochs extended on a small transfer set."""
-        model = self.model
-        if model.model != "bow" or model.changed_keys(["epochs"]):
-            return model
-        epochs = max(model.epochs, min_epochs(len(self.transfer), model.batch_size))
-        return model.model_copy(update={"epochs": epochs})
-
-    def for_round(self) -> StudentSetup:
-        """Return a copy with the short, fixed schedule of anchored rounds, unless one is set."""
-        if self.model.changed_keys(SCHEDULE_KEYS):
-            return self
-        if self.model.is_fine_tuned:  # One pass suffices, and keeps the model's own warmup.
-            return replace(self, model=self.model.model_copy(update={"epochs": 1}))
-        num_steps = ROUND_STEPS if self.init_from else 2 * ROUND_STEPS
-        return replace(self, model=self.model.with_steps(num_steps))
-
-    def build(self, layout: OutputLayout = DEFAULT_LAYOUT) -> Classifier:
-        """Initialize a student with the output heads in ``layout``, or load a warm start."""
-        if self.init_from is not None and layout == DEFAULT_LAYOUT:
-            student = classifier.load_classifier(self.init_from, self.cache_dir)
-            # Undo calibration: a sharpened student would barely learn, and the targets lack it.
-            return fold_calibration(student, Calibration.load(self.init_from).inverse())
-        inputs = self.transfer if self.fit_inputs is None else self.fit_inputs
-        return self.model.build(
-            layout.num_outputs(self.num_classes),
-            seed=self.seed,
-            public_inputs=inputs,
-            fit_inputs=inputs,
-            cache_dir=self.cache_dir,
-        )
-
-    def featurize(self, student: Classifier, name: str, inputs: Sequence[Any]) -> ModelInputs:
-        """Featurize a dataset once for all students, keeping the result under ``name``."""
-        if name not in self.features:
-            self.features[name] = as_inputs(student, inputs)
-        return self.features[name]
-
-    def transfer_inputs(self, student: Classifier, indices: Int64Array) -> ModelInputs:
-        """Return the featurized transfer samples at the sorted ``indices``, shape (count,)."""
-        inputs = self.featurize(student, "transfer", self.transfer)
-        return inputs if len(indices) == len(inputs) else Subset(inputs, indices)
-
-    def labeled_loss(self, student: Classifier) -> Callable[[], float] | None:
-        """Return a function that computes the NLL on the labeled validation set, if any."""
-        if self.validation is None:
-            return None
-        inputs = self.featurize(student, "validation", self.validation.inputs)
-        label = self.validation.label
-        return lambda: negative_log_likelihood(predict_proba(student, inputs), label)
 
 
 @dataclass(frozen=True)
@@ -197,11 +83,6 @@ class TrainedStudent:
 def student_seed(seed: int, round_index: int = 0) -> int:
     """Derive the seed of a student's initialization and shuffling from a run's seed."""
     return derive_seed(seed, "server", round_index, "student")
-
-
-def min_epochs(num_samples: int, batch_size: int) -> int:
-    """Return the number of epochs that make about ``MIN_STEPS`` optimizer steps."""
-    return MIN_STEPS // max(1, math.ceil(num_samples / batch_size))
 
 
 def check_student_loss(method: Method, model: TrainableModel) -> list[Notice]:
@@ -316,7 +197,7 @@ def train_student(
         method = round_method(method)
         setup = setup.for_round()
     candidates = method.tuning_candidates if isinstance(method, TunableMixin) else (method,)
-    scores = _tuning_scores(method, predictions, space, setup)
+    scores = score_candidates(method, predictions, space, setup)
     tuned = candidates[int(np.argmin(scores)) if scores else 0]
     targets = checked_targets(tuned, predictions, space)
     student, history = fit_student(tuned, targets, predictions, space, setup)
@@ -362,70 +243,6 @@ def _calibrate(
             trained = replace(trained, history=replace(trained.history, warnings=notices))
     rule = DecisionRule.fit(probs, space.cost, population.weights)
     return replace(trained, rule=replace(rule, positive=setup.positive))
-
-
-def num_tuning_trials(method: Method, model: TrainableModel, num_samples: int) -> int:
-    """Return how many trial students select a method's hyperparameters on a transfer set."""
-    if not isinstance(method, TunableMixin) or len(method.tuning_candidates) == 1:
-        return 0
-    if not model.uses_gradients:  # The loss has no effect.
-        return 0
-    is_worthwhile = model.cheap_training and num_samples >= MIN_QUICK_TUNING_SAMPLES
-    return len(method.tuning_candidates) if is_worthwhile or not method.quick_tuning else 0
-
-
-def _tuning_scores(
-    method: Method, predictions: Ensemble, space: LabelSpace, setup: StudentSetup
-) -> tuple[float, ...]:
-    """Score each of a method's tuning candidates, or return () to use the first one.
-
-    Trials hold out the reserved validation samples, or else a quarter of the transfer set.
-    """
-    num_original = predictions.num_samples - predictions.num_augmented
-    if not num_tuning_trials(method, setup.model, num_original):
-        return ()
-    assert isinstance(method, TunableMixin)
-    train, val = setup.samples.split(predictions)
-    if not len(val):
-        train, val = (
-            train[rows] for rows in train_val_split(len(train), TUNING_FRACTION, setup.seed)
-        )
-    if method.quick_tuning:
-        rng = make_rng(setup.seed, "", 0, "tuning samples")
-        train, val = (np.sort(rng.permutation(rows)[:MAX_TRIAL_SAMPLES]) for rows in (train, val))
-    return tuple(
-        _score(method.trial_method(candidate), predictions, space, setup, train=train, val=val)
-        for candidate in method.tuning_candidates
-    )
-
-
-@single_thread()
-def _score(
-    method: Method,
-    predictions: Ensemble,
-    space: LabelSpace,
-    setup: StudentSetup,
-    *,
-    train: Int64Array,
-    val: Int64Array,
-) -> float:
-    """Train a trial student on the samples ``train`` and return its validation cross-entropy.
-
-    This uses the labeled validation set, if any, or else the soft labels of the samples ``val``.
-    The latter is measured after temperature scaling, since the final student is scaled too.
-    """
-    trial = replace(setup, model=deepcopy(setup.model))  # a user's module is trained in place
-    targets = checked_targets(method, predictions, space)
-    student, _ = fit_student(
-        method, targets, predictions, space, trial, subset=train, stage="tuning"
-    )
-    labeled_loss = setup.labeled_loss(student)
-    if labeled_loss:
-        return labeled_loss()
-    probs = predict_proba(student, setup.transfer_inputs(student, val))
-    consensus = targets.probs.double().numpy()[val]
-    probs = temper(probs, estimate_temperature(probs, consensus))
-    return float(-(consensus * np.log(np.maximum(probs, 1e-12))).sum(axis=1).mean())
 
 
 @single_thread()
@@ -477,99 +294,3 @@ def _missed_classes(
         f"them: {format_truncated(names)}. Train it longer or, with KNOT, raise `ce_weight`."
     )
     return (Notice(text, code="classes_never_predicted", classes=names),)
-
-
-@single_thread()
-@torch.enable_grad()
-def fit_student(
-    method: Method,
-    targets: Targets,
-    predictions: Ensemble,
-    space: LabelSpace,
-    setup: StudentSetup,
-    *,
-    subset: Int64Array | None = None,
-    stage: str = "student",
-) -> tuple[Classifier, History]:
-    """Train a new student with a method's loss and fixed hyperparameters.
-
-    Args:
-        method: The distillation method.
-        targets: The result of its ``build_targets``.
-        predictions: The ensemble that the targets were built from.
-        space: Class names and the ground cost.
-        setup: The student's model and data.
-        subset: For a trial or a round, the only samples to train and stop early on, shape (count,).
-        stage: The start of the progress bar's title.
-
-    Returns:
-        The student, with any subclass outputs marginalized, and its training history.
-    """
-    title = f"{stage} {method.key}"
-    student = setup.build(targets.layout)
-    if setup.device is not None:
-        student.module.to(setup.device)
-    device = next(student.module.parameters()).device
-    targets = targets.to(device)
-    result = student
-    if targets.layout != DEFAULT_LAYOUT:
-        result = MarginalizedClassifier(setup.num_classes, student, targets.layout)
-    train, val = setup.samples.split(predictions) if subset is None else (subset, subset[:0])
-    data = setup.transfer_inputs(student, train)
-    labeled_loss = setup.labeled_loss(result)
-    loss = _checked_loss(method, targets)
-    settings = setup.settings
-
-    def fit_stage(
-        trained: Classifier,
-        loss: LossFunction,
-        title: str,
-        val_loss_fn: Callable[[], float] | None = labeled_loss,
-    ) -> History:
-        if val_loss_fn is None and len(val):
-            inputs = setup.transfer_inputs(student, val)
-            val_loss_fn = partial(
-                mean_loss, trained, inputs, reindex(loss, val), np.arange(len(val))
-            )
-        train_loss = reindex(loss, train)
-        if not setup.model.uses_gradients:
-            train_loss = TargetLoss(train_loss, targets.probs.numpy()[train])
-        return fit(
-            trained,
-            data,
-            train_loss,
-            settings,
-            seed=setup.seed,
-            progress=title,
-            retry=setup.init_from is None,
-            val_loss_fn=val_loss_fn,
-        )
-
-    smooth = method.smooth_part
-    if smooth and isinstance(settings, ShallowModel) and settings.uses_lbfgs and settings.max_steps:
-        settings = settings.model_copy(update={"max_steps": math.ceil(settings.max_steps / 2)})
-        smooth_targets = checked_targets(smooth, predictions, space).to(device)
-        fit_stage(student, _checked_loss(smooth, smooth_targets), title)
-    if not isinstance(method, FeatureMethod):
-        return result, fit_stage(student, loss, title)
-    with fork_rng(derive_seed(setup.seed, "", 0, "beside")):
-        auxiliary = method.auxiliary_module(predictions, space, student)
-    wrapper = FeatureDistillationWrapper(student, auxiliary.to(device))
-    if not method.pretrain_auxiliary:
-        return result, fit_stage(wrapper, wrapper.with_auxiliary(loss), title)
-    fit_stage(wrapper, wrapper.auxiliary_loss, f"{title}, hints", None)
-    return result, fit_stage(student, loss, title)
-
-
-def _checked_loss(method: Method, targets: Targets) -> LossFunction:
-    """Return a method's loss on its targets, which raises ``ScenarioError`` unless it is scalar."""
-
-    def loss(logits: Tensor, indices: Tensor) -> Tensor:
-        value = method.loss(logits, targets, indices)
-        if not isinstance(value, Tensor) or value.numel() != 1:
-            message = "`loss` of $key $value must return a scalar tensor."
-            hint = "Average over the batch with `.mean()`."
-            raise ScenarioError(message, key="method", value=method.key, hint=hint)
-        return value
-
-    return loss

@@ -35,8 +35,9 @@ from fedkd.models.training.trainer import (
     History,
     predict_proba,
 )
+from fedkd.pipeline.fitting import StudentSetup
 from fedkd.pipeline.rounds import RoundStudent
-from fedkd.pipeline.student import StudentSetup, refit_student, student_seed, train_student
+from fedkd.pipeline.student import refit_student, student_seed, train_student
 from fedkd.transport.ground_cost import LabelSpace
 
 from .subclass_view import write_subclasses

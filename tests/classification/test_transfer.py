@@ -18,7 +18,7 @@ from fedkd.data.federation import PublicSets
 from fedkd.data.samples import Samples
 from fedkd.data.types.text import Texts
 from fedkd.errors import ScenarioError
-from fedkd.pipeline import student as training
+from fedkd.pipeline import fitting as training
 from server.classification.advice import check_against_local
 from tests.errors import codes, raises
 from tests.system.small import run, small, write_server_csv

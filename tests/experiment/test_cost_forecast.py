@@ -16,7 +16,7 @@ from fedkd.errors import ScenarioError
 from fedkd.federation.privacy.dp_teacher import Anchor
 from fedkd.models.training import trainer
 from fedkd.models.training.anchored import AnchoredTask
-from fedkd.pipeline import student
+from fedkd.pipeline import student, tuning
 from tests.cache.tiny import PATE, TOPICS, complete, tiny, write_data
 from tests.errors import raises
 from tests.inputs.pictures import write_folder
@@ -43,6 +43,7 @@ def fits(monkeypatch):
 
     record(trainer, "fit")
     record(student, "fit_student")
+    record(tuning, "fit_student")
     record(AnchoredTask, "_fit")
     record(Anchor, "teach")
     return calls

@@ -23,7 +23,8 @@ from fedkd.models.base import TrainableModel
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.inputs import VectorInputs
 from fedkd.models.tabular.mlp import MLP, MLPClassifier
-from fedkd.pipeline.student import StudentSetup, fit_student, student_seed
+from fedkd.pipeline.fitting import StudentSetup, fit_student
+from fedkd.pipeline.student import student_seed
 from tests.methods.extra import extra
 from tests.second_device import SECOND, SecondDevice, SecondDeviceError
 

@@ -26,7 +26,8 @@ from fedkd.models.determinism import fork_rng
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.training.feature_hooks import FeatureDistillationWrapper
 from fedkd.models.training.trainer import fit
-from fedkd.pipeline.student import StudentSetup, fit_student, student_seed
+from fedkd.pipeline.fitting import StudentSetup, fit_student
+from fedkd.pipeline.student import student_seed
 from tests.methods.extra import PLUGIN, extra
 
 NUM_SAMPLES, STUDENT_DIM, TEACHER_DIM = 12, 4, 6

@@ -19,7 +19,8 @@ from fedkd.methods.spec import MethodSpec
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.training.trainer import predict_proba
-from fedkd.pipeline.student import StudentSetup, fit_student, train_student
+from fedkd.pipeline.fitting import StudentSetup, fit_student
+from fedkd.pipeline.student import train_student
 from tests.errors import codes, raises
 from tests.system.small import small
 

@@ -23,7 +23,8 @@ from fedkd.models.base import EstimatorModel, TrainableModel
 from fedkd.models.personalization.blend import MIN_SAMPLES, NUM_FOLDS
 from fedkd.models.personalization.own_model import OwnModel
 from fedkd.pipeline.settings import only_student
-from fedkd.pipeline.student import continues_rounds, num_tuning_trials
+from fedkd.pipeline.student import continues_rounds
+from fedkd.pipeline.tuning import num_tuning_trials
 
 
 def count_fits(

@@ -1,0 +1,238 @@
+"""A student's model and data, and one fit with fixed hyperparameters."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedkd._utils.arrays import Int64Array
+from fedkd._utils.seeds import derive_seed
+from fedkd.aggregation.ensemble import Ensemble
+from fedkd.calibration.scaling import Calibration
+from fedkd.data.samples import Samples
+from fedkd.errors import ScenarioError
+from fedkd.methods.base import Method, Targets, checked_targets
+from fedkd.methods.feature_distillation import FeatureMethod
+from fedkd.methods.transfer import StudentSamples
+from fedkd.metrics.calibration import negative_log_likelihood
+from fedkd.models import Classifier, TrainableModel, classifier
+from fedkd.models.base import SCHEDULE_KEYS
+from fedkd.models.determinism import fork_rng, single_thread
+from fedkd.models.inputs import ModelInputs, Subset
+from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
+from fedkd.models.shallow import ShallowModel
+from fedkd.models.subclass_head import MarginalizedClassifier
+from fedkd.models.training.calibration import (
+    fold_calibration,
+)
+from fedkd.models.training.feature_hooks import FeatureDistillationWrapper
+from fedkd.models.training.trainer import (
+    History,
+    LossFunction,
+    TargetLoss,
+    as_inputs,
+    fit,
+    mean_loss,
+    predict_proba,
+    reindex,
+)
+from fedkd.transport.ground_cost import LabelSpace
+
+MIN_STEPS = 120  # on a few hundred samples, the default epochs and patience are too few steps
+ROUND_STEPS = 200  # of a student in an anchored round, and twice as many for student 0
+
+
+@dataclass(frozen=True)
+class StudentSetup:
+    """The model and data of a student. All methods share them, so that they are comparable.
+
+    Attributes:
+        model: Model type and training hyperparameters.
+        num_classes: Number of classes.
+        transfer: The transfer set, in the order of the teachers' predictions.
+        seed: Seed of initialization and shuffling; see ``student_seed``.
+        samples: Which transfer samples to train and validate on.
+        fit_inputs: Samples to fit the featurizer on, if not ``transfer``.
+        validation: Labeled data for model selection. If None, held-out soft labels are used.
+        calibration_set: Labeled data on which the calibration is refined, if any.
+        init_from: Directory of a saved classifier to warm-start from, if any.
+        cache_dir: Directory for caching expensive features, such as embeddings.
+        device: Device to move the student to. By default, the model chooses.
+        positive: Index of the positive class, for the decision rules.
+        features: Datasets that are already featurized, by name. Training adds to it.
+    """
+
+    model: TrainableModel
+    num_classes: int
+    transfer: Sequence[Any]
+    seed: int
+    samples: StudentSamples = field(default_factory=StudentSamples)
+    fit_inputs: Sequence[Any] | None = None
+    validation: Samples | None = None
+    calibration_set: Samples | None = None
+    init_from: Path | None = None
+    cache_dir: Path | None = None
+    device: str | torch.device | None = None
+    positive: int = 1
+    features: dict[str, ModelInputs] = field(default_factory=dict, repr=False)
+
+    @property
+    def settings(self) -> TrainableModel:
+        """The hyperparameters, with ``bow``'s default epochs extended on a small transfer set."""
+        model = self.model
+        if model.model != "bow" or model.changed_keys(["epochs"]):
+            return model
+        epochs = max(model.epochs, min_epochs(len(self.transfer), model.batch_size))
+        return model.model_copy(update={"epochs": epochs})
+
+    def for_round(self) -> StudentSetup:
+        """Return a copy with the short, fixed schedule of anchored rounds, unless one is set."""
+        if self.model.changed_keys(SCHEDULE_KEYS):
+            return self
+        if self.model.is_fine_tuned:  # One pass suffices, and keeps the model's own warmup.
+            return replace(self, model=self.model.model_copy(update={"epochs": 1}))
+        num_steps = ROUND_STEPS if self.init_from else 2 * ROUND_STEPS
+        return replace(self, model=self.model.with_steps(num_steps))
+
+    def build(self, layout: OutputLayout = DEFAULT_LAYOUT) -> Classifier:
+        """Initialize a student with the output heads in ``layout``, or load a warm start."""
+        if self.init_from is not None and layout == DEFAULT_LAYOUT:
+            student = classifier.load_classifier(self.init_from, self.cache_dir)
+            # Undo calibration: a sharpened student would barely learn, and the targets lack it.
+            return fold_calibration(student, Calibration.load(self.init_from).inverse())
+        inputs = self.transfer if self.fit_inputs is None else self.fit_inputs
+        return self.model.build(
+            layout.num_outputs(self.num_classes),
+            seed=self.seed,
+            public_inputs=inputs,
+            fit_inputs=inputs,
+            cache_dir=self.cache_dir,
+        )
+
+    def featurize(self, student: Classifier, name: str, inputs: Sequence[Any]) -> ModelInputs:
+        """Featurize a dataset once for all students, keeping the result under ``name``."""
+        if name not in self.features:
+            self.features[name] = as_inputs(student, inputs)
+        return self.features[name]
+
+    def transfer_inputs(self, student: Classifier, indices: Int64Array) -> ModelInputs:
+        """Return the featurized transfer samples at the sorted ``indices``, shape (count,)."""
+        inputs = self.featurize(student, "transfer", self.transfer)
+        return inputs if len(indices) == len(inputs) else Subset(inputs, indices)
+
+    def labeled_loss(self, student: Classifier) -> Callable[[], float] | None:
+        """Return a function that computes the NLL on the labeled validation set, if any."""
+        if self.validation is None:
+            return None
+        inputs = self.featurize(student, "validation", self.validation.inputs)
+        label = self.validation.label
+        return lambda: negative_log_likelihood(predict_proba(student, inputs), label)
+
+
+def min_epochs(num_samples: int, batch_size: int) -> int:
+    """Return the number of epochs that make about ``MIN_STEPS`` optimizer steps."""
+    return MIN_STEPS // max(1, math.ceil(num_samples / batch_size))
+
+
+@single_thread()
+@torch.enable_grad()
+def fit_student(
+    method: Method,
+    targets: Targets,
+    predictions: Ensemble,
+    space: LabelSpace,
+    setup: StudentSetup,
+    *,
+    subset: Int64Array | None = None,
+    stage: str = "student",
+) -> tuple[Classifier, History]:
+    """Train a new student with a method's loss and fixed hyperparameters.
+
+    Args:
+        method: The distillation method.
+        targets: The result of its ``build_targets``.
+        predictions: The ensemble that the targets were built from.
+        space: Class names and the ground cost.
+        setup: The student's model and data.
+        subset: For a trial or a round, the only samples to train and stop early on, shape (count,).
+        stage: The start of the progress bar's title.
+
+    Returns:
+        The student, with any subclass outputs marginalized, and its training history.
+    """
+    title = f"{stage} {method.key}"
+    student = setup.build(targets.layout)
+    if setup.device is not None:
+        student.module.to(setup.device)
+    device = next(student.module.parameters()).device
+    targets = targets.to(device)
+    result = student
+    if targets.layout != DEFAULT_LAYOUT:
+        result = MarginalizedClassifier(setup.num_classes, student, targets.layout)
+    train, val = setup.samples.split(predictions) if subset is None else (subset, subset[:0])
+    data = setup.transfer_inputs(student, train)
+    labeled_loss = setup.labeled_loss(result)
+    loss = _checked_loss(method, targets)
+    settings = setup.settings
+
+    def fit_stage(
+        trained: Classifier,
+        loss: LossFunction,
+        title: str,
+        val_loss_fn: Callable[[], float] | None = labeled_loss,
+    ) -> History:
+        if val_loss_fn is None and len(val):
+            inputs = setup.transfer_inputs(student, val)
+            val_loss_fn = partial(
+                mean_loss, trained, inputs, reindex(loss, val), np.arange(len(val))
+            )
+        train_loss = reindex(loss, train)
+        if not setup.model.uses_gradients:
+            train_loss = TargetLoss(train_loss, targets.probs.numpy()[train])
+        return fit(
+            trained,
+            data,
+            train_loss,
+            settings,
+            seed=setup.seed,
+            progress=title,
+            retry=setup.init_from is None,
+            val_loss_fn=val_loss_fn,
+        )
+
+    smooth = method.smooth_part
+    if smooth and isinstance(settings, ShallowModel) and settings.uses_lbfgs and settings.max_steps:
+        settings = settings.model_copy(update={"max_steps": math.ceil(settings.max_steps / 2)})
+        smooth_targets = checked_targets(smooth, predictions, space).to(device)
+        fit_stage(student, _checked_loss(smooth, smooth_targets), title)
+    if not isinstance(method, FeatureMethod):
+        return result, fit_stage(student, loss, title)
+    with fork_rng(derive_seed(setup.seed, "", 0, "beside")):
+        auxiliary = method.auxiliary_module(predictions, space, student)
+    wrapper = FeatureDistillationWrapper(student, auxiliary.to(device))
+    if not method.pretrain_auxiliary:
+        return result, fit_stage(wrapper, wrapper.with_auxiliary(loss), title)
+    fit_stage(wrapper, wrapper.auxiliary_loss, f"{title}, hints", None)
+    return result, fit_stage(student, loss, title)
+
+
+def _checked_loss(method: Method, targets: Targets) -> LossFunction:
+    """Return a method's loss on its targets, which raises ``ScenarioError`` unless it is scalar."""
+
+    def loss(logits: Tensor, indices: Tensor) -> Tensor:
+        value = method.loss(logits, targets, indices)
+        if not isinstance(value, Tensor) or value.numel() != 1:
+            message = "`loss` of $key $value must return a scalar tensor."
+            hint = "Average over the batch with `.mean()`."
+            raise ScenarioError(message, key="method", value=method.key, hint=hint)
+        return value
+
+    return loss
