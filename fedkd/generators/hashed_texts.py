@@ -36,7 +36,7 @@ from fedkd.generators.base import (
 from fedkd.generators.denoising import denoise_exponential
 from fedkd.generators.perturbation import Perturbation, SampleWeights
 from fedkd.generators.texts import draw_texts, naive_bayes_logits
-from fedkd.models.bow.ngrams import PREFIX_LENGTH, list_ngrams, prefix
+from fedkd.models.bow.ngrams import PREFIX_LENGTH, prefix, with_prefixes
 
 NUM_HASHES = 2**18  # the default `num_features` of a bag of words
 MIN_BUCKETS = 2**8  # per class
@@ -236,7 +236,7 @@ class HashedTextGenerator(Generator):
         # the classifier underconfident.
         sharpness = math.sqrt(max(1, math.log2(self.kind.num_classes) / 2))
         # A real word matches by its stem, and a pseudo-word as a whole.
-        ngrams = _hash_rows(inputs, lambda tokens: list_ngrams(tokens, bigrams=False))
+        ngrams = _hash_rows(inputs, with_prefixes)
         words = ngrams[:, hashes].sign()
         return naive_bayes_logits(words, sharpness * log_probs, self.class_counts)
 

@@ -59,7 +59,7 @@ class PeakMemory:
             return ()
         if limit <= PROCESS_BYTES:
             raise ScenarioError(
-                f"Any job needs more than {format_bytes(round(PROCESS_BYTES))} of memory for Python "
+                f"Any job needs over {format_bytes(round(PROCESS_BYTES))} of memory for Python "
                 f"and its libraries, but the limit is {format_bytes(limit)}.",
                 key=MEMORY_VARIABLE,
                 code="insufficient_memory",

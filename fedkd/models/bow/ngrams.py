@@ -72,10 +72,9 @@ def prefix(token: str) -> str:
     return token[:PREFIX_LENGTH] + "-" if len(token) >= PREFIX_LENGTH else ""
 
 
-def list_ngrams(tokens: list[str], *, prefixes: bool = True, bigrams: bool = True) -> list[str]:
-    """Return the tokens, followed by their prefixes and bigrams."""
-    stems = filter(None, map(prefix, tokens)) if prefixes else ()
-    return [*tokens, *stems, *(map(" ".join, pairwise(tokens)) if bigrams else ())]
+def with_prefixes(tokens: list[str]) -> list[str]:
+    """Return the tokens, followed by their prefixes."""
+    return [*tokens, *filter(None, map(prefix, tokens))]
 
 
 def count_ngrams(texts: Sequence[str], num_buckets: int) -> scipy.sparse.csr_matrix:
@@ -109,7 +108,7 @@ def _hash_text(text: str | NgramBag, num_buckets: int) -> _Hashed:
         ngrams = words + text.bigrams.splitlines()
     else:
         tokens = tokenize(text)  # Punctuation and one-letter words often decide the label.
-        words = list_ngrams(tokens, bigrams=False)
+        words = with_prefixes(tokens)
         ngrams = [*words, *map(" ".join, pairwise(tokens))]
     hashes = np.fromiter(map(murmurhash3_32, ngrams), np.int64, len(ngrams))
     occurrences = (np.abs(hashes) % num_buckets).astype(np.int32)

@@ -23,7 +23,7 @@ from fedkd.data.schema.common_values import count_words
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.models.base import ModelConfig
 from fedkd.models.bow.model import BagOfWords
-from fedkd.models.bow.ngrams import NgramBag, as_documents, list_ngrams
+from fedkd.models.bow.ngrams import NgramBag, as_documents, with_prefixes
 
 RARE_CATEGORY = "<rare>"  # encoded like any unknown category, and unlike a missing one
 MAX_CACHED_CHARACTERS = 2**26
@@ -86,7 +86,7 @@ def _common_ngrams(
     common_bigrams = common_terms(bigrams, min_frequency, groups)
     # A rare word's prefix goes with it. Otherwise, the prefix would show the word's presence.
     lines = {
-        token: "\n".join(list_ngrams([token]))
+        token: "\n".join(with_prefixes([token]))
         for token in common_terms(tokens, min_frequency, groups)
     }
     return tuple(

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 from fedkd.app.scenario.config import Scenario
@@ -86,6 +86,7 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
     num_classes = len(federation.class_names)
     rounds = scenario.plan.rounds
     sizes = public_sizes(scenario, federation)
+    statistics_size = cache(partial(statistic_bytes, scenario, federation))  # It reads every text.
     for index, client in enumerate(federation.clients):
         policy = client_policy(scenario, index, client.name)
         error_scope = partial(scenario_error_paths, scenario.plan.privacy, index, client.name)
@@ -119,7 +120,7 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
                     policy, calibrated, scenario.plan.privacy, deployed=False
                 )
                 check_requests(policy, required)
-                _check_limits(policy, scenario, federation)
+                _check_limits(policy, scenario, federation, statistics_size)
                 first = event and event_for_first_rounds(event, 1, num_rounds)
                 _check_budget(policy, first, queries // num_rounds, seeds)
                 check_unmasked_epsilon([first] * seeds if first else [], policy)
@@ -320,7 +321,12 @@ def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[Re
     return kinds
 
 
-def _check_limits(policy: PrivacyPolicy, scenario: Scenario, federation: Federation) -> None:
+def _check_limits(
+    policy: PrivacyPolicy,
+    scenario: Scenario,
+    federation: Federation,
+    statistics_size: Callable[[], int],
+) -> None:
     """Check that a client's ``max_queries`` and ``max_bytes`` cover all seeds sharing them."""
     seeds = seeds_per_budget(scenario)
     num_transfer = len(federation.transfer)
@@ -342,7 +348,7 @@ def _check_limits(policy: PrivacyPolicy, scenario: Scenario, federation: Federat
         num_samples = size = 0
     num_samples += len(policy.released_statistics)
     if policy.max_bytes:
-        size += statistic_bytes(scenario, federation)
+        size += statistics_size()
     for key, limit, required in (
         ("privacy.max_queries", policy.max_queries, seeds * num_samples),
         ("privacy.max_bytes", policy.max_bytes, seeds * size),
