@@ -14,6 +14,7 @@ import lazy_loader
 if TYPE_CHECKING:
     from fedkd.app.api import load_student, plan, redistill, run
     from fedkd.app.experiment.results import RunResults
+    from fedkd.app.fit.api import fit
     from fedkd.app.report.terminal.dry_run import DryRun
     from fedkd.app.scenario.config import Scenario, TopicScenario
     from fedkd.app.scenario.load import load_scenario
@@ -45,6 +46,7 @@ __all__ = [
     "__version__",
     "augment",
     "distill",
+    "fit",
     "load_scenario",
     "load_student",
     "open_set_odds",
@@ -59,6 +61,7 @@ __getattr__, __dir__, _ = lazy_loader.attach(
     __name__,
     submod_attrs={
         "app.api": ["load_student", "plan", "redistill", "run"],
+        "app.fit.api": ["fit"],
         "app.sweep.api": ["sweep"],
         "app.sweep.results": ["SweepResults"],
         "distillation.api": ["DistillResult", "distill"],

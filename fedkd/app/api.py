@@ -46,7 +46,7 @@ def run(
         scenario: The name of a bundled example, a TOML file, a dict or a ``Scenario``. In a dict,
             data sources may be DataFrames or Datasets, ``teacher`` a function, ``method`` a list
             of ``Method`` classes or instances, and ``clients.partition`` a flwr-datasets
-            ``Partitioner``.
+            ``Partitioner``. ``data.schema`` may be a dict or a ``DataSchema``.
         overrides: Settings to change, with dotted keys or as nested dicts. None removes a key.
         fresh: Whether to first delete earlier results of the same configuration. Stages
             with unchanged inputs still come from the cache, unless ``FEDKD_CACHE`` is ``off``.

@@ -259,6 +259,11 @@ class LabelsConfig(BaseConfig):
         {},
         description="Mapping from old to new class names. Classes given the same name are merged.",
     )
+    original: dict[str, bool] | dict[str, int] | dict[str, float] | dict[str, str] = Field(
+        {},
+        description="What a student's `predict` returns for each class name, such as the string "
+        "'1' instead of the number. It must list every class. `fedkd.fit` sets it where needed.",
+    )
     pos_label: LabelName | bool | None = Field(
         None,
         description="The positive class among two, to which thresholds, coefficients and risk "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import re
 from collections.abc import Collection, Mapping
 from contextlib import suppress
@@ -15,9 +16,10 @@ import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from fedkd._utils.files import write_secret
+from fedkd._utils.files import hash_file, write_secret
 from fedkd._utils.frames import is_dataframe, to_pandas
 from fedkd.data.partition import numbered_clients
+from fedkd.data.schema import DataSchema
 from fedkd.errors import ArgumentError, ArgumentTypeError
 
 
@@ -65,17 +67,46 @@ class FrameWriter:
         files = {split: self._to_parquet(part, keys[split]) for split, part in splits.items()}
         if "train" not in files:
             raise ArgumentError("$key has no 'train' split, only $value.", key=key, value=[*files])
-        for part in (name, *files):
-            if not re.fullmatch(r"\w[^\\/\x00-\x1f]{0,99}", str(part)):
-                raise ArgumentError("$value in $key is not a valid file name.", key=key, value=part)
-        hashes = sorted((split, hashlib.sha256(data).hexdigest()) for split, data in files.items())
-        folder = self.root / hashlib.sha256(repr(hashes).encode()).hexdigest()[:16] / name
-        folder.mkdir(parents=True, exist_ok=True)
+        hashes = {split: hashlib.sha256(data).hexdigest() for split, data in files.items()}
+        folder = self._make_folder(hashes, key, name)
         for split, data in files.items():
             file = folder / f"{split}.parquet"
             self.keys[str(file)] = keys[split]
             write_secret(file, data)
         return str(folder)
+
+    def link(self, files: Mapping[str, Path], key: str, name: str) -> str:
+        """Like :meth:`save`, but link to existing files, given by the name of their link."""
+        folder = self._make_folder({n: hash_file(file) for n, file in files.items()}, key, name)
+        for link_name, file in files.items():
+            target = file.resolve()
+            link = folder / link_name
+            self.keys[str(link)] = key
+            if link.resolve() != target:
+                link.unlink(missing_ok=True)
+                link.symlink_to(target)
+        return str(folder)
+
+    def save_schema(self, schema: DataSchema, key: str) -> str:
+        """Save a schema as a JSON file and return its path."""
+        data = json.dumps(schema.to_dict(), indent=2).encode()
+        hashes = {"schema": hashlib.sha256(data).hexdigest()}
+        file = self._make_folder(hashes, key, "data") / "schema.json"
+        self.keys[str(file)] = key
+        write_secret(file, data)
+        return str(file)
+
+    def _make_folder(self, hashes: Mapping[str, str], key: str, name: str) -> Path:
+        """Create the directory ``name`` for files with these content hashes, by file name."""
+        for part in (name, *hashes):
+            if not re.fullmatch(r"\w[^\\/\x00-\x1f]{0,99}", str(part)):
+                message = "$value in $key is not a valid file name."
+                hint = "Start it with a letter or digit, and avoid slashes."
+                raise ArgumentError(message, key=key, value=part, hint=hint)
+        digest = hashlib.sha256(repr(sorted(hashes.items())).encode()).hexdigest()
+        folder = self.root / digest[:16] / name
+        folder.mkdir(parents=True, exist_ok=True)
+        return folder
 
     def _to_parquet(self, frame: Any, key: str) -> bytes:
         if not is_frame(frame):
@@ -107,10 +138,12 @@ def _to_arrow(column: Any, name: str, key: str, *, is_table: bool) -> Any:
     """Convert a column. Intervals, periods and a table's mixed types become text, as in CSV."""
     if not isinstance(column, pd.Series):
         return column
+    if isinstance(column.dtype, pd.SparseDtype):
+        column = column.sparse.to_dense()
     dtype = getattr(getattr(column.dtype, "categories", column), "dtype", None)
     is_range = isinstance(dtype, pd.IntervalDtype | pd.PeriodDtype)
     if not is_range:
-        with suppress(pa.ArrowException):
+        with suppress(pa.ArrowException, OverflowError):
             return pa.array(column)
     if not (is_range or (is_table and all(map(pd.api.types.is_scalar, column)))):
         message = "The column $value of $key mixes types that cannot be saved together."

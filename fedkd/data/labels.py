@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
@@ -26,6 +26,7 @@ class LabelSpec:
     Attributes:
         column: Name of the label column in the training data.
         type: The labels' type. With "auto", as for a CSV file, the class names decide.
+        original: The label of each class name. It takes precedence if it has all classes.
 
     Example:
         >>> LabelSpec().decode(["0", "1"]), LabelSpec().decode(["007", "1"])
@@ -34,9 +35,13 @@ class LabelSpec:
 
     column: str = "label"
     type: LabelType = "auto"
+    original: Mapping[str, bool | int | float | str] = field(default_factory=dict)
 
     def decode(self, class_names: Sequence[str]) -> AnyArray:
         """Convert class names to labels, shape (num_classes,). Names that do not fit stay text."""
+        if self.original and all(name in self.original for name in class_names):
+            labels = [self.original[name] for name in class_names]
+            return np.array(labels, _DTYPES.get(label_type(labels), object))
         for kind in _DTYPES if self.type == "auto" else _DTYPES.keys() & {self.type}:
             values = [_parse(name, kind) for name in class_names]
             if None not in values and len(set(values)) == len(values):
@@ -45,7 +50,7 @@ class LabelSpec:
 
     def save(self, folder: Path) -> None:
         """Write the specification to a student's directory."""
-        write_json(folder / LABELS_FILE, asdict(self))
+        write_json(folder / LABELS_FILE, {k: v for k, v in asdict(self).items() if v != {}})
 
     @classmethod
     def load(cls, folder: Path) -> LabelSpec:

@@ -236,7 +236,7 @@ def _student_trainer(context: RunContext, space: LabelSpace) -> StudentTrainer:
         samples=samples,
         code_version=plan.code_version,
         input_columns=data.input_columns or ([data.text_column] if has_texts else ()),
-        labels=LabelSpec(data.label_column),
+        labels=LabelSpec(data.label_column, original=plan.labels.original),
         bins=bins,
     )
 

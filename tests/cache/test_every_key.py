@@ -110,6 +110,7 @@ VALUES: dict[str, Any] = {
     "labels.coordinates": [[0], [5], [6]],
     "labels.keep": list("cba"),
     "labels.rename": {"a": "d"},
+    "labels.original": {"a": 1, "b": 2, "c": 3},
     "*.label_map": {"c": "c"},
     "*.positions": {"high": 1.5},
     "clients.names": list("zyx"),

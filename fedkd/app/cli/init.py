@@ -83,7 +83,7 @@ def init(
 ) -> None:
     """Generate a scenario for your dataset. Missing options are inferred or asked for."""
     from fedkd._utils.files import slugify, truncate_name
-    from fedkd.app.cli import interview
+    from fedkd.app.experiment import interview
     from fedkd.app.experiment.profile import ColumnRoles, profile_sources, read_columns
     from fedkd.app.experiment.questions import NO_COLUMN, target_schema
     from fedkd.app.experiment.scaffold import (
@@ -264,27 +264,16 @@ def _drafted_schema(
     Yields:
         The file, or None for inputs without a schema, and whether some cell violates it.
     """
-    from fedkd.data.schema import DataSchema, apply_schema, draft_schema
-    from fedkd.data.types.image import Images
+    from fedkd.app.experiment.scaffold import draft_data_schema
 
-    is_table = profile.inputs.name == "table" and profile.features
-    if not (is_table or isinstance(profile.inputs, Images)):
+    schema, has_violations = draft_data_schema(profile, tables)
+    if schema is None:
         yield None, False
         return
     file = target.with_suffix(".schema.json")
     if file.exists():
         hint = f"Delete it, or choose another name than {target.name} for the scenario."
         raise ScenarioError("$value already exists.", key="schema", value=str(file), hint=hint)
-    if isinstance(profile.inputs, Images):
-        schema = DataSchema(origin="drafted", image=profile.inputs.draft_schema())
-        has_violations = False
-    else:
-        schema = draft_schema(tables, profile.features)
-        findings = (finding for table in tables for finding in apply_schema(schema, table)[1])
-        has_violations = any(finding.is_violation for finding in findings)
-        if profile.label_schema:
-            fields = (*schema.fields, *profile.label_schema.fields)
-            schema = schema.model_copy(update={"fields": fields})
     file.parent.mkdir(parents=True, exist_ok=True)
     schema.write(file)
     try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import tomllib
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from decimal import Decimal
@@ -108,7 +108,7 @@ def read_columns(source: ResolvedSource, split: str = "train") -> dict[str, Sequ
     columns = dict(read_files(files, origin, AllColumns()).values)
     if not any(len(values) for values in columns.values()):
         raise DataError("The file has no data rows.", file=origin, code="empty_file")
-    if _lacks_header(columns):
+    if files[0].suffix.lower() != ".parquet" and _lacks_header(columns):
         message = f"The first line, {', '.join(columns)[:60]!r}, does not look like a header."
         hint = "Add a header line such as `text,label`."
         raise DataError(message, file=origin, code="missing_header", hint=hint)
@@ -190,9 +190,20 @@ def _infer_table_roles(
 
     def is_label(name: str) -> bool:
         pairs = set(zip(labels, map(str, columns[name]), strict=False))
-        return name == label or 1 < len(pairs) == len(set(labels)) == len(counts[name])
+        is_one_to_one = 1 < len(pairs) == len(set(labels)) == len(counts[name])
+        if is_one_to_one and len(pairs) > MAX_LEVELS:  # So are any two precise measurements.
+            is_one_to_one = not _are_unrelated_numbers(pairs, len(labels))
+        return name == label or is_one_to_one
 
     return ColumnRoles("", label, domain, tuple(filterfalse(is_label, names)))
+
+
+def _are_unrelated_numbers(pairs: Collection[tuple[str, str]], num_rows: int) -> bool:
+    """Return whether two columns have mostly distinct numbers without a monotonic relation."""
+    numbers = np.array([list(map(parse_number, pair)) for pair in pairs], float)
+    numbers = numbers[np.isfinite(numbers).all(axis=1)]
+    steps = np.diff(numbers[numbers[:, 0].argsort(), 1])
+    return bool(2 * len(pairs) > num_rows and (steps > 0).any() and (steps < 0).any())
 
 
 def has_few_values(count: Counter[str]) -> bool:

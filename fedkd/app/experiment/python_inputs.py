@@ -27,6 +27,7 @@ from fedkd.app.scenario.paths import resolve_paths, unresolve_paths
 from fedkd.data.config import DataConfig
 from fedkd.data.frames import FrameWriter, client_frames, is_frame
 from fedkd.data.partitioners import apply_partitioner
+from fedkd.data.schema import DataSchema
 from fedkd.data.types.text import TextPairs
 from fedkd.errors import ArgumentError, ArgumentTypeError, DataError, ModelError
 from fedkd.methods import METHODS, Method
@@ -41,7 +42,7 @@ def open_scenario(
     source: ScenarioLike, overrides: Mapping[str, Any] | None
 ) -> Iterator[AnyScenario]:
     """Yield a validated scenario whose Python objects are available within the ``with`` block."""
-    values = _merge(source, {} if overrides is None else overrides)
+    values = merge_settings(source, overrides)
     resolve_plugins(values, import_plugins=True)
     with open_session() as session:
         has_functions = _bind_teachers(values, session)
@@ -49,7 +50,7 @@ def open_scenario(
         _bind_partitioner(values, session)
         if has_functions or session.classes or session.partition:
             # No hash covers all that code depends on (globals, files, services), so never reuse.
-            _table(values, "run").setdefault("code_version", uuid.uuid4().hex)
+            subtable(values, "run").setdefault("code_version", uuid.uuid4().hex)
         files = _save_frames(values)
         scenario = parse_scenario(values)
         _check_backend(scenario.run, session)
@@ -71,7 +72,9 @@ def open_scenario(
             raise
 
 
-def _merge(source: ScenarioLike, overrides: Mapping[str, Any]) -> Table:
+def merge_settings(source: ScenarioLike, overrides: Mapping[str, Any] | None) -> Table:
+    """Apply overrides to a scenario, and return its unvalidated tables."""
+    overrides = {} if overrides is None else overrides
     if not isinstance(source, str | Path | Mapping | AnyScenario):
         message = "$key must be a name, a path, a dict or a Scenario, not $value."
         raise ArgumentTypeError(message, key="scenario", value=type(source).__name__)
@@ -96,6 +99,8 @@ def _merge(source: ScenarioLike, overrides: Mapping[str, Any]) -> Table:
 
 def _copy(value: Any) -> Any:
     """Copy nested settings to plain dicts and lists, leaving datasets and code as they are."""
+    if isinstance(value, DataSchema):
+        return value
     if isinstance(value, BaseModel) and not isinstance(value, Method):
         # A model or mechanism declares its type as a default value.
         kind = {key: getattr(value, key) for key in ("model", "name") if getattr(value, key, None)}
@@ -109,7 +114,7 @@ def _copy(value: Any) -> Any:
     return str(value) if isinstance(value, Path) else value
 
 
-def _table(parent: Table, key: str) -> Table:
+def subtable(parent: Table, key: str) -> Table:
     """Return a subtable, or a throwaway dict for an invalid value, which validation reports."""
     table = parent.setdefault(key, {})
     return table if isinstance(table, dict) else {}
@@ -140,7 +145,7 @@ def _expand_shorthands(values: Table) -> None:
     if "method" in values:
         methods = values["method"] if isinstance(values["method"], list) else [values["method"]]
         values["method"] = [_method_table(m, f"method.{i}") for i, m in enumerate(methods)]
-    for parent, key in ((values, "data"), (_table(values, "data"), "transfer")):
+    for parent, key in ((values, "data"), (subtable(values, "data"), "transfer")):
         value: Any = parent.get(key)
         # A dict of splits or clients, as opposed to a table with a `source` key.
         is_group = isinstance(value, dict) and not value.keys() & {"source", "transfer", "pool"}
@@ -161,7 +166,7 @@ def _method_table(method: Any, key: str) -> Table:
 
 def _bind_teachers(values: Table, session: Session) -> bool:
     """Replace teacher functions with references, and return whether any teacher is a function."""
-    common = _table(values, "teacher") if "teacher" in values else {}
+    common = subtable(values, "teacher") if "teacher" in values else {}
     for table in (common, *common.get("override", ())):
         if "estimator" in table and _is_estimator(table["estimator"]):
             settings = describe_estimator(table["estimator"], "teacher.estimator")
@@ -205,8 +210,8 @@ def _bind_methods(values: Table, session: Session) -> None:
 
 
 def _bind_partitioner(values: Table, session: Session) -> None:
-    clients = _table(values, "clients")
-    data = _table(values, "data")
+    clients = subtable(values, "clients")
+    data = subtable(values, "data")
     partitioner = clients.get("partition")
     if not hasattr(partitioner, "load_partition"):
         return
@@ -231,23 +236,35 @@ def _columns(data: Table) -> dict[str, str]:
     return {role: name for role, name in names.items() if name}
 
 
-def _save_frames(values: Table) -> dict[str, str]:
-    """Replace in-memory datasets with paths, and return the scenario key of each saved file."""
-    data = _table(values, "data")
-    clients = _table(values, "clients")
-    output_dir = str(_table(values, "run").get("output_dir", ExecutionConfig().output_dir))
+def snapshot_dir(values: Table) -> Path:
+    """Return the directory for the in-memory data of an unvalidated scenario."""
+    output_dir = str(subtable(values, "run").get("output_dir", ExecutionConfig().output_dir))
     check_output_dir(output_dir)
+    return Path(output_dir).resolve() / ".data"
+
+
+def _save_frames(values: Table) -> dict[str, str]:
+    """Replace in-memory datasets and schemas with paths, and return the key of each saved file."""
+    data = subtable(values, "data")
+    clients = subtable(values, "clients")
+    schema = data.get("schema")
+    if isinstance(schema, dict):
+        schema = DataSchema.from_dict(schema)
+    if isinstance(schema, DataSchema) and schema.fields:
+        data.setdefault("input_type", "table")
     columns = _columns(data)
-    transfer = _table(data, "transfer")
+    transfer = subtable(data, "transfer")
     inputs = data.get("input_columns", ())
     kind = data.get("input_type") or "text"
     saved = [*columns.values(), *inputs] if inputs or kind == "text" else None
-    writer = FrameWriter(Path(output_dir).resolve() / ".data", saved, is_table=kind == "table")
+    writer = FrameWriter(snapshot_dir(values), saved, is_table=kind == "table")
+    if isinstance(schema, DataSchema):
+        data["schema"] = writer.save_schema(schema, "data.schema")
     if not data.get("labeled", True):
         clients.setdefault("count", 1)
     if frames := client_frames(data.get("source")):
         clients.setdefault("count", len(frames))
-        if _table(clients, "partition").setdefault("by", "source") != "source":
+        if subtable(clients, "partition").setdefault("by", "source") != "source":
             message = "$key must be 'source' if each client has its own dataset."
             hint = "Override it, or concatenate the datasets to partition them differently."
             raise ArgumentError(message, key="clients.partition.by", hint=hint)

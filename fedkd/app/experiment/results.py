@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from html import escape
 from pathlib import Path
@@ -30,13 +30,14 @@ MAX_WARNINGS = 20
 
 @dataclass(frozen=True)
 class RunResults:
-    """The metrics, student and output locations of a run. Notebooks display it as a table.
+    """The metrics, student and output locations of a run. Notebooks display a summary.
 
     Attributes:
         folder: Configuration directory, which contains ``summary.json``.
         seeds: One directory per seed, with its students, ledger and metrics (``result.json``).
         report: Path of ``report.html``.
         reused_seeds: Seeds whose students come from an earlier run of the same configuration.
+        fit_warnings: The warnings in terms of the arguments of ``fit``, if it started the run.
         student: The student of the first method and seed. ``load_student`` loads the others.
     """
 
@@ -44,6 +45,7 @@ class RunResults:
     seeds: tuple[RunDirectory, ...]
     report: Path
     reused_seeds: tuple[int, ...] = ()
+    fit_warnings: tuple[str, ...] = field(default=(), repr=False)
 
     @cached_property
     def student(self) -> Student:
@@ -80,7 +82,7 @@ class RunResults:
     @property
     def warnings(self) -> tuple[str, ...]:
         """Warnings about the data and the clients."""
-        return run_warnings(self.seeds)
+        return self.fit_warnings or run_warnings(self.seeds)
 
     def _repr_html_(self) -> str:
         table: str = self.metrics.to_html(float_format="{:.3f}".format, na_rep="", max_rows=40)

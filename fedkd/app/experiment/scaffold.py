@@ -9,11 +9,13 @@ from dataclasses import dataclass, field
 from decimal import Decimal
 
 from fedkd._utils.text import sanitize
-from fedkd.app.experiment.profile import DataProfile
+from fedkd.app.experiment.profile import Columns, DataProfile
 from fedkd.app.report.parts import render_template
 from fedkd.data.bins import bin_names
 from fedkd.data.readers.cleaning import sort_class_names
 from fedkd.data.readers.tables import SUFFIXES
+from fedkd.data.schema import DataSchema, apply_schema, draft_schema
+from fedkd.data.types.image import Images
 from fedkd.errors import ScenarioError
 from fedkd.models.teachers.class_names import are_placeholders, match_spellings
 
@@ -78,6 +80,27 @@ class TeacherChoice:
     def needs_editing(self) -> bool:
         """Whether the scenario cannot run before the user completes this teacher's classes."""
         return self.is_unnamed or bool(self.unmatched)
+
+
+def draft_data_schema(
+    profile: DataProfile, tables: Sequence[Columns]
+) -> tuple[DataSchema | None, bool]:
+    """Draft the schema of tables or images from the private data.
+
+    Returns:
+        The schema, or None for inputs without one, and whether some cell violates it.
+    """
+    if isinstance(profile.inputs, Images):
+        return DataSchema(origin="drafted", image=profile.inputs.draft_schema()), False
+    if profile.inputs.name != "table" or not profile.features:
+        return None, False
+    schema = draft_schema(tables, profile.features)
+    findings = (finding for table in tables for finding in apply_schema(schema, table)[1])
+    has_violations = any(finding.is_violation for finding in findings)
+    if profile.label_schema:
+        fields = (*schema.fields, *profile.label_schema.fields)
+        schema = schema.model_copy(update={"fields": fields})
+    return schema, has_violations
 
 
 def scaffold_scenario(

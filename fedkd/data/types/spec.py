@@ -117,7 +117,10 @@ def select_samples(data: Any, columns: Sequence[str], key: str, *, columnar: boo
         wanted = list(map(str, columns))
         if missing := [name for name in wanted or [""] if found.count(name) != 1]:
             message = f"$key must have one column named {missing[0]!r}, but its columns are $value."
-            hint = "Rename or add it. In `distill`, `input_column` selects the columns."
+            hint = (
+                "Rename it, or add it, empty if it is not recorded. In `distill`, `input_column` "
+                "selects the columns."
+            )
             raise ArgumentError(message, key=key, value=names, hint=hint)
         selected = {name: data[names[found.index(name)]] for name in wanted}
         if columnar and hasattr(data, "iloc"):

@@ -1,4 +1,4 @@
-"""The decisions of ``fedkd init``: taken from its options, inferred, or asked for.
+"""The decisions of ``fedkd init`` and ``fedkd.fit``: taken from options, inferred, or asked for.
 
 On a terminal, a question is a prompt. Elsewhere, it is an error that names the option to pass.
 """
@@ -113,7 +113,7 @@ def _check_columns(tables: Tables, columns: Columns, given: ColumnRoles) -> None
 def _choose_features(
     tables: Tables, columns: Columns, roles: ColumnRoles
 ) -> tuple[ColumnRoles, dict[str, str]]:
-    """Use the columns that at least half of the files have, unless they leak the label or site."""
+    """Use the columns that at least half of the files have, unless they are constant or leak."""
     questions.refuse_survival(columns, roles.label, roles.label)
     usable = infer_column_roles(columns, ColumnRoles("", roles.label, roles.domain or "")).features
     left_out = {}
@@ -125,11 +125,23 @@ def _choose_features(
                 left_out[name] += f"; rename it if it is {twins[0]!r}"
         elif _identifies_files(name, tables):
             left_out[name] = "one value per file, so it only names the site"
+        elif _is_constant(name, tables):
+            left_out[name] = "the same value in every row"
     time, event = questions.find_survival_columns(columns) or (None, None)
     if time and event == roles.label:
         left_out[time] = "a follow-up time, which reveals the label; censoring is not modeled"
     features = tuple(name for name in usable if name not in (*left_out, roles.group))
+    if not features:
+        reasons = format_truncated([f"{name} ({reason})" for name, reason in left_out.items()])
+        raise DataError(f"No column is left as an input: {reasons}.", code="no_input_columns")
     return replace(roles, features=features), left_out
+
+
+def _is_constant(name: str, tables: Tables) -> bool:
+    """Return whether all cells of a column are equal. Being missing counts as another value."""
+    cells = (str(cell) for table in tables.values() for cell in table.get(name, ()))
+    first = next(cells, None)
+    return all(cell == first for cell in cells)
 
 
 def _identifies_files(name: str, tables: Tables) -> bool:

@@ -1,0 +1,1 @@
+"""``fedkd.fit``: infer a scenario from the sites' data, and run it."""

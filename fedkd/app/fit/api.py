@@ -1,0 +1,183 @@
+"""Train one classifier from the data of several sites, without writing a scenario."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from itertools import pairwise
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, Literal
+
+import numpy as np
+
+from fedkd.app.api import run
+from fedkd.app.experiment.profile import ColumnRoles
+from fedkd.app.experiment.python_inputs import merge_settings, open_scenario, snapshot_dir, subtable
+from fedkd.app.experiment.results import MAX_WARNINGS, RunResults
+from fedkd.app.fit.inference import InferredScenario, infer_scenario
+from fedkd.app.fit.messages import reword_errors, reword_warning, schema_required
+from fedkd.app.fit.sites import Site, read_sites
+from fedkd.app.tasks.task_type import make_plan
+from fedkd.data.bins import Bins
+from fedkd.data.frames import FrameWriter
+from fedkd.data.readers.sources import resolve_sources
+from fedkd.data.schema import DataSchema
+from fedkd.errors import ArgumentError
+
+
+def fit(
+    sites: Iterable[Any] | Mapping[Any, Any] | str | Path,
+    label: str | None = None,
+    *,
+    epsilon: float | None = None,
+    schema: DataSchema | Mapping[str, Any] | str | Path | None = None,
+    text: str | Literal[False] | None = None,
+    group: str | Literal[False] | None = None,
+    bins: int | Sequence[float] | None = None,
+    overrides: Mapping[str, Any] | None = None,
+    fresh: bool = False,
+) -> RunResults:
+    """Simulate a federation of sites on this machine, and distill one classifier.
+
+    This infers a scenario as ``fedkd init`` does, prints any warnings to standard error and calls
+    :func:`run`. A fifth of each site's samples are held out for testing.
+
+    Args:
+        sites: A list, or a dict by name, of DataFrames, Datasets, files or ``(X, y)`` pairs. ``X``
+            is a DataFrame, a list of texts or an array of shape (num_samples, num_features), and
+            ``y`` has shape (num_samples,). A directory of files or a ``groupby`` works too.
+        label: Name of the label column. By default, it is inferred if that is unambiguous.
+        epsilon: Each site's differential privacy budget for this call, or None for no guarantee.
+        schema: A table's input columns with their public ranges or categories, as a Table Schema
+            dict, a ``DataSchema`` or a JSON file. Tables need it with ``epsilon``, and otherwise
+            it is drafted from the data. An array's columns are named x0, x1, ...
+        text: Name of the text column, or False for a table. Inferred by default.
+        group: The column that identifies a person with several rows, or False for none. Inferred
+            by default.
+        bins: The number of bins or the bin edges of a continuous label, or 0 if its values are
+            classes. Inferred by default, but ``epsilon`` needs public edges.
+        overrides: Scenario keys to change, as in :func:`run`, such as ``{"seeds": [0, 1, 2]}``.
+        fresh: Whether to first delete earlier results for the same settings and data.
+
+    Returns:
+        The results. ``student`` is a scikit-learn classifier, and ``sites`` has each site's gain.
+
+    Raises:
+        ValueError: If the data or an argument is invalid. If ``epsilon`` lacks a schema, the
+            error's ``value`` is a draft to edit.
+        TypeError: If a site has an unsupported type.
+        FedkdError: If the run fails. Fix the cause and call again to resume.
+
+    Example:
+        >>> result = fit({"north": north, "south": south}, label="disease")  # doctest: +SKIP
+        >>> result.student.predict(new_patients)  # doctest: +SKIP
+    """
+    paths: dict[str, str] = {}  # the argument behind each saved file
+    with reword_errors(paths):
+        # Inference must know about the overrides that replace its decisions.
+        changes = merge_settings({}, overrides)
+        data = subtable(changes, "data")
+        declared = _read_schema(data.get("schema", schema))
+        binning = _read_bins(subtable(changes, "labels").get("bins", bins))
+        parts, label = read_sites(sites, _column(data.get("label_column", label), "label"))
+        given = _given_roles(data, declared, label=label, text=text, group=group)
+        writer = FrameWriter(snapshot_dir(changes), None, is_table=True, keys=paths)
+        inferred = _infer(parts, writer, given, declared, binning)
+        writer.columns = [*inferred.columns, *(v for k, v in data.items() if k.endswith("_column"))]
+        settings = inferred.settings | {"data.source": [site.save(writer) for site in parts]}
+        if epsilon is not None:
+            settings["privacy.epsilon"] = epsilon
+        with open_scenario(settings, overrides) as scenario:
+            if scenario.plan.privacy.uses_dp:
+                _refuse_private_settings(inferred, has_public_bins=isinstance(binning, Bins))
+            warnings = [*inferred.notices, *make_plan(scenario).warnings[:MAX_WARNINGS]]
+        for warning in warnings:
+            print(reword_warning(warning, paths), file=sys.stderr)
+        results = run(settings, overrides, fresh=fresh)
+    reworded = (reword_warning(warning, paths) for warning in (*warnings, *results.warnings))
+    return replace(results, fit_warnings=tuple(dict.fromkeys(reworded)))
+
+
+def _infer(
+    sites: Sequence[Site],
+    writer: FrameWriter,
+    given: ColumnRoles,
+    schema: DataSchema | None,
+    bins: int | Bins | None,
+) -> InferredScenario:
+    """Infer from temporary files, so that unused columns such as names do not stay on disk."""
+    writer.root.mkdir(parents=True, exist_ok=True)
+    with TemporaryDirectory(dir=writer.root) as folder:
+        specs = [site.save(replace(writer, root=Path(folder))) for site in sites]
+        for site, spec in zip(sites, specs, strict=True):
+            if spec.startswith(folder):
+                writer.keys[spec] = site.key
+        return infer_scenario(sites, resolve_sources(specs), given, schema, bins)
+
+
+def _given_roles(
+    data: Mapping[str, Any], schema: DataSchema | None, *, label: str | None, text: Any, group: Any
+) -> ColumnRoles:
+    """Combine the arguments with the overrides of ``data``. Declared inputs imply a table."""
+    text = _column(data.get("text_column", text), "text")
+    group = _column(data.get("group_column", group), "group")
+    features = tuple(data.get("input_columns") or (schema.names if schema else ()))
+    if features and text:
+        message = "$key is $value, but the columns of a table are declared too."
+        raise ArgumentError(message, key="text", value=text, hint="Texts need no `schema`.")
+    is_table = features or data.get("input_type") == "table"
+    return ColumnRoles("" if is_table else text, label, "", features, group=group)
+
+
+def _column(name: Any, key: str) -> str | None:
+    """Convert an argument to a role: "" for no column, and None if it is left to inference."""
+    if name is None:
+        return None
+    if name is True or not np.isscalar(name):
+        message = "$key must be the name of one column, but it has the type $value."
+        hint = "To pass the labels themselves, make each site an (X, y) pair."
+        kind = type(name).__name__
+        raise ArgumentError(message, key=key, value=kind, hint=hint if key == "label" else None)
+    return "" if name is False else str(name)
+
+
+def _read_schema(schema: Any) -> DataSchema | None:
+    if schema is None or isinstance(schema, DataSchema):
+        return schema
+    if isinstance(schema, str | Path):
+        return DataSchema.read(schema)
+    if not (isinstance(schema, Mapping) and (schema.get("fields") or schema.get("image"))):
+        hint = "To see a draft, pass `epsilon` without `schema`."
+        raise ArgumentError("$key must be a dict with a list of 'fields'.", key="schema", hint=hint)
+    return DataSchema.from_dict(schema)
+
+
+def _read_bins(bins: Any) -> int | Bins | None:
+    """Return a number of bins, or bins whose values are their midpoints."""
+    if bins is None:
+        return None
+    array = np.asarray(bins)
+    if array.ndim == 0 and array.dtype.kind in "biu" and array >= 0:
+        return int(array)
+    are_edges = array.ndim == 1 and array.dtype.kind in "iuf" and len(array) > 2
+    if not (are_edges and np.isfinite(array).all() and (array[1:] > array[:-1]).all()):
+        message = "$key must be a count, or three or more increasing finite edges, not $value."
+        raise ArgumentError(message, key="bins", value=bins)
+    edges = tuple(map(float, array))
+    return Bins(edges, tuple((low + high) / 2 for low, high in pairwise(edges)))
+
+
+def _refuse_private_settings(inferred: InferredScenario, *, has_public_bins: bool) -> None:
+    """Refuse a schema or bins that derive from the data, since epsilon would not cover them."""
+    if inferred.draft:
+        raise schema_required(inferred.draft)
+    edges = inferred.settings["labels"].get("bins")
+    if edges and not has_public_bins:
+        message = (
+            "Differential privacy needs public edges in $key for a continuous label, since they "
+            "are shared without noise. Those from your data would be $value."
+        )
+        hint = "Pass a list of edges from public knowledge."
+        raise ArgumentError(message, key="bins", value=edges, hint=hint)

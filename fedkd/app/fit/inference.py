@@ -1,0 +1,241 @@
+"""The scenario that ``fedkd init`` would write for the sites of ``fedkd.fit``."""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from fedkd.app.experiment import interview
+from fedkd.app.experiment.profile import (
+    ColumnRoles,
+    infer_label_order,
+    merge_columns,
+    profile_sources,
+    read_columns,
+)
+from fedkd.app.experiment.questions import target_schema
+from fedkd.app.experiment.scaffold import TransferChoice, draft_data_schema, scaffold_scenario
+from fedkd.app.fit.sites import Site
+from fedkd.data.bins import Bins
+from fedkd.data.labels import LabelSpec, label_type
+from fedkd.data.readers.cleaning import sort_class_names, to_label
+from fedkd.data.readers.sources import ResolvedSource
+from fedkd.data.samples import format_truncated
+from fedkd.data.schema import DataSchema
+from fedkd.errors import ArgumentError, Notice, closest
+
+
+@dataclass(frozen=True)
+class InferredScenario:
+    """A scenario without its ``data.source``.
+
+    Attributes:
+        settings: Its tables.
+        columns: The columns that it reads.
+        draft: The schema, if it was drafted from the private data.
+        notices: The decisions that the user should know about.
+    """
+
+    settings: dict[str, Any]
+    columns: list[str]
+    draft: DataSchema | None
+    notices: list[Notice]
+
+
+def infer_scenario(
+    sites: Sequence[Site],
+    sources: Sequence[ResolvedSource],
+    given: ColumnRoles,
+    schema: DataSchema | None,
+    bins: int | Bins | None,
+) -> InferredScenario:
+    """Infer the columns' roles, the classes and the schema, without asking questions.
+
+    Args:
+        sites: The sites.
+        sources: The files of each site.
+        given: The roles that arguments set.
+        schema: The user's schema, if any.
+        bins: The bins of a continuous label, their number, 0 for classes, or None to infer them.
+
+    Raises:
+        DataError: If a role is ambiguous or a file is invalid.
+        ValueError: If the sites do not match each other or the schema.
+    """
+    tables = {f"`{s.key}`": read_columns(source) for s, source in zip(sites, sources, strict=True)}
+    columns = list(merge_columns(list(tables.values())))
+    roles, left_out = _choose_roles(tables, columns, given, sites[0].unnamed_shape)
+    label = str(roles.label)
+    cells = {site.key: table[label] for site, table in zip(sites, tables.values(), strict=True)}
+    if not isinstance(bins, Bins):
+        bins = interview.choose_bins(tables, roles, bins, can_ask=False)
+    notices = [] if bins else _check_labels(cells, label)
+    if given.features:
+        roles = replace(roles, features=_declared_features(given.features, roles, columns))
+        unused = (name for name in columns if name not in (*roles.features, label, roles.group))
+        left_out = dict.fromkeys(unused, "not declared as an input")
+    _check_features(sites, tables, roles.features)
+    label_schema = target_schema(tables.values(), roles) if bins else None
+    profile = profile_sources(sources, columns, roles, bins, label_schema)
+    left_out |= interview.explain_unused(tables, profile, skip=left_out)
+    class_names = sort_class_names(profile.class_counts)
+    order = None if bins else infer_label_order(label, class_names)
+    names = [site.name for site in sites]
+    text = scaffold_scenario("fit", names, profile, order or {}, None, transfer=TransferChoice())
+    settings = tomllib.loads(text)
+    del settings["method"][1:]  # `init` adds a second student to compare with.
+    del settings["data"]["transfer"]  # It is the default, and would conflict with public data.
+    draft = None if schema else draft_data_schema(profile, list(tables.values()))[0]
+    if schema or draft:
+        settings["data"]["schema"] = schema or draft
+    if not bins:
+        settings["labels"]["original"] = _original_labels(sites, cells, label, class_names)
+    used = [name for name in columns if name not in profile.unused]
+    notices += _describe_choices(given, roles, left_out, bins)
+    return InferredScenario(settings, used, draft, notices)
+
+
+def _choose_roles(
+    tables: interview.Tables,
+    columns: Sequence[str],
+    given: ColumnRoles,
+    unnamed_shape: tuple[int, ...] | None,
+) -> tuple[ColumnRoles, dict[str, str]]:
+    """Return the roles, and why some columns are not inputs, by name."""
+    if unnamed_shape is not None and (given.text or given.group):
+        key = "text" if given.text else "group"
+        hint = "Omit it, or pass DataFrames."
+        raise ArgumentError("$key names a column, but X has no column names.", key=key, hint=hint)
+    if unnamed_shape == ():
+        return ColumnRoles("text", given.label, None), {}
+    if unnamed_shape:  # `predict` finds an array's columns by position, so all of them stay.
+        return ColumnRoles("", given.label, None, tuple(columns[:-1])), {}
+    roles, left_out = interview.choose_roles(tables, given, can_ask=False, confirm=False)
+    for key, name in (("label", roles.label), ("text", roles.text)):
+        if name is None:
+            shared = [column for column in columns if all(column in t for t in tables.values())]
+            message = f"Cannot tell which column is the {key}. All sites have $value."
+            hint = f"Name it with `{key}=`."
+            raise ArgumentError(message, key=key, value=shared, code="undetected_column", hint=hint)
+    has_rows = any(len(table[str(roles.label)]) for table in tables.values())  # unlike npz files
+    if has_rows and not (roles.text or roles.features or given.features):
+        found = "; ".join(f"{key} has {format_truncated(list(t))}" for key, t in tables.items())
+        message = f"$key share no input column, other than IDs and copies of the label: {found}."
+        hint = "Use the same column names at all sites. For texts, name their column with `text=`."
+        raise ArgumentError(message, key="sites", code="no_input_columns", hint=hint)
+    return roles, left_out
+
+
+def _declared_features(
+    declared: Sequence[str], roles: ColumnRoles, columns: Sequence[str]
+) -> tuple[str, ...]:
+    """Return the declared inputs. No cell affects this choice, as differential privacy requires."""
+    for name in declared:
+        if name not in columns:
+            raise ArgumentError(
+                "The column $value is declared, but no site has it.",
+                key="schema",
+                value=name,
+                suggestion=closest(name, columns),
+                hint=f"The columns are {format_truncated(columns)}.",
+            )
+    return tuple(name for name in declared if name not in (roles.label, roles.group))
+
+
+def _check_features(
+    sites: Sequence[Site], tables: interview.Tables, features: Sequence[str]
+) -> None:
+    """Refuse a site that has no more than half of the inputs, which suggests other names."""
+    for site, table in zip(sites, tables.values(), strict=True):
+        absent = [name for name in features if name not in table]
+        if absent and 2 * len(absent) >= len(features):
+            hint = f"It has {format_truncated(list(table))}. Use the same names at all sites."
+            message = "$key lacks the input columns $value."
+            raise ArgumentError(message, key=site.key, value=absent, hint=hint)
+
+
+def _check_labels(cells: Mapping[str, Sequence[Any]], label: str) -> list[Notice]:
+    """Refuse sites without labels or with another coding, and warn if it may be shifted."""
+    classes = {}
+    for key, values in cells.items():
+        try:
+            names = sort_class_names(set(map(to_label, values)) - {""})
+        except TypeError:
+            names = ()
+        if names:
+            classes[key] = names
+        elif len(values):
+            message = "$key has no usable label in the column $value."
+            raise ArgumentError(message, key=key, value=label, hint="Label it, or leave it out.")
+    for key, names in classes.items():
+        first_key, first = next(iter(classes.items()))
+        if set(names).isdisjoint(first) and _coding(names) != _coding(first):
+            message = (
+                f"The label column $value has {format_truncated(names)} in $key, but "
+                f"{format_truncated(first)} in `{first_key}`."
+            )
+            raise ArgumentError(message, key=key, value=label, hint="Use one coding at all sites.")
+    num_classes = len(set().union(*classes.values()))
+    if classes and all(len(names) < num_classes for names in classes.values()):
+        found = format_truncated([f"`{k}` ({format_truncated(n)})" for k, n in classes.items()])
+        text = f"No site has all {num_classes} classes of {label!r}. Check their coding: {found}."
+        return [Notice(text, code="different_classes")]
+    return []
+
+
+def _coding(class_names: Sequence[str]) -> str:
+    """Return whether class names spell booleans, numbers or text."""
+    return {"b": "boolean", "O": "text"}.get(LabelSpec().decode(class_names).dtype.kind, "number")
+
+
+def _original_labels(
+    sites: Sequence[Site],
+    cells: Mapping[str, Sequence[Any]],
+    label: str,
+    class_names: Sequence[str],
+) -> dict[str, Any]:
+    """Return the user's label for each class name, or nothing if the names imply the labels."""
+    original: dict[str, Any] = {}
+    for site in sites:
+        if isinstance(site.data, ResolvedSource):
+            if site.data.files["train"][0].suffix.lower() in (".csv", ".tsv"):
+                continue  # Their cells have no type.
+        elif names := _declared_classes(site.data["train"], label):
+            return {name: index for index, name in enumerate(names)}
+        own = {to_label(cell): cell for cell in cells[site.key]}
+        # One missing label turns a site's integers into floats, so other sites take precedence.
+        original = own | original if label_type(own.values()) == "float" else original | own
+    labels = [original.get(name) for name in class_names]
+    if None in labels or label_type(labels) == "auto":
+        return {}
+    labels = LabelSpec(original=original).decode(class_names).tolist()  # in one type
+    implied = LabelSpec().decode(class_names).tolist()
+    if labels == implied and label_type(labels) == label_type(implied):
+        return {}
+    return dict(zip(class_names, labels, strict=True))
+
+
+def _declared_classes(frame: Any, label: str) -> Collection[str]:
+    """Return the names of a Dataset's ``ClassLabel`` column, whose cells are indices."""
+    features = getattr(frame, "features", None)
+    return getattr(features[label], "names", ()) if isinstance(features, Mapping) else ()
+
+
+def _describe_choices(
+    given: ColumnRoles, roles: ColumnRoles, left_out: Mapping[str, str], bins: Bins | None
+) -> list[Notice]:
+    notices = []
+    if given.label is None and roles.label != "label":
+        notices.append(Notice(f"Took the column {roles.label!r} as the label.", "inferred_label"))
+    if given.group is None and roles.group:
+        text = f"The column {roles.group!r} identifies people, whose rows stay in one split."
+        notices.append(Notice(text, "inferred_group"))
+    if bins:
+        text = f"{roles.label!r} is continuous: `predict` gives a bin, `predict_expected` a number."
+        notices.append(Notice(text, "binned_label"))
+    for reason in dict.fromkeys(left_out.values()):
+        names = [repr(name) for name in left_out if left_out[name] == reason]
+        notices.append(Notice(f"Left out {format_truncated(names)}: {reason}.", "unused_columns"))
+    return notices
