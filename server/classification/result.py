@@ -28,6 +28,7 @@ from fedkd.metrics.scores import (
     decision_scores,
     distillation_gap,
     per_class_scores,
+    regression_scores,
     score_by_client,
 )
 from fedkd.metrics.sharpness import CONTROL_PREFIX, match_entropy, mean_entropy
@@ -124,7 +125,7 @@ def evaluate_classifiers(
         calibration=describe_calibration(outcome),
         warnings=(*space.warnings, *advice),
         positive=positive,
-        rounds=describe_rounds(history, folder),
+        rounds=describe_rounds(history, folder, space),
         client_evaluation=(
             client_evaluation.describe(outcome.methods[0].key) if client_evaluation else {}
         ),
@@ -177,17 +178,27 @@ def client_metrics(
     return clients
 
 
-def describe_rounds(history: Sequence[RoundOutcome], folder: RunDirectory) -> list[dict[str, Any]]:
+def describe_rounds(
+    history: Sequence[RoundOutcome], folder: RunDirectory, space: LabelSpace
+) -> list[dict[str, Any]]:
     """Return per-round metrics, or an empty list for a single-round run.
 
     Each entry has the students' test metrics, the clients' local metrics, and the largest
     cumulative epsilon of any client (None without differential privacy).
     """
     y_true = read_arrays(folder.test_labels)["test"].astype(np.int64)
+    target = folder.test_annotations().get("target")
 
     def score(probs: Float64Array) -> dict[str, float]:
         scores = compute_scores(probs, y_true, 1.0 - np.eye(probs.shape[1]), None)
-        return {"accuracy": scores.accuracy, "macro_f1": scores.macro_f1, "nll": scores.nll}
+        metrics = {"accuracy": scores.accuracy, "macro_f1": scores.macro_f1, "nll": scores.nll}
+        if target is not None and space.coordinates is not None:
+            metrics |= regression_scores(probs, target, space.coordinates[:, 0])
+        elif probs.shape[1] == 2 and np.ptp(y_true):
+            from sklearn.metrics import roc_auc_score  # noqa: PLC0415 (slow import)
+
+            metrics["auroc"] = float(roc_auc_score(y_true, probs[:, 1]))
+        return metrics
 
     if len(history) == 1:
         return describe_anchored_rounds(history[0], score)

@@ -24,7 +24,6 @@ from fedkd.app.report.sections.leakage import describe_scope
 from fedkd.app.scenario.sharing import PathMask
 
 _MAX_LISTED_SEEDS = 6
-_SEPARATOR = "<!-- content -->"
 _RELATIVE_LINK = re.compile(r'<a href="(?![#/]|[a-z]+:)')
 
 
@@ -49,7 +48,7 @@ def render_page(
     results: Sequence[SeedResult],
     *,
     title: str,
-    lead: Sequence[str],
+    lead: Sequence[str] = (),
     leakage: Sequence[str] = (),
     facts: Sequence[tuple[str, str]] = (),
     kind: str = "",
@@ -66,7 +65,7 @@ def render_page(
         leakage: Sentences on privacy guarantees and audited leakage.
         facts: (name, value) pairs shown below the opening sentences.
         kind: Report type, shown above the title.
-        opening: HTML of a section that directly follows the opening sentences.
+        opening: HTML that opens the page instead of ``lead``.
         values: Variables for the content template.
     """
     folders = [result.folder for result in results]
@@ -74,8 +73,7 @@ def render_page(
     environments = (read_json_or_none(folder.root / "environment.json") for folder in folders)
     devices = {(f"device of {key}", name) for r in results for key, name in r.devices.items()}
     script = render_template("report.js")
-    html, sections = _add_section_ids(opening + _SEPARATOR + render_template(template, **values))
-    opening, body = html.split(_SEPARATOR, 1)
+    body, sections = _add_section_ids(render_template(template, **values))
     return render_template(
         "base.html",
         warnings=[*_warnings(results), *check_positive_class(r.positive for r in results)],

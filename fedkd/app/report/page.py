@@ -20,12 +20,10 @@ from fedkd.app.report.export.model_cards import write_model_cards
 from fedkd.app.report.formatting import format_bytes, format_epsilon, format_number
 from fedkd.app.report.layout import describe_seeds, render_page, write_page
 from fedkd.app.report.metrics import MetricStats, ScoreGroup, ScoreRow, compare_rows, score_cell
+from fedkd.app.report.opening import opening_html
 from fedkd.app.report.results import SeedResult, load_labels, load_results, mean_bytes_sent
 from fedkd.app.report.sections.audit import audit_section
-from fedkd.app.report.sections.client_evaluation import (
-    client_evaluation_section,
-    federated_headline,
-)
+from fedkd.app.report.sections.client_evaluation import client_evaluation_section
 from fedkd.app.report.sections.communication import draw_communication
 from fedkd.app.report.sections.confusions import MAX_METHODS, confusion_section
 from fedkd.app.report.sections.data_summary import data_summary_section
@@ -47,7 +45,6 @@ from fedkd.app.report.summary import (
 )
 from fedkd.app.report.summary_text import (
     describe_outliers,
-    headline,
     overview_header,
     overview_rows,
 )
@@ -81,8 +78,8 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         render_page,
         title=summary.scenario,
         client_evaluation=client_evaluation_section(results),
-        lead=(*federated_headline(results), *headline(summary)),
-        opening=sites_section(summary.sites),
+        opening=opening_html(results, summary),
+        sites=sites_section(summary.sites),
         outliers=describe_outliers(results),
         leakage=describe_leakage(results),
         calibration=_describe_calibration(results),

@@ -27,33 +27,62 @@ _SHORT_NAMES = {OWN: "own", STUDENT: "global", PERSONALIZED: "pers."}
 
 
 def site_headline(sites: SiteSummary) -> tuple[str, ...]:
-    """Say whether joining pays on average, and then name the sites for which it does not."""
-    mean = sites.mean
-    metric = sites.metric
-    gain = mean.gain(PERSONALIZED, metric)
+    """Say in one sentence how many sites gain, followed by any reason to doubt that gain."""
+    gain = sites.mean.gain(PERSONALIZED, sites.metric)
     if gain is None:
         reasons = join_words(dict.fromkeys(row.limitation for row in sites.rows))
         text = f"What the sites gain over their own models is not estimable ({reasons})."
         return (Notice(text, code="site_gain", gain=None),)
-    clear = sites.names(PERSONALIZED, "gains")
-    total = len(sites.rows) - len(sites.names(PERSONALIZED, "not estimable"))
-    subset = "" if total == len(sites.rows) else " with an estimable gain"
     conclusion = {
         "gains": "Joining pays on average",
         "loses": "On average, the sites do better alone",
-    }.get(mean.verdict(PERSONALIZED, metric), "Joining brings no clear gain on average")
-    changes = [
-        f"{SITE_SPECS[name].noun} {format_score(mean, PERSONALIZED, name)} against "
-        f"{format_score(mean, OWN, name)}"
-        for name in (sites.columns if sites.event else [metric])
-    ]
+    }.get(sites.mean.verdict(PERSONALIZED, sites.metric), "Joining brings no clear gain on average")
+    count = len(sites.names(PERSONALIZED, "gains"))
+    num_unknown = len(sites.names(PERSONALIZED, "not estimable"))
+    outcomes = {
+        "clearly better": count,
+        "possibly better": len(sites.names(PERSONALIZED, "may gain")),
+        "no better": len(sites.names(PERSONALIZED, "no gain")),
+        "clearly worse": len(sites.names(PERSONALIZED, "loses")),
+        "unknown": num_unknown,
+    }
+    parts = [f"{outcome} at {number}" for outcome, number in outcomes.items() if number]
+    parts[0] += f" of {len(sites.rows)} sites"
+    text = f"{conclusion}: compared with training alone, the result is {join_words(parts)}."
+    total = len(sites.rows) - num_unknown
+    notice = Notice(text, code="site_gain", gain=gain.mean, count=count, total=total)
+    return (notice, *_describe_chance(sites))
+
+
+def describe_folds(sites: SiteSummary) -> tuple[str, ...]:
+    """Say that the sites' results are cross-validated. Empty if they are not."""
+    if sites.num_folds == 1:
+        return ()
     text = (
-        f"{conclusion}. On the test data of the {total} site{'s' * (total != 1)}{subset}, the "
-        f"personalized student has a mean {join_words(changes)} for the own models. It is better "
-        f"beyond chance at {f'{len(clear)} of them ({_list(clear)})' if clear else 'none of them'}."
+        f"A site’s test set was too small, so the gains come from {sites.num_folds}-fold "
+        "cross-validation of the whole federation."
     )
-    notice = Notice(text, code="site_gain", gain=gain.mean, count=len(clear), total=total)
-    return (notice, *_describe_chance(sites), *_exceptions(sites))
+    return (Notice(text, code="cross_validated", num_folds=sites.num_folds),)
+
+
+def site_findings(sites: SiteSummary) -> tuple[str, ...]:
+    """Say what the gains do not show: who must or cannot personalize, and if risks are right."""
+    findings = {
+        "sites_need_personalization": (
+            "Without personalization, the student is worse than the own model at {}.",
+            sites.names(STUDENT, "loses"),
+        ),
+        "not_personalized": (
+            "With too few samples, {} keep the global student.",
+            [row.name for row in sites.rows if row.weight is None],
+        ),
+    }
+    notices = [
+        Notice(template.format(_list(names)), code=code, sites=names)
+        for code, (template, names) in findings.items()
+        if names
+    ]
+    return (*notices, *describe_calibration(sites))
 
 
 def describe_calibration(sites: SiteSummary) -> tuple[str, ...]:
@@ -160,13 +189,12 @@ def print_sites(sites: SiteSummary) -> None:
     lines = [["site", *(_SHORT_NAMES[model] for model, _ in keys), "of personalized"]]
     for row in rows:
         scores = (format_score(row, model, name, DASH) for model, name in keys)
-        lines.append(
-            [shorten(row.name, _NAME_WIDTH), *scores, format_gain(row, PERSONALIZED, metric)]
-        )
+        gain = row.limitation or format_gain(row, PERSONALIZED, metric)
+        lines.append([shorten(row.name, _NAME_WIDTH), *scores, gain])
     print_table(["", *titles, f"{SITE_SPECS[metric].short_name} gain"], lines)
     if len(sites.rows) > MAX_TERMINAL_ROWS:
         print_notes(f"These {MAX_TERMINAL_ROWS} sites gain least. The report has the others.")
-    print_notes("", " ".join((*site_headline(sites), *describe_calibration(sites))), "")
+    print_notes(*describe_folds(sites), *site_findings(sites), "")
 
 
 def print_site(sites: SiteSummary) -> None:
@@ -193,30 +221,6 @@ def print_site(sites: SiteSummary) -> None:
         f"{format_gain(row, STUDENT, metric)} for the global one (95% intervals)."
     )
     print_notes(text, *_describe_chance(sites), *describe_calibration(sites))
-
-
-def _exceptions(sites: SiteSummary) -> Iterator[str]:
-    unpersonalized = [row.name for row in sites.rows if row.weight is None]
-    findings = {
-        "sites_may_gain": (
-            "The gain is within chance at {}.",
-            sites.names(PERSONALIZED, "may gain"),
-        ),
-        "sites_without_gain": ("Nothing is gained at {}.", sites.names(PERSONALIZED, "no gain")),
-        "sites_that_lose": ("The own model is better at {}.", sites.names(PERSONALIZED, "loses")),
-        "sites_need_personalization": (
-            "Without personalization, the student is worse than the own model at {}.",
-            sites.names(STUDENT, "loses"),
-        ),
-        "not_personalized": ("With too few samples, {} keep the global student.", unpersonalized),
-        "sites_not_estimable": (
-            "The gain is not estimable at {}.",
-            [f"{row.name} ({row.limitation})" for row in sites.rows if row.limitation],
-        ),
-    }
-    for code, (template, names) in findings.items():
-        if names:
-            yield Notice(template.format(_list(names)), code=code, sites=names)
 
 
 def _list(names: Sequence[str]) -> str:

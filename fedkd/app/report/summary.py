@@ -61,6 +61,7 @@ _STATISTICS_AGREEMENT_SPECS = {  # for such runs that also have no teachers
 }
 AGREEMENT_CAVEAT = "Agreement is not accuracy: without test labels, shared errors go unnoticed."
 MAJORITY_BASELINE = "majority-class"
+CENTRALIZED_BASELINE = "centralized"
 MEAN_BASELINE = "predict-mean"
 
 

@@ -22,9 +22,10 @@ from fedkd.app.report.metrics import aggregate_seeds, compare_to_baseline, max_b
 from fedkd.app.report.results import SeedResult, kept_round, load_results
 from fedkd.app.report.sections.client_evaluation import federated_headline
 from fedkd.app.report.sections.leakage import describe_leakage
-from fedkd.app.report.sites_text import describe_calibration, print_sites, site_headline
+from fedkd.app.report.sites_text import print_sites, site_headline
 from fedkd.app.report.summary import (
     AGREEMENT_CAVEAT,
+    CENTRALIZED_BASELINE,
     MAJORITY_BASELINE,
     MAX_TEACHERS,
     MEAN_BASELINE,
@@ -40,48 +41,56 @@ from fedkd.metrics.sharpness import CONTROL_PREFIX
 
 _MAX_NAMES = 10
 ECE_WARNING_THRESHOLD = 0.1
-_BINARY_METRICS = ("auroc", "brier", "predicted_observed", "calibration_slope")
+_RISK_METRICS = ("auroc", "brier", "predicted_observed", "calibration_slope")
 _REFERENCES = (
     GENERATOR_BASELINE,
     SERVER_MODEL,
     "dp-fedavg",
     "fedavg",
     "fedprox",
-    "centralized",
-    "centralized-linear",
+    CENTRALIZED_BASELINE,
     MEAN_BASELINE,
 )
 
 
 def headline(summary: Summary) -> tuple[str, ...]:
-    """Describe the first student, which was chosen before any test result was known."""
+    """State the main result in one plain sentence, followed by any caveat that qualifies it.
+
+    It is about the first student, which was chosen before any test result was known.
+    """
     student = summary.students[0]
     if summary.table_metrics:
         return (_requested_sentence(summary, student),)
     if summary.primary_metric == "agreement":
         return _agreement_sentences(summary, student)
-    if summary.sites:  # A local model's score on the other sites' samples would inflate the gain.
-        pooled = _pooled_sentence(summary, student)
-        return (*site_headline(summary.sites), *describe_calibration(summary.sites), pooled)
-    if summary.primary_metric == "mae":
-        return _regression_sentences(summary, student)
-    accuracy = student.metrics["accuracy"]
-    seeds = "on one seed" if len(summary.seeds) == 1 else f"over {len(summary.seeds)} seeds"
-    value = format_interval(accuracy.interval)
-    text = f"The {student.name} student has a test accuracy of {value} {seeds}"
-    gain = None
-    local = local_baseline(summary)
-    difference = compare_to_baseline(accuracy, local.metrics["accuracy"]) if local else None
-    if local and difference:
-        gain = difference.interval.mean
-        size = format_interval(replace(difference.interval, mean=abs(gain)))
-        text += f", {size} {'below' if gain < 0 else 'above'} the {local.name} baseline"
-    others = [
-        f"{_name_beside(row, student)} reaches {format_interval(row.metrics['accuracy'].interval)}"
-        for row in filter(None, map(summary.row, _REFERENCES))
-    ]
-    context = [f"For comparison, {join_words(others)}."] if others else []
-    return (Notice(f"{text}.", code="student_accuracy", gain=gain), *context, *_risks(summary))
+    sites = summary.sites
+    if sites and sites.mean.gains:
+        return site_headline(sites)
+    return (_score_sentence(summary, student), *(site_headline(sites) if sites else ()))
+
+
+def _score_sentence(summary: Summary, student: SummaryRow) -> str:
+    """Compare the student's main metric with local and pooled training, where they are known."""
+    metric = next(iter(overview_metrics(summary)))
+    spec = summary.titles[metric]
+    # A local model's score on the other sites' samples would inflate the gain.
+    local = None if summary.sites else local_baseline(summary)
+    references = {"a client alone": local, "pooled training": summary.row(CENTRALIZED_BASELINE)}
+    is_private = math.isfinite(student.epsilon)
+    others = []
+    for name, row in references.items():
+        score = row.mean(metric) if row else None
+        if row and score is not None:
+            suffix = " without privacy" if is_private and math.isinf(row.epsilon) else ""
+            others.append(f"{format_number(score, spec.decimals)} for {name}{suffix}")
+    value = format_interval(student.metrics[metric].interval, spec.decimals)
+    text = f"The federated model has a test {spec.noun} of {value}"
+    if is_private:
+        text += f" at ε = {format_epsilon(student.epsilon)}"
+    if others:
+        text += f", against {join_words(others)}"
+    change = compare_to_baseline(student.metrics[metric], local.metrics[metric]) if local else None
+    return Notice(f"{text}.", code="student_score", change=change.interval.mean if change else None)
 
 
 def _requested_sentence(summary: Summary, student: SummaryRow) -> str:
@@ -91,37 +100,10 @@ def _requested_sentence(summary: Summary, student: SummaryRow) -> str:
     def score(row: SummaryRow) -> str:
         return format_interval(row.metrics[summary.primary_metric].interval, metric.decimals)
 
-    text = f"The {student.name} student has a test {metric.noun} of {score(student)}"
+    text = f"The federated model has a test {metric.noun} of {score(student)}"
     if control := summary.row(CONTROL_PREFIX + student.name):
         text += f", against {score(control)} for an equally confident cross-entropy student"
     return Notice(f"{text}.", code="requested_metric", metric=summary.primary_metric)
-
-
-def _name_beside(row: SummaryRow, student: SummaryRow) -> str:
-    """Name a baseline, and mark it if it lacks the student's privacy guarantee."""
-    lacks_dp = math.isinf(row.epsilon) and math.isfinite(student.epsilon)
-    return f"{row.name} without DP" if lacks_dp else row.name
-
-
-def _pooled_sentence(summary: Summary, student: SummaryRow) -> str:
-    names = [name for name in _BINARY_METRICS if name in summary.titles]
-    if summary.primary_metric == "mae":
-        names = ["mae", "rmse"]
-    elif "auroc" not in names:
-        names = ["accuracy"]
-    values = [
-        f"{summary.titles[name].noun} {format_number(mean, summary.titles[name].decimals)}"
-        for name in names
-        if (mean := student.mean(name)) is not None
-    ]
-    text = f"Over all test samples, the {student.name} student has {join_words(values)}."
-    return Notice(text, code="pooled_scores")
-
-
-def _risks(summary: Summary) -> tuple[str, ...]:
-    """For two classes, state how well the first student ranks and how right its risks are."""
-    student = summary.students[0]
-    return (_pooled_sentence(summary, student),) if "auroc" in summary.titles else ()
 
 
 def local_baseline(summary: Summary) -> SummaryRow | None:
@@ -143,21 +125,6 @@ def local_baseline(summary: Summary) -> SummaryRow | None:
     return SummaryRow("single-teacher", False, metrics, {}, {}, epsilon)
 
 
-def _regression_sentences(summary: Summary, student: SummaryRow) -> tuple[str, ...]:
-    mae, rmse = (format_interval(student.metrics[name].interval) for name in ("mae", "rmse"))
-    text = (
-        f"The {student.name} student’s expected value has a test MAE of {mae} and an RMSE of "
-        f"{rmse} against the unbinned target."
-    )
-    rows = filter(None, (local_baseline(summary), *map(summary.row, _REFERENCES)))
-    others = [
-        f"{_name_beside(row, student)} has {format_interval(row.metrics['mae'].interval)}"
-        for row in rows
-    ]
-    context = [f"For comparison, {join_words(others)} (MAE)."] if others else []
-    return (Notice(text, code="student_error"), *context)
-
-
 def _agreement_sentences(summary: Summary, student: SummaryRow) -> tuple[str, ...]:
     majority = summary.row(MAJORITY_BASELINE)
     assert majority is not None
@@ -165,7 +132,7 @@ def _agreement_sentences(summary: Summary, student: SummaryRow) -> tuple[str, ..
     chance = format_interval(majority.metrics["agreement"].interval)
     reference = "the teachers" if summary.has_teachers else STATISTICS_CLASSIFIER
     return (
-        f"The {student.name} student’s agreement with {reference} is {value} on held-out samples.",
+        f"The federated model’s agreement with {reference} is {value} on held-out samples.",
         f"Always predicting the most frequent class gives {chance}.",
         Notice(AGREEMENT_CAVEAT, code="no_test_set"),
     )
@@ -266,10 +233,10 @@ def print_results(config_folder: Path) -> None:
     elif summary.sites:
         print_sites(summary.sites)
         print_table(("all sites", *overview_header(summary)[1:]), overview_rows(results, summary))
-        notes = [notes[-1], *_caveats(summary)]
+        notes += _caveats(summary)
     else:
         print_table(overview_header(summary), overview_rows(results, summary))
-        notes = [notes[0], *_caveats(summary), *_risks(summary)]  # The table has the baselines.
+        notes += _caveats(summary)
     notes += describe_kept_rounds(results)
     print_notes("", *notes, *describe_leakage(results), *describe_outliers(results))
 
@@ -311,10 +278,19 @@ def _caveats(summary: Summary) -> Iterator[str]:
     student = summary.students[0]
     error = max_bootstrap_error([student.metrics[summary.primary_metric]])
     if error and not summary.sites:
-        subject = "The MAE’s" if summary.primary_metric == "mae" else "Its"
-        yield f"{subject} 95% test-set confidence interval is ± {format_number(error)}."
+        yield f"The test set’s margin of error (95%) is ± {format_number(error)}."
+    if "auroc" in summary.titles and "auroc" not in overview_metrics(summary):
+        values = [
+            f"{spec.noun} {format_number(mean, spec.decimals)}"
+            for name, spec in summary.titles.items()
+            if name in _RISK_METRICS and (mean := student.mean(name)) is not None
+        ]
+        yield Notice(f"The model’s risks have {join_words(values)}.", code="pooled_scores")
     ece = student.metrics["ece"].interval
     # Small test sets inflate the ECE by chance.
     if ece and ece.mean - (ece.bootstrap_error or 0.0) >= ECE_WARNING_THRESHOLD:
-        text = f"It is miscalibrated (ECE {ece.mean:.3f}). Run `fedkd calibrate` on labeled data."
+        text = (
+            f"The model is miscalibrated (ECE {ece.mean:.3f}). "
+            "Run `fedkd calibrate` on labeled data."
+        )
         yield Notice(text, code="miscalibrated", ece=ece.mean)

@@ -53,11 +53,20 @@ class StripRow:
 
 @dataclass(frozen=True)
 class Scale:
-    """The linear x-axis of one column of a dot plot."""
+    """A linear axis of a chart."""
 
     low: float
     high: float
     max_ticks: int = 3
+
+    @classmethod
+    def covering(cls, values: Sequence[float], max_ticks: int) -> Scale:
+        """Return an axis that includes all values, with a margin."""
+        low = min(values, default=0.0)
+        high = max(values, default=1.0)
+        magnitude = max(abs(low), abs(high)) or 1.0
+        margin = max(_MARGIN * (high - low), (_MIN_SPAN * magnitude - (high - low)) / 2)
+        return cls(low - margin, high + margin, max_ticks)
 
     def fraction(self, value: float) -> float:
         """Normalize a value to [0, 1] along the axis."""
@@ -99,7 +108,7 @@ class StripChart:
     def scales(self) -> list[Scale]:
         """The x-axis of each chart column, with a range that covers all points plotted in it."""
         ticks = 3 if len(self.columns) > 1 else 6
-        return [_scale([*self._values(column)], ticks) for column in range(len(self.columns))]
+        return [Scale.covering([*self._values(i)], ticks) for i in range(len(self.columns))]
 
     def _values(self, column: int) -> Iterator[float]:
         line = self.reference_lines[column] if self.reference_lines else None
@@ -142,10 +151,3 @@ def interval_marks(stats: MetricStats, css_class: str) -> tuple[Mark, ...]:
     seeds = tuple(value for value in stats.values if value is not None)
     text = format_interval(interval, with_bootstrap=True)
     return (Mark(interval.mean, css_class, text, interval.bounds, seeds if len(seeds) > 1 else ()),)
-
-
-def _scale(values: Sequence[float], ticks: int) -> Scale:
-    low, high = min(values, default=0.0), max(values, default=1.0)
-    magnitude = max(abs(low), abs(high)) or 1.0
-    margin = max(_MARGIN * (high - low), (_MIN_SPAN * magnitude - (high - low)) / 2)
-    return Scale(low - margin, high + margin, ticks)

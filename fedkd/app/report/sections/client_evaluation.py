@@ -33,7 +33,7 @@ def federated_headline(results: Sequence[SeedResult]) -> tuple[str, ...]:
     size = scores.get("num_samples")
     count = "" if size is None else f"{'' if size.is_integer() else 'about '}{size:,.0f} "
     text = (
-        f"The {first['method']} student has {join_words(values)} on "
+        f"The federated model has {join_words(values)} on "
         f"{count}local test samples, as reported by "
         f"{total - len(first['withheld']) - len(first['absent'])} of {total} clients."
     )

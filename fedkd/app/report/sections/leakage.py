@@ -65,13 +65,15 @@ def describe_scope(results: Sequence[SeedResult]) -> Notice | None:
         return None
     sources = "Its scores, baselines, counts and warnings come from the raw data, without noise."
     if not any(seed_guarantee(result.folder).unit for result in results):
-        text = f"This simulation has no privacy guarantee. {sources}"
+        text = f"This report describes a simulation. {sources}"
         return Notice(text, code="simulation_without_dp")
     text = (
         f"ε does not cover this report of a simulation. {sources} ε covers only what the clients "
         "sent, and not the names of classes, columns and clients, a drafted schema, or choices "
         "made by comparing runs."
     )
+    if any(result.sites.get("num_folds", 1) > 1 for result in results):
+        text += " Cross-validation reran the federation for this report only, also outside ε."
     return Notice(text, code="report_outside_epsilon")
 
 

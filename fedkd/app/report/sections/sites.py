@@ -8,7 +8,13 @@ from fedkd.app.report.formatting import NOT_ESTIMABLE, format_interval, format_n
 from fedkd.app.report.metrics import ScoreCell, ScoreGroup, ScoreRow
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.sites import LOWER_IS_BETTER, MODELS, SiteRow, SiteSummary
-from fedkd.app.report.sites_text import SITE_SPECS, format_gain, format_score, site_metrics
+from fedkd.app.report.sites_text import (
+    SITE_SPECS,
+    format_gain,
+    format_score,
+    site_findings,
+    site_metrics,
+)
 from fedkd.metrics.sites import OWN, PERSONALIZED, STUDENT
 
 _RATIO = "predicted_observed"
@@ -41,6 +47,7 @@ def sites_section(sites: SiteSummary | None) -> str:
     return render_template(
         "sections/sites.html",
         sites=sites,
+        findings=site_findings(sites),
         groups=[(SITE_SPECS[name], models) for name, models in groups.items()],
         metric=SITE_SPECS[sites.metric],
         rows=[(row.name, row not in sites.rows, values) for row, values in cells],

@@ -1,0 +1,196 @@
+"""The opening of a report or a notebook's result: one sentence, and charts that support it."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from statistics import fmean
+
+from fedkd.app.report.charts.html import Scale
+from fedkd.app.report.formatting import format_interval, format_number, join_words
+from fedkd.app.report.parts import render_template
+from fedkd.app.report.results import SeedResult
+from fedkd.app.report.sections.client_evaluation import federated_headline
+from fedkd.app.report.sites import SiteRow, SiteSummary
+from fedkd.app.report.sites_text import SITE_SPECS, describe_folds, format_gain
+from fedkd.app.report.summary import CENTRALIZED_BASELINE, Summary
+from fedkd.app.report.summary_text import headline, local_baseline, overview_metrics
+from fedkd.data.server_config import GENERATOR_BASELINE, SERVER_MODEL
+from fedkd.metrics.intervals import Interval
+from fedkd.metrics.sites import PERSONALIZED
+
+MAX_ROUND_LABELS = 7
+
+
+@dataclass(frozen=True)
+class Estimate:
+    """A row of a forest plot. ``text`` is its value or says why it has none."""
+
+    name: str
+    interval: Interval | None
+    text: str
+    css_class: str = ""
+
+
+@dataclass(frozen=True)
+class ForestPlot:
+    """Estimates with their intervals on one axis, which includes zero if they are differences."""
+
+    title: str
+    rows: Sequence[Estimate]
+    caption: str
+    has_zero: bool = False
+
+    @property
+    def scale(self) -> Scale:
+        """The horizontal axis."""
+        values = [0.0] if self.has_zero else []
+        for row in self.rows:
+            if row.interval:
+                values.extend(row.interval.bounds or [row.interval.mean])
+        return Scale.covering(values, max_ticks=3)
+
+
+@dataclass(frozen=True)
+class LearningCurve:
+    """A test metric by round number, for the final student, and for pooled training if known."""
+
+    title: str
+    rounds: dict[int, float]
+    final: float
+    pooled: float | None
+    caption: str
+
+    @property
+    def scale(self) -> Scale:
+        """The vertical axis."""
+        pooled = [] if self.pooled is None else [self.pooled]
+        return Scale.covering([*self.rounds.values(), self.final, *pooled], max_ticks=5)
+
+    @property
+    def labeled_rounds(self) -> list[int]:
+        """The rounds whose numbers fit below the chart."""
+        step = math.ceil(len(self.rounds) / MAX_ROUND_LABELS)
+        return list(self.rounds)[::step]
+
+
+def opening_html(results: Sequence[SeedResult], summary: Summary) -> str:
+    """Render the main result of a classification run as an HTML fragment with scoped styles.
+
+    It has no scripts or IDs and inherits the text color, so a notebook can show several.
+    """
+    sentence, *caveats = (*federated_headline(results), *headline(summary))
+    plots = []
+    curve = None
+    if not results[0].num_held_out:
+        curve = learning_curve(results, summary)
+        if summary.sites and summary.sites.mean.gains:
+            plots.append(site_gains(summary.sites))
+        if not (plots and curve):
+            plots += filter(None, [_model_scores(results, summary)])
+    return render_template(
+        "opening.html", sentence=sentence, caveats=caveats, plots=plots, curve=curve
+    )
+
+
+def site_gains(sites: SiteSummary) -> ForestPlot:
+    """Plot the gain of each site's personalized student over its own model, and their mean."""
+    metric = sites.metric
+
+    def estimate(row: SiteRow) -> Estimate:
+        text = row.limitation or format_gain(row, PERSONALIZED, metric)
+        css_class = row.verdict(PERSONALIZED, metric).replace(" ", "-")
+        return Estimate(row.name, row.gain(PERSONALIZED, metric), text, css_class)
+
+    mean = estimate(sites.mean)
+    mean = replace(mean, name="Average", css_class=f"{mean.css_class} main")
+    spec = SITE_SPECS[metric]
+    change = "Rise in accuracy" if spec.higher_is_better else f"Drop in error ({spec.noun})"
+    caption = (
+        f"{change} when a site replaces its own model with the federated one, adapted to that "
+        "site. Further right is better. A 95% interval that crosses zero may be chance."
+    )
+    caption = " ".join((caption, *describe_folds(sites)))
+    return ForestPlot("Each site’s gain", [*map(estimate, sites.rows), mean], caption, True)
+
+
+def learning_curve(results: Sequence[SeedResult], summary: Summary) -> LearningCurve | None:
+    """Average the first student's main metric over seeds; None unless several rounds have it."""
+    student = summary.students[0]
+    metric = next(iter(overview_metrics(summary)))
+    histories = [
+        [record["students"].get(student.name, {}).get(metric) for record in result.rounds]
+        for result in results
+    ]
+    final = student.metrics[metric].interval
+    length = max(map(len, histories))
+    if final is None or length < 2 or any(not h or None in h for h in histories):
+        return None
+    first = 0 if results[0].has_anchored_rounds else 1
+    rounds = {first + i: fmean(h[min(i, len(h) - 1)] for h in histories) for i in range(length)}
+    notes = [_describe_metric(summary, metric)]
+    if final.bootstrap_error:
+        notes.append(f"The test set’s margin of error is ± {format_number(final.bootstrap_error)}.")
+    if len(results) > 1:
+        notes.append(f"Mean of {len(results)} seeds; one that stops early keeps its last score.")
+    pooled = summary.row(CENTRALIZED_BASELINE)
+    return LearningCurve(
+        title="Quality after each round",
+        rounds=rounds,
+        final=final.mean,
+        pooled=pooled.mean(metric) if pooled else None,
+        caption=" ".join((*notes, *_describe_pooled(results, summary))),
+    )
+
+
+def _model_scores(results: Sequence[SeedResult], summary: Summary) -> ForestPlot | None:
+    """Plot the student's main metric between those of the baselines, if there are any."""
+    metric = next(iter(overview_metrics(summary)))
+    student = summary.students[0]
+    models = {
+        # On other sites' samples, a site's model says nothing about what that site gains.
+        "A client alone": None if summary.sites else local_baseline(summary),
+        "Server alone": summary.row(SERVER_MODEL),
+        "Statistics alone": summary.row(GENERATOR_BASELINE),
+        "Federated": student,
+        "Pooled training": summary.row(CENTRALIZED_BASELINE),
+    }
+    rows = []
+    for name, model in models.items():
+        score = model.metrics[metric].interval if model else None
+        if score:
+            half_width = max(score.half_width or 0.0, score.bootstrap_error or 0.0)
+            score = replace(score, half_width=half_width or None)
+            text = format_interval(score, summary.titles[metric].decimals)
+            rows.append(Estimate(name, score, text, "federated main" if model is student else ""))
+    if len(rows) < 2:
+        return None
+    notes = [_describe_metric(summary, metric), "Lines are 95% intervals."]
+    if learning_curve(results, summary) is None:  # Otherwise, its caption says this.
+        notes += _describe_pooled(results, summary)
+    return ForestPlot("How the model compares", rows, " ".join(notes))
+
+
+def _describe_metric(summary: Summary, metric: str) -> str:
+    spec = summary.titles[metric]
+    direction = {True: "; higher is better", False: "; lower is better", None: ""}
+    return f"{spec.title} on all test samples{direction[spec.higher_is_better]}."
+
+
+def _describe_pooled(results: Sequence[SeedResult], summary: Summary) -> list[str]:
+    """Say what pooled training is, and which model the validation data chose for it."""
+    if summary.row(CENTRALIZED_BASELINE) is None:
+        return []
+    text = "Pooled training has all data in one place, without privacy"
+    records = (result.baselines.get(CENTRALIZED_BASELINE, {}) for result in results)
+    counts = Counter(record["is_linear"] for record in records if "is_linear" in record)
+    names = {True: "logistic regression", False: "the federated model’s architecture"}
+    if not counts:
+        return [f"{text}, and uses {names[False]}."]
+    if len(counts) == 1:
+        (is_linear,) = counts
+        return [f"{text}. Validation chose {names[is_linear]} for it, over {names[not is_linear]}."]
+    chosen = join_words(f"{names[key]} in {count}" for key, count in counts.most_common())
+    return [f"{text}. Validation chose {chosen} of the seeds."]
