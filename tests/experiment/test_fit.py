@@ -183,7 +183,11 @@ def test_bad_input_is_named_before_training(sites, key, value):
 
 
 @pytest.mark.slow
-def test_example_notebook_runs_and_tabulates_each_sites_gain():
+def test_example_notebook_runs_and_tabulates_each_sites_gain(monkeypatch):
+    def run_briefly(settings, overrides, **options):
+        return fedkd.run(settings | {"data.transfer.max_samples": 500}, overrides, **options)
+
+    monkeypatch.setattr("fedkd.app.fit.api.run", run_briefly)
     names = {}
     for cell in json.loads(NOTEBOOK.read_text("utf-8"))["cells"]:
         if cell["cell_type"] == "code":
@@ -193,6 +197,7 @@ def test_example_notebook_runs_and_tabulates_each_sites_gain():
     assert list(sites.index) == list(names["sites"])
     for name, saved in read_json(result.seeds[0].result)["sites"]["clients"].items():
         assert sites.own[name] == saved["scores"]["own"]["accuracy"]
-    np.testing.assert_allclose(sites.gain, sites.student - sites.own)
+    np.testing.assert_allclose(sites.gain, sites.personalized - sites.own)
+    np.testing.assert_allclose(sites.student_gain, sites.student - sites.own)
     assert sites.gain.between(sites.gain_low, sites.gain_high).all() and sites.gain.mean() > 0
     assert names["private"].metrics.epsilon.iloc[0] <= 4.001

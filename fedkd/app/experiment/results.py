@@ -6,7 +6,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property
-from html import escape
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -14,8 +13,10 @@ from fedkd._utils.cache.keys import code_hash
 from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_json, read_json_or_none
 from fedkd.app.experiment.integrity import report_corruption
+from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import check_positive_class, read_result
-from fedkd.app.report.sections.leakage import describe_leakage
+from fedkd.app.report.sections.leakage import describe_leakage, describe_scope
+from fedkd.app.report.sites import sites_frame, summarize_sites
 from fedkd.app.tasks.task_type import TaskType, task_from_results, task_from_student
 from fedkd.errors import ModelError, Notice, closest
 from fedkd.federation.run_directory import RunDirectory, completed_seeds, started_seeds
@@ -80,16 +81,34 @@ class RunResults:
         return self.seed_metrics.groupby("model", sort=False).mean()
 
     @property
+    def sites(self) -> pd.DataFrame:
+        """A DataFrame with each site's gain over its own model, and the 95% interval of that gain.
+
+        ``own``, ``student`` and ``personalized`` are the models' values of ``metric`` on the site's
+        held-out samples. ``gain``, from ``gain_low`` to ``gain_high``, is that of the personalized
+        student, as in the report, and ``student_gain`` that of the shared one. Positive is better.
+        ``note`` says why a gain is NaN. There are no rows if the run did not compare sites.
+        """
+        results = [read_result(seed) for seed in self.seeds]
+        return sites_frame(summarize_sites([r.sites for r in results], results[0].class_names))
+
+    @property
     def warnings(self) -> tuple[str, ...]:
         """Warnings about the data and the clients."""
         return self.fit_warnings or run_warnings(self.seeds)
 
     def _repr_html_(self) -> str:
-        table: str = self.metrics.to_html(float_format="{:.3f}".format, na_rep="", max_rows=40)
-        reused = [f"Reused seeds: {list(self.reused_seeds)}"] if self.reused_seeds else []
-        privacy = describe_leakage([read_result(seed) for seed in self.seeds])
-        notes = (*privacy, *self.warnings, *reused, f"Report: {self.report}")
-        return table + "".join(f"<p>{escape(note)}</p>" for note in notes)
+        results = [read_result(seed) for seed in self.seeds]
+        is_below_cwd = self.report.is_relative_to(Path.cwd())
+        return render_template(
+            "notebook.html",
+            opening=task_from_results(self.folder).render_opening(results),
+            privacy=filter(None, [*describe_leakage(results), describe_scope(results)]),
+            metrics=self.metrics.to_html(float_format="{:.3f}".format, na_rep="", max_rows=40),
+            warnings=self.warnings,
+            reused_seeds=list(self.reused_seeds),
+            report=self.report.relative_to(Path.cwd()) if is_below_cwd else self.report,
+        )
 
 
 def find_student_dir(run: Path, method: str | None) -> Path:

@@ -20,6 +20,7 @@ from fedkd.app.fit.inference import InferredScenario, infer_scenario
 from fedkd.app.fit.messages import reword_errors, reword_warning, schema_required
 from fedkd.app.fit.sites import Site, read_sites
 from fedkd.app.tasks.task_type import make_plan
+from fedkd.callbacks import Callback
 from fedkd.data.bins import Bins
 from fedkd.data.frames import FrameWriter
 from fedkd.data.readers.sources import resolve_sources
@@ -38,6 +39,7 @@ def fit(
     bins: int | Sequence[float] | None = None,
     overrides: Mapping[str, Any] | None = None,
     fresh: bool = False,
+    callbacks: Sequence[Callback] = (),
 ) -> RunResults:
     """Simulate a federation of sites on this machine, and distill one classifier.
 
@@ -60,6 +62,7 @@ def fit(
             classes. Inferred by default, but ``epsilon`` needs public edges.
         overrides: Scenario keys to change, as in :func:`run`, such as ``{"seeds": [0, 1, 2]}``.
         fresh: Whether to first delete earlier results for the same settings and data.
+        callbacks: :class:`Callback` objects, which receive each round's validation loss live.
 
     Returns:
         The results. ``student`` is a scikit-learn classifier, and ``sites`` has each site's gain.
@@ -95,7 +98,7 @@ def fit(
             warnings = [*inferred.notices, *make_plan(scenario).warnings[:MAX_WARNINGS]]
         for warning in warnings:
             print(reword_warning(warning, paths), file=sys.stderr)
-        results = run(settings, overrides, fresh=fresh)
+        results = run(settings, overrides, fresh=fresh, callbacks=callbacks)
     reworded = (reword_warning(warning, paths) for warning in (*warnings, *results.warnings))
     return replace(results, fit_warnings=tuple(dict.fromkeys(reworded)))
 

@@ -6,16 +6,20 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean, stdev
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from fedkd.metrics.intervals import NORMAL_QUANTILE, Interval
 from fedkd.metrics.scores import REGRESSION_METRICS
 from fedkd.metrics.sites import OWN, PERSONALIZED, STUDENT
 
+if TYPE_CHECKING:
+    import pandas as pd
+
 MODELS = {OWN: "Own model", STUDENT: "Student", PERSONALIZED: "Personalized"}
 LOWER_IS_BETTER = ("brier", *REGRESSION_METRICS)
 CALIBRATED_RATIOS = (0.8, 1.25)  # of predicted over observed events
 CHANCE_AUROC = 0.5
+_GAIN_COLUMNS = {PERSONALIZED: "gain", STUDENT: "student_gain"}
 _TIE = 5e-5  # a gain that would be displayed as zero
 
 Verdict = Literal["gains", "may gain", "no gain", "loses", "not estimable"]
@@ -142,6 +146,33 @@ def summarize_sites(
     is_binary = len(class_names) == 2 and not is_continuous
     event = class_names[seeds[0]["positive"]] if is_binary else None
     return SiteSummary(rows, seeds[0].get("method", ""), event, is_continuous, num_folds)
+
+
+def sites_frame(sites: SiteSummary | None) -> pd.DataFrame:
+    """Tabulate the deciding metric, with one row per site. ``RunResults.sites`` has the columns."""
+    import pandas as pd  # noqa: PLC0415  # slow to import
+
+    gains = [f"{name}{end}" for name in _GAIN_COLUMNS.values() for end in ("", "_low", "_high")]
+    columns = ["site", "num_test_samples", "metric", *MODELS, *gains, "note"]
+    records = [_site_record(row, sites.metric) for row in sites.rows] if sites else []
+    return pd.DataFrame(records, columns=columns).set_index("site")
+
+
+def _site_record(row: SiteRow, metric: str) -> dict[str, str | float]:
+    record: dict[str, str | float] = {
+        "site": row.name,
+        "num_test_samples": round(row.num_samples),
+        "metric": metric,
+        "note": row.limitation,
+    }
+    for model in MODELS:
+        if score := row.score(model, metric):
+            record[model] = score.mean
+    for model, name in _GAIN_COLUMNS.items():
+        if gain := row.gain(model, metric):
+            record[name] = gain.mean
+            record[f"{name}_low"], record[f"{name}_high"] = gain.bounds or (math.nan, math.nan)
+    return record
 
 
 def _site_row(name: str, seeds: Sequence[Mapping[str, Any]]) -> SiteRow:

@@ -14,6 +14,7 @@ from fedkd._utils.arrays import AnyArray
 from fedkd._utils.files import read_json
 from fedkd._utils.runtime import default_device, use_runtime
 from fedkd.app.report.metrics import Metric
+from fedkd.app.report.results import SeedResult
 from fedkd.app.report.summary import Summary
 from fedkd.app.report.terminal.dry_run import DryRun
 from fedkd.app.scenario.config import AnyScenario, TopicScenario
@@ -90,6 +91,9 @@ class TaskType(Protocol[ScenarioT]):
 
     def print_table(self, folder: Path) -> None:
         """Print the metrics of a configuration's completed seeds."""
+
+    def render_opening(self, results: Sequence[SeedResult]) -> str:
+        """Render the main result as an HTML fragment for a notebook, or return ""."""
 
     def load_metrics(self, folder: Path) -> Summary:
         """Summarize the metrics of completed seeds, or raise ``DataError`` if there are none."""

@@ -11,7 +11,8 @@ from rich.cells import cell_len
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.text import sanitize
 from fedkd.app.report.formatting import pad
-from fedkd.app.report.results import load_results
+from fedkd.app.report.opening import opening_html
+from fedkd.app.report.results import SeedResult, load_results
 from fedkd.app.report.summary import (
     DECISION_SPECS,
     METRIC_SPECS,
@@ -72,6 +73,10 @@ class ClassificationTask:
         from fedkd.app.report.page import write_report  # noqa: PLC0415  # imports matplotlib
 
         return write_report(folder)
+
+    def render_opening(self, results: Sequence[SeedResult]) -> str:
+        """Render the sentence and the charts that open the report."""
+        return opening_html(results, summarize(results))
 
     def load_metrics(self, folder: Path) -> Summary:
         """Summarize the metrics of all methods and baselines across completed seeds."""

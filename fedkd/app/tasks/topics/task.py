@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fedkd._utils.arrays import AnyArray
-from fedkd.app.report.results import load_results
+from fedkd.app.report.results import SeedResult, load_results
 from fedkd.app.report.summary import Summary
 from fedkd.app.scenario.compatibility import check_conflicts
 from fedkd.app.scenario.config import TopicScenario
@@ -55,6 +55,10 @@ class TopicTask:
         from fedkd.app.tasks.topics.report.page import write_topic_report  # noqa: PLC0415  # matplotlib
 
         return write_topic_report(folder)
+
+    def render_opening(self, results: Sequence[SeedResult]) -> str:
+        """Return nothing, so that a notebook shows the metrics."""
+        return ""
 
     def load_metrics(self, folder: Path) -> Summary:
         """Summarize each model's metrics across completed seeds."""
