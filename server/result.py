@@ -9,6 +9,7 @@ from pathlib import Path
 from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_json_or_none, slugify
 from fedkd.app.report.results import SeedResult
+from fedkd.app.report.seed_warnings import warning_code
 from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.run_directory import RunDirectory
 
@@ -29,6 +30,7 @@ def write_result(result: SeedResult, context: AnyContext) -> None:
     num_original = manifest.num_transfer - manifest.num_augmented
     split = BudgetSplit.read(folder.budget_split)
     choices = [*context.plan.choices, *([split.describe()] if split.reason else [])]
+    warnings = [*result.warnings, *folder.warnings()]
     replace(
         result,
         scenario=context.plan.name,
@@ -48,7 +50,8 @@ def write_result(result: SeedResult, context: AnyContext) -> None:
         bytes=traffic_totals(folder),
         seconds=stage_seconds(folder),
         devices={stage: ", ".join(d for s, d in used if s == stage) for stage, _ in used},
-        warnings=[*manifest.warnings, *result.warnings, *folder.warnings()],
+        warnings=[*manifest.warnings, *warnings],
+        warning_codes={**manifest.warning_codes, **{w: warning_code(w) for w in warnings}},
     ).write()
 
 

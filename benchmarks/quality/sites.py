@@ -54,7 +54,8 @@ def build_scenario(dataset: str, seed: int, folder: Path, *, public: bool) -> Sc
 def measure(dataset: str, seed: int, folder: Path, *, public: bool) -> dict[str, Any]:
     """Run one seed, and return each site's scores in the order of ``MODELS``."""
     start = time.process_time()
-    (run,) = run_scenario(build_scenario(dataset, seed, folder, public=public)).seeds
+    scenario = build_scenario(dataset, seed, folder, public=public)
+    (run,) = run_scenario(scenario, cross_validate=False).seeds
     sites = {
         name: [round(site["scores"][model][METRICS[dataset]], 5) for model in MODELS]
         for name, site in read_result(run).sites["clients"].items()

@@ -46,6 +46,7 @@ class Corpus:
         values: Ordinal value of each class, if the sources declare them.
         coordinates: Coordinates of each class by name, if the sources declare them.
         warnings: Warnings about dropped samples and data quality.
+        has_given_test_set: Whether a source has its own test split, rather than a random one.
     """
 
     class_names: tuple[str, ...]
@@ -53,6 +54,7 @@ class Corpus:
     values: tuple[float, ...] | None
     coordinates: dict[str, tuple[float, ...]] | None
     warnings: tuple[str, ...]
+    has_given_test_set: bool = False
 
 
 def load_corpus(
@@ -144,6 +146,7 @@ def load_corpus(
         values=tuple(values[name][0] for name in names) if values else None,
         coordinates=coordinates,
         warnings=(*warnings, *value_warnings, *coordinate_warnings),
+        has_given_test_set=any("test" in source.tables for source in sources),
     )
 
 

@@ -77,6 +77,7 @@ class Federation:
             ``transfer`` then has as many placeholders, for checks and forecasts only.
         has_drafted_schema: Whether the run completed the schema from the clients' training sets.
         pool: Public texts from which the generator will select the transfer set, if any.
+        has_given_test_set: Whether a source has its own test split, rather than a random one.
     """
 
     class_names: tuple[str, ...]
@@ -92,6 +93,7 @@ class Federation:
     is_sampled: bool = False
     has_drafted_schema: bool = False
     pool: Inputs = field(default_factory=Texts)
+    has_given_test_set: bool = False
 
     def with_drafted_schema(self, schema: DataSchema) -> Federation:
         """Read all tables with a schema that was drafted from the clients' training sets.
@@ -233,6 +235,7 @@ def _split(tables: tuple[str | None, ...], seed: int, environment: object) -> Fe
         server=server_data,
         sites=_group_by_site(corpus, data),
         pool=transfer_split.pool,
+        has_given_test_set=corpus.has_given_test_set,
     )
 
 

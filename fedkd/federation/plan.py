@@ -136,6 +136,7 @@ class Plan(BasePlan):
             depends on the clients' sizes; see :func:`~fedkd.federation.public_facts.choose_split`.
         requires_teachers: Whether the scenario asks for these teachers, whatever their noise.
         compares_sites: Whether a simulation trains each site's own model, to show what it gains.
+        may_cross_validate: Whether it reruns the federation if a site's test set is too small.
         code_version: The user's version of custom code, for cache keys.
 
     Example:
@@ -154,6 +155,7 @@ class Plan(BasePlan):
     private_rounds: RoundsConfig | None
     requires_teachers: bool
     compares_sites: bool
+    may_cross_validate: bool
     code_version: str | None
 
     @property

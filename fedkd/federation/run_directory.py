@@ -32,6 +32,8 @@ logger = logging.getLogger(__name__)
 _DONE = "DONE"
 PRIVATE_LOG = "private_details"  # messages that may quote cells and paths, for the terminal
 ROUNDS_DIR = "rounds"
+FOLDS_DIR = "folds"
+_SEED_OR_FOLD = re.compile(rf"(.*/)[^/]+/[0-9a-f]{{12,16}}/\d+(/{FOLDS_DIR}/fold-\d+)?")
 TEMPLATE_FILE = "template.jsonl"  # no samples, but the input type and schema of a sampled set
 POOL_FILE = "pool.jsonl"  # any public texts from which a generator selects the transfer set
 GENERATOR_FILE = "generator.bin"
@@ -86,6 +88,7 @@ class Manifest:
         inputs: Hash of each input file. None in a deployment.
         num_augmented: Number of augmented samples at the end of the transfer set.
         common_values: The categories and words that a report may name, by table column.
+        warning_codes: The code of each of the ``warnings``, by its text.
     """
 
     class_names: Sequence[str]
@@ -97,6 +100,7 @@ class Manifest:
     inputs: Mapping[str, str] | None
     num_augmented: int = 0
     common_values: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    warning_codes: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -119,7 +123,7 @@ class RunDirectory:
     @property
     def cache(self) -> StageCache:
         """The cache shared by all runs in the output directory, or else one for this run alone."""
-        layout = re.fullmatch(r"(.*/)[^/]+/[0-9a-f]{12,16}/\d+", str(self.root.absolute()))
+        layout = _SEED_OR_FOLD.fullmatch(str(self.root.absolute()))
         shared = shared_cache_dir(layout[1]) if layout else None
         return StageCache(shared or self.root / "cache", shares_stages=shared is not None)
 
@@ -216,6 +220,15 @@ class RunDirectory:
     def baselines(self) -> Path:
         """Directory of the baseline models' predictions."""
         return self.root / "baselines"
+
+    @property
+    def folds(self) -> Path:
+        """Directory of the runs that cross-validate this one, until they have finished."""
+        return self.root / FOLDS_DIR
+
+    def fold(self, number: int) -> RunDirectory:
+        """Return the run directory of one of those folds."""
+        return RunDirectory(self.folds / f"fold-{number}")
 
     @property
     def predictions_file(self) -> Path:
@@ -318,7 +331,8 @@ class RunDirectory:
 
     def input_warnings(self) -> list[str]:
         """Return the full text of the manifest's warnings, which only the terminal may show."""
-        return [record["warning"] for record in self.records(PRIVATE_LOG) if "warning" in record]
+        records = (record for record in self.records(PRIVATE_LOG) if "warning" in record)
+        return [Notice(record["warning"], record.get("code", "")) for record in records]
 
     def records(self, name: str) -> Iterator[dict[str, Any]]:
         """Yield the records of ``<name>.jsonl``, or nothing if the file does not exist."""

@@ -18,6 +18,7 @@ STUDENT = "student"
 PERSONALIZED = "personalized"
 MIN_EVENTS = 5  # samples outside the largest class
 MIN_TEST_SAMPLES = 20  # or groups
+MAX_FOLDS = 5  # with which a simulation cross-validates if a test set has fewer
 _MEANS = ("accuracy", "brier", *REGRESSION_METRICS)  # the metrics that any test set determines
 
 ByModel = Mapping[str, Mapping[str, float]]
@@ -72,7 +73,7 @@ def compare_on_site(
     """
     num_samples = len(y_true)
     if not num_samples:
-        return SiteComparison(0, limitation="no test data")
+        return SiteComparison(0, limitation=find_limitation(y_true))
     scores = {name: _score(probs, y_true, positive) for name, probs in predictions.items()}
     residuals = {}
     if len(bin_values):
@@ -81,7 +82,7 @@ def compare_on_site(
         for name, probs in predictions.items():
             scores[name] |= regression_scores(probs, target, centers)
             residuals[name] = expected_values(probs, centers) - target
-    limitation = _find_limitation(y_true, len(set(groups)) or num_samples)
+    limitation = find_limitation(y_true, groups)
     if limitation:
         means = {
             name: {key: values[key] for key in _MEANS if key in values}
@@ -108,7 +109,11 @@ def compare_on_site(
     return SiteComparison(num_samples, scores, errors, paired)
 
 
-def _find_limitation(y_true: Int64Array, num_units: int) -> str:
+def find_limitation(y_true: Int64Array, groups: Sequence[str] = ()) -> str:
+    """Say why labels of shape (num_samples,), with any IDs of people, give no interval; or ""."""
+    if not len(y_true):
+        return "no test data"
+    num_units = len(set(groups)) or len(y_true)
     num_events = len(y_true) - np.bincount(y_true).max()
     if not num_events:
         return "one class"

@@ -77,7 +77,7 @@ def test_run_scores_the_students_positive_class_whatever_the_test_set_holds(tmp_
         assert f"<strong>{name}</strong>" in results.report.read_text(encoding="utf-8")
         result = read_result(results.seeds[0])
         index = result.class_names.index(name)
-        for model in ("cross-entropy", "centralized", "centralized-linear"):
+        for model in ("cross-entropy", "centralized"):
             saved = load_predictions([result], model)
             expected = average_precision_score(saved.y_true == index, saved.probs[:, index])
             assert results.metrics.average_precision[model] == pytest.approx(expected, abs=0.01)

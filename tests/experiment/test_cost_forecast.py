@@ -74,6 +74,18 @@ def test_forecast_equals_the_counted_fits(changes, fits, tmp_path):
     assert plan.num_fits == len(fits), (plan.fits, fits)
 
 
+@pytest.mark.usefixtures("blank_charts", "cross_validation")
+def test_forecast_counts_the_folds_of_one_seed_and_method(fits, tmp_path):
+    write_data(tmp_path / "data.csv", size=90)
+    methods = [{"name": "cross-entropy"}, {"name": "cross-entropy", "label": "second"}]
+    changes = {"data.test_size": 0.5, "rounds.count": 1, "seeds": [0, 1], "method": methods}
+    scenario = tiny(tmp_path, SITES, {"teacher.max_steps": 2}, changes)
+    plan = make_plan(scenario)
+    run_scenario(scenario)
+    assert plan.num_fits == len(fits)
+    assert plan.num_fold_fits == sum(plan.fits.values()) - plan.fits["baselines"] - 1
+
+
 def test_default_run_only_lacks_the_fits_of_rounds_that_it_skips(fits, tmp_path):
     scenario = tiny(tmp_path, table(tmp_path))
     num_skipped = 5 - read_result(complete(scenario)).rounds[-1]["round"]

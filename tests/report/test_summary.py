@@ -114,7 +114,7 @@ def test_headline_gives_gain_of_first_student_over_local_training(tmp_path, loca
     teachers = {"teacher/a": scores(None, 0.2), "teacher/b": scores(None, 0.4)}
     students = {"knot": scores(None, 0.6), "cross-entropy": scores(None, 0.9)}
     write_seed(tmp_path, 0, students, baselines=teachers | local)
-    assert headline_details(tmp_path) == {"student_accuracy": {"gain": pytest.approx(gain)}}
+    assert headline_details(tmp_path) == {"student_score": {"change": pytest.approx(gain)}}
     assert "0.600" in headline(summarize(load_results(tmp_path)))[0]
 
 

@@ -4,8 +4,9 @@ import numpy as np
 import pytest
 from scipy.special import expit
 
+from fedkd.app.report.opening import site_gains
 from fedkd.app.report.sites import summarize_sites
-from fedkd.app.report.sites_text import print_site, print_sites, site_headline
+from fedkd.app.report.sites_text import print_site, print_sites, site_findings, site_headline
 from fedkd.metrics.sites import compare_on_site
 from fedkd.models.personalization.blend import assign_folds, fit_blend
 
@@ -71,7 +72,7 @@ def test_headline_does_not_count_a_gain_within_chance():
     site["paired_errors"]["personalized"]["brier"] = 1.0
     sites = summarize_sites([{"positive": 1, "clients": {"a": site}}], ["alive", "dead"])
     details = {notice.code: notice.details for notice in site_headline(sites)}
-    assert details["site_gain"]["count"] == 0 and details["sites_may_gain"]["sites"] == ["a"]
+    assert details["site_gain"]["count"] == 0 and sites.names("personalized", "may gain") == ["a"]
 
 
 @pytest.mark.parametrize(("student", "is_chance"), [(0.01 * NOISE - 1, True), (SIGNAL - 1, False)])
@@ -117,9 +118,10 @@ def test_sites_without_gain_or_events_are_named_within_80_columns(capsys):
     assert verdicts == ["gains", "no gain", "loses", *["not estimable"] * 5]
     assert [row.is_miscalibrated("student") for row in sites.rows[:2]] == [False, True]
     assert all(row.score("student", "auroc") is None for row in sites.rows[3:7])
-    notices = {getattr(text, "code", ""): text for text in site_headline(sites)}
+    notices = {text.code: text for text in (*site_headline(sites), *site_findings(sites))}
     assert (notices["site_gain"].details["count"], notices["site_gain"].details["total"]) == (1, 3)
-    assert notices["sites_without_gain"].details["sites"] == ["same"]
+    drawn = [row.name for row in site_gains(sites).rows[:-1] if row.interval]
+    assert drawn == list(clients)[:3]
     assert notices["sites_need_personalization"].details["sites"] == ["same", "worse"]
     print_sites(sites)
     for name, site in clients.items():

@@ -16,6 +16,7 @@ from fedkd._utils.columns import release_memory
 from fedkd._utils.files import write_arrays, write_json, write_text
 from fedkd._utils.format_version import write_marker
 from fedkd._utils.runtime import RuntimeConfig, default_device
+from fedkd.app.report.seed_warnings import warning_code
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.load import dump_scenario
 from fedkd.app.tasks.classification.label_sets import resolve_label_sets
@@ -167,7 +168,7 @@ def write_server_files(
         arrays["target"] = np.concatenate(targets)
     write_arrays(folder.test_labels, arrays)
     for warning in data.warnings:
-        folder.log(PRIVATE_LOG, {"warning": warning})
+        folder.log(PRIVATE_LOG, {"warning": warning, "code": warning_code(warning)})
     manifest = Manifest(
         class_names=data.class_names,
         values=data.values,
@@ -175,6 +176,7 @@ def write_server_files(
         clients=clients,
         num_transfer=len(data.transfer),
         warnings=list(dict.fromkeys(map(shareable_text, data.warnings))),
+        warning_codes={shareable_text(text): warning_code(text) for text in data.warnings},
         inputs=inputs,
         num_augmented=data.num_augmented,
         common_values=_common_values(data, tests),

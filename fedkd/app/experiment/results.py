@@ -16,9 +16,10 @@ from fedkd._utils.files import read_json, read_json_or_none
 from fedkd.app.experiment.integrity import report_corruption
 from fedkd.app.report.results import check_positive_class, read_result
 from fedkd.app.report.sections.leakage import describe_leakage
+from fedkd.app.report.seed_warnings import merge_warnings, with_codes
 from fedkd.app.tasks.task_type import TaskType, task_from_results, task_from_student
 from fedkd.errors import ModelError, Notice, closest
-from fedkd.federation.run_directory import RunDirectory, completed_seeds, started_seeds
+from fedkd.federation.run_directory import FOLDS_DIR, RunDirectory, completed_seeds, started_seeds
 from fedkd.models.serialization import check_model_format
 from fedkd.models.student import Student
 
@@ -126,13 +127,15 @@ def run_warnings(seeds: Sequence[RunDirectory]) -> tuple[str, ...]:
 
     They are for the terminal: unlike a report, they may quote cells and paths.
     """
-    inputs = [text for seed in seeds for text in seed.input_warnings()]
-    inputs += [text for seed in seeds for text in seed.warnings()]
+    by_seed = {}
     results = [read_json_or_none(seed.result) or {} for seed in seeds]
     for seed, result in zip(seeds, results, strict=True):
         shortened = (read_json_or_none(seed.manifest) or {}).get("warnings", ())
         repeated = shortened if seed.input_warnings() else ()
-        inputs += [text for text in result.get("warnings", ()) if text not in repeated]
+        texts = [text for text in result.get("warnings", ()) if text not in repeated]
+        stored = with_codes(texts, result.get("warning_codes", {}))
+        by_seed[seed.root.name] = [*seed.input_warnings(), *seed.warnings(), *stored]
+    inputs = merge_warnings(by_seed)
     inputs += check_positive_class(result["positive"] for result in results if "positive" in result)
     if any(stamp["code"] != code_hash() for s in seeds for stamp in read_stamps(s.root, ".")):
         text = "Another version of fedkd computed these results. Update them with --fresh."
@@ -150,4 +153,6 @@ def find_ledger_dirs(run: Path) -> list[Path]:
         return [run]
     depths = (f"{'*/' * depth}ledger.jsonl" for depth in range(1, 6))
     folders = {file.parent for pattern in depths for file in run.glob(pattern)}
-    return sorted(folder for folder in folders if folder.parent.name != "clients") or [run]
+    return sorted(
+        folder for folder in folders if folder.parent.name not in ("clients", FOLDS_DIR)
+    ) or [run]

@@ -68,6 +68,6 @@ def _dry_run(scenario: AnyScenario, seed: int, cache: Path) -> Counter[str]:
         context = copy_context()
         context.run(DRY_RUN.set, True)
         with suppress(FedkdError):
-            context.run(run_scenario, scenario.model_copy(update=changes))
+            context.run(run_scenario, scenario.model_copy(update=changes), cross_validate=False)
         stamps = read_stamps(Path(scratch, scenario.name))
     return Counter(stamp["stage"] for stamp in stamps if "reused" in stamp)

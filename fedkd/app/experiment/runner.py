@@ -22,6 +22,7 @@ from fedkd.app.engines.inline import GridFactory, InlineGrid, MessageHook, UserC
 from fedkd.app.engines.placement import client_task_options, plan_placement
 from fedkd.app.engines.tasks import coordinate
 from fedkd.app.engines.workers import worker_pool
+from fedkd.app.experiment.cross_validation import CrossValidation
 from fedkd.app.experiment.prepare import prepare_run
 from fedkd.app.experiment.results import RunResults
 from fedkd.app.experiment.settings import read_scenario_values
@@ -37,6 +38,7 @@ def run_scenario(
     log: LogFunction = lambda line: None,
     on_message: MessageHook | None = None,
     client_app: ClientApp | None = None,
+    cross_validate: bool = True,
 ) -> RunResults:
     """Run all unfinished seeds, then write ``summary.json`` and ``report.html``.
 
@@ -46,6 +48,7 @@ def run_scenario(
         log: Called with a progress line for each seed.
         on_message: Test hook that observes all messages.
         client_app: Replacement for the ClientApp, for tests.
+        cross_validate: Whether to rerun the federation if a site's test set is too small.
 
     Raises:
         FedkdError: If there is a problem that the user can fix. Calling again resumes the run.
@@ -69,6 +72,10 @@ def run_scenario(
             map_seeds = coordinate if scenario.run.backend == "ray" else starmap
             with open_engine(scenario, on_message, client_app) as grid_for:
                 list(map_seeds(_finish_seed, [(scenario, s, grid_for, log) for s in pending]))
+        folds = CrossValidation.pending(scenario) if cross_validate else None
+        if folds:
+            with open_engine(scenario, client_app=client_app) as grid_for:
+                folds.run(partial(_simulate, grid_for))
         report = _update_report(task, base)
         return RunResults(base, tuple(folders), report, reused)
 
@@ -116,9 +123,13 @@ def _finish_seed(scenario: AnyScenario, seed: int, grid_for: GridFactory, log: L
 def run_seed(scenario: AnyScenario, seed: int, grid_factory: GridFactory) -> RunDirectory:
     """Run the Flower ServerApp for one seed in this thread, reaching clients through a ``Grid``."""
     folder = prepare_run(scenario, seed)
+    _simulate(grid_factory, folder, seed)
+    return folder
+
+
+def _simulate(grid_factory: GridFactory, folder: RunDirectory, seed: int) -> None:
     config: UserConfig = {"seed": seed, "run-folder": str(folder.root.resolve())}
     apps.server_app()(grid_factory(folder, config), Context(1, 1, {}, RecordDict(), dict(config)))
-    return folder
 
 
 @contextmanager

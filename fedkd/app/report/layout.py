@@ -21,6 +21,7 @@ from fedkd.app.report.formatting import join_words
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import SeedResult, check_positive_class
 from fedkd.app.report.sections.leakage import describe_scope
+from fedkd.app.report.seed_warnings import merge_warnings, with_codes
 from fedkd.app.scenario.sharing import PathMask
 
 _MAX_LISTED_SEEDS = 6
@@ -72,11 +73,14 @@ def render_page(
     texts = (tomli_w.dumps(PathMask().read(folder.scenario)) for folder in folders)
     environments = (read_json_or_none(folder.root / "environment.json") for folder in folders)
     devices = {(f"device of {key}", name) for r in results for key, name in r.devices.items()}
+    warnings = merge_warnings(
+        {str(r.seed): with_codes(r.warnings, r.warning_codes) for r in results}
+    )
     script = render_template("report.js")
     body, sections = _add_section_ids(render_template(template, **values))
     return render_template(
         "base.html",
-        warnings=[*_warnings(results), *check_positive_class(r.positive for r in results)],
+        warnings=[*warnings, *check_positive_class(r.positive for r in results)],
         script=script,
         script_hash=b64encode(sha256(script.encode()).digest()).decode(),
         sections=sections,
@@ -111,22 +115,6 @@ def _add_section_ids(html: str) -> tuple[str, list[tuple[str, str]]]:
         return f'<h2 id="{sections[-1][0]}">{match.group(1)}</h2>'
 
     return re.sub(r"<h2>([^<]+)</h2>", heading, html), sections
-
-
-def _warnings(results: Sequence[SeedResult]) -> list[str]:
-    """Deduplicate warnings, naming the affected seeds unless all seeds are affected."""
-    seeds: dict[str, list[int]] = {}
-    for result in results:
-        for warning in dict.fromkeys(result.warnings):
-            seeds.setdefault(warning, []).append(result.seed)
-    lines = []
-    for warning, affected in seeds.items():
-        if len(affected) == len(results):
-            lines.append(warning)
-        else:
-            noun = "seeds" if len(affected) > 1 else "seed"
-            lines.append(f"{warning} ({noun} {join_words(affected)})")
-    return lines
 
 
 def _flatten(values: Any, prefix: str = "") -> list[tuple[str, str]]:

@@ -37,6 +37,7 @@ class SeedResult:
         bytes: Traffic of each client, "up" and "down".
         seconds: Duration of each stage.
         hashes: Hashes of the stored predictions and, under "student", of each student.
+        warning_codes: The code of each of the ``warnings``, by its text.
         rounds: Metrics of each round. Empty for a single round. Anchored rounds start with student
             0, and name their "teachers", the "held_out_loss" and whether the student was "kept".
         per_class: Per-class precision, recall, F1 and support of each classifier.
@@ -70,6 +71,7 @@ class SeedResult:
     devices: Mapping[str, str] = field(default_factory=dict)
     hashes: Mapping[str, Any] = field(default_factory=dict)
     warnings: Sequence[str] = ()
+    warning_codes: Mapping[str, str] = field(default_factory=dict)
     rounds: Sequence[Mapping[str, Any]] = ()
     per_class: Mapping[str, Mapping[str, Mapping[str, float]]] = field(default_factory=dict)
     client_evaluation: Mapping[str, Any] = field(default_factory=dict)

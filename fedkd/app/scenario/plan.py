@@ -23,7 +23,7 @@ from fedkd.federation.releases import CLASS_SUMS, TOPIC_STATISTICS, WORD_ANSWERS
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.generators import GENERATORS
 from fedkd.methods import parse_methods
-from fedkd.models import can_anchor, is_deep
+from fedkd.models import can_anchor, is_deep, is_pretrained
 from fedkd.models.spec import ModelSpec, TeacherSpec
 
 CONSENSUS_METHODS = ("fedmd", "feddf", "ds-fl")
@@ -128,6 +128,7 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
         private_rounds=draft.tables.rounds if draft.is_private else None,
         requires_teachers=draft.is_private and bool(_key_asking_for_teachers(scenario)),
         compares_sites=draft.compares_sites,
+        may_cross_validate=draft.compares_sites and _can_run_folds(scenario),
         code_version=scenario.run.code_version,
     )
 
@@ -453,6 +454,16 @@ def _choose_baselines(draft: _Draft[ClassificationTables]) -> None:
     if has_sites and any(map(is_deep, _teacher_tables(tables.teacher).values())):
         draft.compares_sites = False
         draft.choices.append(Choice("the sites' own models", "are skipped", reason))
+
+
+def _can_run_folds(tables: ClassificationTables) -> bool:
+    """Whether the federation can be trained again, and tested on its present training samples."""
+    is_simulated = tables.run.backend != "remote" and tables.data.has_test_set
+    is_affordable = tables.run.baselines or not is_deep(tables.student)
+    alters_training_labels = tables.clients.label_shifts or tables.labels.override
+    # A pretrained teacher may have seen those samples, or charge for each query.
+    has_pretrained = any(is_pretrained(t.model) for t in _teacher_tables(tables.teacher).values())
+    return is_simulated and is_affordable and not (alters_training_labels or has_pretrained)
 
 
 def _choose_documents(draft: _Draft[TopicTables]) -> None:

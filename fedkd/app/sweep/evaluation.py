@@ -76,7 +76,7 @@ def _run_if_incomplete(trial: Trial) -> None:
         run = scenario.run.model_copy(update={"num_workers": 1})
         # On Ray, trials are threads, so muting them would mute the sweep too.
         with nullcontext() if run.backend == "ray" else disable_progress():
-            run_scenario(scenario.model_copy(update={"run": run}))
+            run_scenario(scenario.model_copy(update={"run": run}), cross_validate=False)
 
 
 def _evaluate_seed(

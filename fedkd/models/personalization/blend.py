@@ -134,8 +134,10 @@ def fit_intercept(probs: FloatArray, y_true: Int64Array) -> tuple[float, ...]:
     return tuple(result.x.tolist())
 
 
-def assign_folds(y_true: Int64Array, groups: Sequence[str] = (), seed: int = 0) -> Int64Array:
-    """Assign each sample to one of five stratified folds, shape (num_samples,).
+def assign_folds(
+    y_true: Int64Array, groups: Sequence[str] = (), seed: int = 0, *, num_folds: int = NUM_FOLDS
+) -> Int64Array:
+    """Assign each sample to a stratified fold, shape (num_samples,).
 
     Unlike ``StratifiedGroupKFold``, this accepts classes of any size, and fewer groups than folds.
 
@@ -143,11 +145,12 @@ def assign_folds(y_true: Int64Array, groups: Sequence[str] = (), seed: int = 0) 
         y_true: Labels, shape (num_samples,).
         groups: The ID of each sample's person, if any. A group stays in one fold.
         seed: Seed for the shuffling.
+        num_folds: The number of folds.
     """
     ids = np.asarray(groups) if len(groups) else np.arange(len(y_true))
     _, first, unit = np.unique(ids, return_index=True, return_inverse=True)
     order = np.lexsort((np.random.default_rng(seed).random(len(first)), y_true[first]))
-    return (np.argsort(order) % NUM_FOLDS)[unit].astype(np.int64)
+    return (np.argsort(order) % num_folds)[unit].astype(np.int64)
 
 
 def _select_weight(

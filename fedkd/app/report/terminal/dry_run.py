@@ -82,6 +82,7 @@ class DryRun:
         peak_memory_bytes: Forecast of the run's peak RSS on this machine, over all its processes.
         memory_limit_bytes: This machine's memory, within any container's limit.
         fits: Upper bound on the models of each kind that one seed trains.
+        num_fold_fits: The same for cross-validating the federation, once for all seeds.
     """
 
     scenario: AnyScenario
@@ -97,11 +98,12 @@ class DryRun:
     peak_memory_bytes: int = 0
     memory_limit_bytes: int = field(default_factory=memory_limit)
     fits: dict[str, int] = field(default_factory=dict)
+    num_fold_fits: int = 0
 
     @property
     def num_fits(self) -> int:
         """Upper bound on the models that all seeds train. Rounds can stop early."""
-        return len(self.scenario.seeds) * sum(self.fits.values())
+        return len(self.scenario.seeds) * sum(self.fits.values()) + self.num_fold_fits
 
     @property
     def choices(self) -> tuple[Choice, ...]:
@@ -146,7 +148,10 @@ def format_plan(plan: DryRun, width: int | None = None) -> str:
 
 def _describe_cost(plan: DryRun) -> Iterator[PlanItem]:
     kinds = ", ".join(f"{kind}: {count:,}" for kind, count in plan.fits.items())
-    yield "model fits", f"at most {sum(plan.fits.values()):,} per seed ({kinds})"
+    fits = f"at most {sum(plan.fits.values()):,} per seed ({kinds})"
+    if plan.num_fold_fits:
+        fits += f", and {plan.num_fold_fits:,} once to cross-validate the gains of small sites"
+    yield "model fits", fits
     peak = format_bytes(plan.peak_memory_bytes)
     yield "memory", f"about {peak} at the peak, of {format_bytes(plan.memory_limit_bytes)} here"
 

@@ -18,12 +18,13 @@ from fedkd._utils.columns import Coded
 from fedkd._utils.files import read_arrays, read_json, read_json_or_none, write_arrays, write_json
 from fedkd.app.engines.tasks import Task, run_tasks
 from fedkd.app.report.results import read_result
-from fedkd.app.report.summary import MEAN_BASELINE
+from fedkd.app.report.summary import CENTRALIZED_BASELINE, MEAN_BASELINE
 from fedkd.app.scenario.baselines import BaselineConfig
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.dp_fedavg import DP_FEDAVG, AveragingPrivacy, DPFedAvgTrainer
 from fedkd.app.tasks.classification.fedavg import FedAvgTrainer
-from fedkd.app.tasks.classification.sites import compare_sites
+from fedkd.app.tasks.classification.sites import compare_sites, predict_sites, predictions_file
+from fedkd.app.tasks.classification.supervised import SupervisedTrainer, has_linear_rival
 from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.types.storage import load_dataset
 from fedkd.data.types.table import TableRows
@@ -52,10 +53,7 @@ from fedkd.pipeline.student import student_seed
 
 TRANSFER_BASELINE = "student-transfer-labels"
 LOCAL_BASELINE = "local-only"
-CENTRALIZED_BASELINE = "centralized"
-LINEAR_BASELINE = "centralized-linear"
 AVERAGING_BASELINES = ("fedavg", DP_FEDAVG, "fedprox")
-LINEAR_MODEL = {"model": "sklearn", "estimator": "LogisticRegression"}
 _FINISHED_FILE = "finished.json"
 
 
@@ -73,8 +71,7 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     """Train the supervised baselines and add their metrics and predictions to the result.
 
     One is trained on the pooled private data, and one on the transfer set if it is fully labeled.
-    A table also gets a pooled logistic regression, in case the student's architecture is what
-    fails. A continuous target also gets a baseline that always predicts its training mean.
+    A continuous target also gets a baseline that always predicts its training mean.
     """
     if not scenario.data.has_test_set:
         return
@@ -128,11 +125,13 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
             target=target,
             positive=result.positive,
         )
-        scores[key] = metrics | decision_scores(probs, y_true, cost) | errors[key]
-        if key in AVERAGING_BASELINES:
-            scores[key] = {**scores[key], **read_json(folder.baselines / f"{key}.json")}
+        details = read_json_or_none(folder.baselines / f"{key}.json") or {}
+        scores[key] = metrics | decision_scores(probs, y_true, cost) | errors[key] | details
         per_class[key] = per_class_scores(y_true, probs.argmax(axis=1), result.class_names)
-    sites = compare_sites(scenario, folder, result)
+    sites = {}
+    if scenario.plan.compares_sites:
+        predict_sites(scenario, result, predictions_file(folder))
+        sites = compare_sites(result, [predictions_file(folder)])
     replace(result, baselines=scores, per_class=per_class, sites=sites).write()
     write_json(folder.baselines / _FINISHED_FILE, {"sites": scenario.plan.compares_sites})
 
@@ -169,30 +168,19 @@ def _train_baselines(
         ids = () if groups is None else groups[: len(labels)].astype(str).tolist()
         labeled = Samples.of(transfer[: len(labels)], labels, ids)
         datasets = {TRANSFER_BASELINE: labeled, **datasets}
-    linear = linear_baseline(scenario.student, pooled)
-    datasets |= dict.fromkeys(linear, pooled)
-    models = dict.fromkeys(datasets | local, scenario.student) | linear
     tasks = (
         Task(
             train_baseline,
-            (models[key], seed, folder, key, data, averaging.get(key), privacy.get(key)),
+            (scenario.student, seed, folder, key, data, averaging.get(key), privacy.get(key)),
             name=f"seed {seed}, {key}",
-            model=models[key].settings,
+            model=scenario.student.settings,
             reads=[folder.manifest, folder.public, folder.test_labels],
-            key=(seed, key, repr(models[key])),
+            key=(seed, key, repr(scenario.student)),
         )
         for key, data in (datasets | local).items()
     )
     list(run_tasks(tasks))
     return list(datasets), list(local)
-
-
-def linear_baseline(student: ModelSpec, pooled: Samples) -> dict[str, ModelSpec]:
-    """Return a logistic regression by its name, for a table whose student is not one already."""
-    is_linear = student.settings.get("estimator") == LINEAR_MODEL["estimator"]
-    if is_linear or not isinstance(pooled.inputs, TableRows):
-        return {}
-    return {LINEAR_BASELINE: ModelSpec(**LINEAR_MODEL)}
 
 
 def _read_ground_cost(folder: RunDirectory) -> tuple[Float64Array, Float64Array | None]:
@@ -264,7 +252,7 @@ def train_baseline(  # noqa: PLR0917 (called as a task)
     """Train a supervised student and save its test predictions to ``baselines/<key>.npz``.
 
     Args:
-        model_spec: The model, which is usually the scenario's student.
+        model_spec: The scenario's student.
         seed: Seed of the run. The model is initialized with the students' seed.
         folder: Run directory of this seed.
         key: Name of the baseline, in file names and progress messages.
@@ -276,32 +264,28 @@ def train_baseline(  # noqa: PLR0917 (called as a task)
     init_seed = student_seed(seed)
     public = folder.public_inputs("transfer")
     model = parse_model(model_spec, "student")
+    is_selected = key == CENTRALIZED_BASELINE and has_linear_rival(model_spec, data)
     output = f"baselines/{key}.npz"
 
     @single_thread()
     @checkpointing(folder.root, lambda: data.inputs)
     @rescope_error_key("model", "student")
     def train() -> None:
-        student = model.build(
-            num_classes,
-            seed=init_seed,
-            public_inputs=public,
-            fit_inputs=data.inputs,
-            cache_dir=folder.cache.root,
-        )
-        if averaging is None:
-            loss = trainer.hard_label_loss(data.label)
-            trainer.fit(
-                student, data.inputs, loss, model, seed=init_seed, progress=key, groups=data.group
-            )
-            probs = trainer.predict_proba(student, folder.public_inputs("test"))
+        supervised = SupervisedTrainer(num_classes, init_seed, public, folder.cache.root, key)
+        test = folder.public_inputs("test")
+        if is_selected:
+            student, is_linear = supervised.fit_or_linear(model, data)
+            probs = trainer.predict_proba(student, test)
+            write_json(folder.baselines / f"{key}.json", {"is_linear": is_linear})
+        elif averaging is None:
+            probs = trainer.predict_proba(supervised.fit(model, data), test)
         else:
-            test = folder.public_inputs("test"), read_arrays(folder.test_labels)["test"]
-            arguments = student, model, data, init_seed
+            arguments = supervised.build(model, data), model, data, init_seed
             fedavg = DPFedAvgTrainer(*arguments, privacy) if privacy else FedAvgTrainer(*arguments)
-            probs, history = fedavg.fit(averaging, *test)
+            probs, history = fedavg.fit(averaging, test, read_arrays(folder.test_labels)["test"])
             write_json(folder.baselines / f"{key}.json", history)
         write_arrays(folder.root / output, {"test": probs})
 
-    inputs = [model, seed, num_classes, data, folder.public, averaging, privacy, folder.test_labels]
+    settings = (model, seed, num_classes, averaging, privacy, is_selected)
+    inputs = [*settings, data, folder.public, folder.test_labels]
     folder.cache.run("baselines", inputs, folder.root, [output, f"baselines/{key}.json"], train)

@@ -23,7 +23,7 @@ from fedkd.app.tasks.classification.communication import (
     prediction_bytes,
     release_bytes,
 )
-from fedkd.app.tasks.classification.fits import count_fits
+from fedkd.app.tasks.classification.fits import count_fits, count_fold_fits
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces, describe_labels
 from fedkd.app.tasks.classification.memory import forecast_memory
 from fedkd.app.tasks.classification.policies import (
@@ -144,6 +144,7 @@ def dry_run(scenario: Scenario) -> DryRun:
         num_test=num_test,
         clients=clients,
         peak_memory_bytes=forecast_memory(scenario, federation).num_bytes,
+        num_fold_fits=count_fold_fits(scenario, federation, anchored, len(weighted)),
         fits=count_fits(scenario, federation, anchored, len(weighted)),
         data=(
             ("engine", f"{run.backend}: {placement}"),

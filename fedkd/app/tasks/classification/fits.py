@@ -10,12 +10,10 @@ import math
 
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.anchored import RoundsForecast
-from fedkd.app.tasks.classification.baselines import (
-    AVERAGING_BASELINES,
-    LOCAL_BASELINE,
-    linear_baseline,
-)
+from fedkd.app.tasks.classification.baselines import AVERAGING_BASELINES, LOCAL_BASELINE
 from fedkd.app.tasks.classification.fedavg import LEARNING_RATES
+from fedkd.app.tasks.classification.folds import count_folds, fold_scenario, split_fold
+from fedkd.app.tasks.classification.supervised import NUM_SELECTION_FITS, has_linear_rival
 from fedkd.data.federation import Federation
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.models import parse_model, parse_teachers
@@ -38,11 +36,7 @@ def count_fits(
         num_open_set: The number of clients that send instance weights.
     """
     names = [client.name for client in data.clients]
-    teachers = {
-        index: model
-        for index, model in enumerate(parse_teachers(scenario.teacher, names))
-        if isinstance(model, TrainableModel | EstimatorModel)
-    }
+    teachers = _trained_teachers(scenario, data)
     fits = {
         "teachers": _count_teachers(scenario, {i: names[i] for i in teachers}, rounds),
         "open-set models": num_open_set,
@@ -53,11 +47,42 @@ def count_fits(
     if is_evaluated and scenario.plan.trains_baselines:
         fits["baselines"] = _count_baselines(scenario, data)
     if is_evaluated and scenario.plan.compares_sites:
-        fits["site models"] = sum(
-            _count_own(OwnModel(model, len(data.class_names)), len(data.clients[index].train))
-            for index, model in teachers.items()
-        )
+        fits["site models"] = _count_site_models(scenario, data)
     return {kind: count for kind, count in fits.items() if count}
+
+
+def count_fold_fits(
+    scenario: Scenario, data: Federation, rounds: RoundsForecast, num_open_set: int
+) -> int:
+    """Return the largest number of models that cross-validation trains, once for all seeds.
+
+    Args:
+        scenario: The run.
+        data: The datasets of its first seed.
+        rounds: The rounds that its clients would accept.
+        num_open_set: The number of clients that send instance weights.
+    """
+    num_folds = count_folds(scenario, data)
+    count = 0
+    for fold in range(1, num_folds):
+        split = split_fold(data, fold, num_folds, scenario.seeds[0])
+        count += sum(count_fits(fold_scenario(scenario), split, rounds, num_open_set).values())
+        count += _count_site_models(scenario, split)
+    return count
+
+
+def _trained_teachers(
+    scenario: Scenario, data: Federation
+) -> dict[int, TrainableModel | EstimatorModel]:
+    teachers = parse_teachers(scenario.teacher, [client.name for client in data.clients])
+    return {i: t for i, t in enumerate(teachers) if isinstance(t, TrainableModel | EstimatorModel)}
+
+
+def _count_site_models(scenario: Scenario, data: Federation) -> int:
+    return sum(
+        _count_own(OwnModel(model, len(data.class_names)), len(data.clients[index].train))
+        for index, model in _trained_teachers(scenario, data).items()
+    )
 
 
 def _count_teachers(scenario: Scenario, clients: dict[int, str], rounds: RoundsForecast) -> int:
@@ -87,7 +112,7 @@ def _count_students(scenario: Scenario, data: Federation, rounds: RoundsForecast
 
 def _count_baselines(scenario: Scenario, data: Federation) -> int:
     labels = data.transfer.label[: len(data.transfer) - data.num_augmented]
-    count = 1 + len(linear_baseline(scenario.student, data.transfer))  # on the pooled data
+    count = NUM_SELECTION_FITS if has_linear_rival(scenario.student, data.transfer) else 1  # pooled
     count += bool((labels >= 0).all())  # on the transfer set
     for config in scenario.baseline:
         if config.name == LOCAL_BASELINE:

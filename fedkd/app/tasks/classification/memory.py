@@ -25,7 +25,7 @@ from fedkd.app.forecast.sizes import (
     Demand,
 )
 from fedkd.app.scenario.config import Scenario
-from fedkd.app.tasks.classification.baselines import linear_baseline
+from fedkd.app.tasks.classification.supervised import LINEAR_MODEL, has_linear_rival
 from fedkd.config import client_key_path
 from fedkd.data.federation import Federation
 from fedkd.data.types.base import Inputs
@@ -95,9 +95,10 @@ class _Run:
         if scenario.run.backend == "remote":
             return
         if scenario.plan.trains_baselines and scenario.data.has_test_set:
-            linear = linear_baseline(scenario.student, self.data.transfer).values()
-            for model in (student, *(parse_model(spec, "student") for spec in linear)):
-                yield self._student(model, self._num_private, "run.baselines")
+            yield self._student(student, self._num_private, "run.baselines")
+            if has_linear_rival(scenario.student, self.data.transfer):
+                linear = parse_model(LINEAR_MODEL, "student")
+                yield self._student(linear, self._num_private, "run.baselines")
         names = [client.name for client in self.data.clients]
         for index, teacher in enumerate(parse_teachers(scenario.teacher, names)):
             yield [*self._teacher(teacher, index)]

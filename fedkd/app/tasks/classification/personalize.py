@@ -13,7 +13,7 @@ from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import check_writable, read_json_or_none
 from fedkd._utils.registry import load_plugins
 from fedkd.app.deploy.settings import STATE_DIR
-from fedkd.app.tasks.classification.sites import Site, read_test_targets
+from fedkd.app.tasks.classification.sites import Site, read_test_targets, score_site
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.distillation.personalize import PersonalizedStudent, fit_personalized
 from fedkd.errors import DataError, ModelError, rescope_error_key
@@ -110,7 +110,7 @@ def personalize_client(
             own = site.predict(result.model.own or recipe.fit(site.train), site.test)
         positive = student.rule.positive
         probs = site.predict(student.model, site.test)
-        entry = site.compare(probs, own, result.blend, positive, student.bins)
+        entry = score_site([site.outcomes(probs, own, result.blend)], positive, student.bins)
         result.save(staging)
         shutil.rmtree(target, ignore_errors=True)
         shutil.copytree(staging, target)  # with the directory's mode, which is owner-only

@@ -68,9 +68,18 @@ from fedkd.models.training import trainer
 from fedkd.pipeline.student import check_student_loss
 
 
-def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
-    """Build one seed's federation and write its policies and server data."""
-    federation = build_federation(scenario, seed)
+def prepare(
+    scenario: Scenario, seed: int, folder: RunDirectory, split: Federation | None = None
+) -> Federation:
+    """Build one seed's federation and write its policies and server data.
+
+    Args:
+        scenario: The scenario to simulate.
+        seed: Seed of the run.
+        folder: Its directory.
+        split: The datasets of a cross-validation fold, to use instead of the seed's own.
+    """
+    federation = build_federation(scenario, seed, split)
     build_label_spaces(
         scenario.labels, parse_methods(scenario.method), federation, folder.cache.root
     )
@@ -125,14 +134,14 @@ def input_hashes(scenario: Scenario) -> dict[str, str]:
     return hash_files(files, scenario.run.input_dir) | commits
 
 
-def build_federation(scenario: Scenario, seed: int) -> Federation:
-    """Partition the data for one seed and check that every model can process it.
+def build_federation(scenario: Scenario, seed: int, split: Federation | None = None) -> Federation:
+    """Partition the data for one seed, or take ``split``, and check that all models accept it.
 
     Raises:
         FedkdError: If the data, client or model settings are invalid.
     """
     methods = parse_methods(scenario.method)
-    federation = _load_federation(scenario, seed)
+    federation = _load_federation(scenario, seed, split)
     check_held_out(scenario, len(federation.transfer))
     check_samples_per_round(scenario.plan.rounds, len(federation.transfer))
     datasets = [federation.transfer, *(p.train for p in federation.clients)]
@@ -205,9 +214,11 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
     return replace(federation, warnings=(*federation.warnings, *notes)).with_coverage(coverage)
 
 
-def _load_federation(scenario: Scenario, seed: int) -> Federation:
+def _load_federation(scenario: Scenario, seed: int, split: Federation | None = None) -> Federation:
     check_readable(scenario)
-    if not scenario.data.has_source:
+    if split is not None:
+        federation = split
+    elif not scenario.data.has_source:
         federation = build_empty_federation(scenario, seed)
     elif scenario.data.labeled:
         federation = split_federation(

@@ -6,6 +6,7 @@ directories, as it does for the baselines. In a deployment, each operator runs i
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -39,6 +40,8 @@ from fedkd.models.teachers.base import (
     sample_few_shot,
 )
 from fedkd.models.training.trainer import predict_proba
+
+Outcomes = dict[str, AnyArray]  # a site's predictions by model, and the truth, on one test set
 
 
 @dataclass(frozen=True)
@@ -97,56 +100,87 @@ class Site:
             probs, mapped_mass = query_teacher(teacher, self.test.inputs, context)
         return probs if (mapped_mass > 0).all() else None
 
-    def compare(
-        self,
-        student: FloatArray,
-        own: FloatArray | None,
-        blend: Blend,
-        positive: int,
-        bins: Bins | None,
-    ) -> dict[str, Any]:
-        """Return the site's entry in ``SeedResult.sites``.
+    def outcomes(self, student: FloatArray, own: FloatArray | None, blend: Blend) -> Outcomes:
+        """Return what :func:`score_site` needs to know about the test set.
 
         Args:
             student: The student's test probabilities, shape (num_samples, num_classes).
             own: Those of the site's own model, if it has one, of the same shape.
             blend: The site's personalization.
-            positive: Index of the event among two classes.
-            bins: The student's bins, if the target is continuous.
         """
-        predictions = {STUDENT: student, PERSONALIZED: blend.apply(student, own)}
-        if own is not None:
-            predictions[OWN] = own
         test = self.test
-        comparison = compare_on_site(
-            predictions,
-            test.label,
-            positive=positive,
-            groups=test.group,
-            bin_values=bins.values if bins else (),
-            target=test.target,
-        )
-        return asdict(comparison) | {"weight": blend.weight if blend.intercept else None}
+        arrays = {
+            STUDENT: student,
+            PERSONALIZED: blend.apply(student, own),
+            OWN: own,
+            "label": test.label,
+            "target": test.target,
+            "group": np.unique(test.group, return_inverse=True)[1],  # without the IDs themselves
+            "weight": np.array([blend.weight] if blend.intercept else []),
+        }
+        return {name: values for name, values in arrays.items() if values is not None}
 
     @property
     def _seed(self) -> int:
         return teacher_seed(self.config.seed, self.config.name)
 
 
-def compare_sites(scenario: Scenario, folder: RunDirectory, result: SeedResult) -> dict[str, Any]:
-    """Return ``SeedResult.sites`` for the first method, or {} unless the plan compares sites.
+def score_site(folds: Sequence[Outcomes], positive: int, bins: Bins | None) -> dict[str, Any]:
+    """Pool a site's disjoint test sets, and return its entry in ``SeedResult.sites``.
+
+    Args:
+        folds: The result of :meth:`Site.outcomes` for each test set.
+        positive: Index of the event among two classes.
+        bins: The student's bins, if the target is continuous.
+    """
+    folds = [fold for fold in folds if len(fold["label"])] or folds
+    names = [name for name in folds[0] if all(name in fold for fold in folds)]
+    pooled = {name: np.concatenate([fold[name] for fold in folds]) for name in names}
+    comparison = compare_on_site(
+        {name: pooled[name] for name in (STUDENT, PERSONALIZED, OWN) if name in pooled},
+        pooled["label"],
+        positive=positive,
+        groups=[f"{index}/{group}" for index, fold in enumerate(folds) for group in fold["group"]],
+        bin_values=bins.values if bins else (),
+        target=pooled.get("target"),
+    )
+    weights = pooled["weight"]
+    return asdict(comparison) | {"weight": float(weights.mean()) if len(weights) else None}
+
+
+def compare_sites(result: SeedResult, files: Sequence[Path]) -> dict[str, Any]:
+    """Return ``SeedResult.sites``, given the file of :func:`predict_sites` for each fold."""
+    method = next(iter(result.methods))
+    bins = Bins.load(result.folder.student(method))
+    outcomes: dict[int, dict[Path, Outcomes]] = {}
+    for file in files:
+        for key, values in read_arrays(file).items():
+            client, name = key.split("/")
+            outcomes.setdefault(int(client), {}).setdefault(file, {})[name] = values
+    names = list(result.folder.read_manifest().clients)
+    clients = {
+        names[index]: score_site(list(outcomes[index].values()), result.positive, bins)
+        for index in sorted(outcomes)
+    }
+    return {"method": method, "positive": result.positive, "clients": clients} if clients else {}
+
+
+def predictions_file(folder: RunDirectory, fold: int = 0) -> Path:
+    """Return the file with all sites' outcomes on one fold. Fold 0 is the run's test set."""
+    return folder.baselines / f"sites-fold-{fold}.npz"
+
+
+def predict_sites(scenario: Scenario, result: SeedResult, output: Path) -> None:
+    """Train each site's own model, personalize the first student, and save their test outcomes.
 
     Clients with their own label sets are left out, since their models solve another task.
     """
-    if not scenario.plan.compares_sites:
-        return {}
-    method = next(iter(result.methods))
-    student = folder.student(method)
+    folder = result.folder
+    student = folder.student(next(iter(result.methods)))
     spec = InputSpec.load(student)
     folders = map(folder.client, range(scenario.clients.count))
     sites = {index: Site.read(client, spec) for index, client in enumerate(folders)}
     sites = {index: site for index, site in sites.items() if site.config.label_set is None}
-    positive = result.positive
     own_tasks = (
         Task(
             predict_own_model,
@@ -166,13 +200,16 @@ def compare_sites(scenario: Scenario, folder: RunDirectory, result: SeedResult) 
     scored = [site.with_test_target(targets.get(index)) for index, site in sites.items()]
     task = Task(
         _personalize_all,
-        (scored, files, folder, student, positive),
+        (scored, files, folder, student),
         name=f"seed {result.seed}, personalization",
         model=scenario.student.settings,
         reads=[student, *files],
     )
-    (clients,) = run_tasks([task])
-    return {"method": method, "positive": positive, "clients": clients} if clients else {}
+    (outcomes,) = run_tasks([task])
+    arrays: dict[str, AnyArray] = {}
+    for index, site in zip(sites, outcomes, strict=True):
+        arrays |= {f"{index}/{name}": values for name, values in site.items()}
+    write_arrays(output, arrays)
 
 
 def read_test_targets(folder: RunDirectory) -> dict[int, Float64Array]:
@@ -207,17 +244,16 @@ def predict_own_model(site: Site, folder: RunDirectory, output: str) -> None:
 
 
 def _personalize_all(
-    sites: list[Site], files: list[Path], folder: RunDirectory, student_dir: Path, positive: int
-) -> dict[str, dict[str, Any]]:
+    sites: list[Site], files: list[Path], folder: RunDirectory, student_dir: Path
+) -> list[Outcomes]:
     student = load_classifier(student_dir, folder.cache.root)
-    bins = Bins.load(student_dir)
-    entries = {}
+    outcomes = []
     for site, file in zip(sites, files, strict=True):
         own: dict[str, AnyArray] = read_arrays(file)
         blend = blend_with_own_model(student, site.train, own.get("out_of_fold"))
         probs = site.predict(student, site.test)
-        entries[site.config.name] = site.compare(probs, own.get("test"), blend, positive, bins)
-    return entries
+        outcomes.append(site.outcomes(probs, own.get("test"), blend))
+    return outcomes
 
 
 def _own_file(index: int) -> str:

@@ -1,0 +1,46 @@
+"""Combine the warnings of a run's seeds, so that each appears once."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from fedkd.app.report.formatting import join_words
+from fedkd.errors import Notice
+
+
+def warning_code(text: str) -> str:
+    """Return the code of a :class:`Notice`, or "" for a plain string."""
+    return text.code if isinstance(text, Notice) else ""
+
+
+def with_codes(texts: Iterable[str], codes: Mapping[str, str]) -> list[Notice]:
+    """Restore stored warnings, given the code of each text that has one."""
+    return [Notice(text, codes.get(text, "")) for text in texts]
+
+
+def merge_warnings(by_seed: Mapping[str, Iterable[str]]) -> list[str]:
+    """Keep the first seed's warnings of each code, and name the seeds unless all of them agree.
+
+    Example:
+        >>> merge_warnings({"0": [Notice("3 lost.", "lost")], "1": [Notice("4 lost.", "lost")]})
+        ['3 lost. (seed 0; similar in seed 1)']
+    """
+    kinds: dict[str, dict[str, list[str]]] = {}
+    for seed, warnings in by_seed.items():
+        for text in dict.fromkeys(warnings):
+            kinds.setdefault(warning_code(text) or text, {}).setdefault(seed, []).append(text)
+    lines = []
+    for seeds in kinds.values():
+        shown = next(iter(seeds.values()))
+        similar = [seed for seed, texts in seeds.items() if set(texts) - set(shown)]
+        for text in shown:
+            same = [seed for seed, texts in seeds.items() if text in texts]
+            notes = [_name_seeds(same)] if len(same) < len(by_seed) else []
+            if similar:
+                notes.append(f"similar in {_name_seeds(similar)}")
+            lines.append(f"{text} ({'; '.join(notes)})" if notes else text)
+    return lines
+
+
+def _name_seeds(seeds: list[str]) -> str:
+    return f"{'seeds' if len(seeds) > 1 else 'seed'} {join_words(seeds)}"

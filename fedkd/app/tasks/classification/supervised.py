@@ -1,0 +1,90 @@
+"""Train a baseline on true labels, and choose between it and logistic regression."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from fedkd.data.samples import Samples
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.table import TableRows
+from fedkd.metrics.risk import squared_errors
+from fedkd.models import Classifier, TrainableModel, parse_model
+from fedkd.models.spec import ModelSpec
+from fedkd.models.training import trainer
+
+LINEAR_MODEL = ModelSpec.model_validate({"model": "sklearn", "estimator": "LogisticRegression"})
+NUM_SELECTION_FITS = 3  # two candidates, and at most one refit
+
+
+def has_linear_rival(student: ModelSpec, data: Samples) -> bool:
+    """Whether ``data`` is a table, and the student is not a logistic regression already."""
+    is_linear = student.settings.get("estimator") == LINEAR_MODEL.settings["estimator"]
+    return isinstance(data.inputs, TableRows) and not is_linear
+
+
+@dataclass(frozen=True)
+class SupervisedTrainer:
+    """Trains models with the students' seed and preprocessing.
+
+    Attributes:
+        num_classes: Number of classes in the federation.
+        seed: Seed for the initial weights, the validation split and the batches.
+        public: The transfer set, which determines the preprocessing.
+        cache_dir: Directory for the features of frozen encoders.
+        name: Title of the progress bar.
+    """
+
+    num_classes: int
+    seed: int
+    public: Inputs
+    cache_dir: Path | None = None
+    name: str | None = None
+
+    def build(self, model: TrainableModel, data: Samples) -> Classifier:
+        """Return an untrained classifier for ``data``."""
+        return model.build(
+            self.num_classes,
+            seed=self.seed,
+            public_inputs=self.public,
+            fit_inputs=data.inputs,
+            cache_dir=self.cache_dir,
+        )
+
+    def fit(self, model: TrainableModel, data: Samples) -> Classifier:
+        """Return a classifier trained on ``data``."""
+        classifier = self.build(model, data)
+        loss = trainer.hard_label_loss(data.label)
+        trainer.fit(
+            classifier,
+            data.inputs,
+            loss,
+            model,
+            seed=self.seed,
+            progress=self.name,
+            groups=data.group,
+        )
+        return classifier
+
+    def fit_or_linear(self, model: TrainableModel, data: Samples) -> tuple[Classifier, bool]:
+        """Train ``model`` or logistic regression, whichever has the lower validation Brier score.
+
+        The validation set is that of early stopping, so a network is trained only once. Any other
+        winner is fitted again on all of ``data``.
+
+        Returns:
+            The classifier, and whether it is the logistic regression.
+        """
+        split = trainer.train_val_split(len(data), model.validation_fraction, self.seed, data.group)
+        train, validation = map(data.select, split)
+
+        def error(classifier: Classifier) -> float:
+            probs = trainer.predict_proba(classifier, validation.inputs)
+            return float(squared_errors(probs, validation.label).mean())
+
+        stops_early = model.uses_gradients and not model.max_steps
+        candidate = self.fit(model, data if stops_early else train)
+        linear = parse_model(LINEAR_MODEL, "student")
+        if error(self.fit(linear, train)) < error(candidate):
+            return self.fit(linear, data), True
+        return (candidate if stops_early else self.fit(model, data)), False
