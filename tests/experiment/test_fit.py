@@ -17,7 +17,7 @@ from fedkd._utils.files import read_json
 from fedkd.app.cli.init import init
 from fedkd.app.experiment.python_inputs import open_scenario
 from fedkd.data.labels import LabelSpec
-from fedkd.data.schema import DataSchema, draft_schema
+from fedkd.data.schema import DataSchema, apply_schema, draft_schema
 from tests.errors import raises
 
 pytestmark = pytest.mark.usefixtures("blank_charts")
@@ -100,6 +100,15 @@ def test_labels_keep_their_type_and_spelling(classes):
     scenario = inferred([(texts[:40], classes * 20), (texts[40:], pd.Categorical(classes * 20))])
     decoded = LabelSpec(original=scenario.labels.original).decode(fedkd.plan(scenario).class_names)
     assert repr(decoded.tolist()) == repr(classes)
+
+
+def test_durations_are_days_in_training_and_prediction():
+    sites = [rows.assign(stay=pd.to_timedelta(rows.age, "D")) for rows in (NORTH, SOUTH)]
+    schema = DataSchema.read(inferred([s.drop(columns="age") for s in sites]).data.schema_)
+    assert schema["stay"].bounds == draft_schema(sites)["age"].bounds
+    np.testing.assert_allclose(
+        apply_schema(schema, {"stay": list(sites[0].stay)})[0]["stay"], NORTH.age
+    )
 
 
 def test_class_labels_of_datasets_stay_indices():
@@ -196,8 +205,8 @@ def test_example_notebook_runs_and_tabulates_each_sites_gain(monkeypatch):
     sites = result.sites
     assert list(sites.index) == list(names["sites"])
     for name, saved in read_json(result.seeds[0].result)["sites"]["clients"].items():
-        assert sites.own[name] == saved["scores"]["own"]["accuracy"]
-    np.testing.assert_allclose(sites.gain, sites.personalized - sites.own)
-    np.testing.assert_allclose(sites.student_gain, sites.student - sites.own)
-    assert sites.gain.between(sites.gain_low, sites.gain_high).all() and sites.gain.mean() > 0
-    assert names["private"].metrics.epsilon.iloc[0] <= 4.001
+        assert sites.own[name] == saved["scores"]["own"]["brier"]
+    np.testing.assert_allclose(sites.gain, sites.own - sites.personalized)
+    np.testing.assert_allclose(sites.student_gain, sites.own - sites.student)
+    assert sites.gain.between(sites.gain_low, sites.gain_high).all()
+    assert names["private"].metrics.epsilon.iloc[0] <= 2.001

@@ -25,7 +25,7 @@ from fedkd.data.bins import Bins
 from fedkd.data.frames import FrameWriter
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.schema import DataSchema
-from fedkd.errors import ArgumentError
+from fedkd.errors import ArgumentError, Notice
 
 
 def fit(
@@ -99,6 +99,9 @@ def fit(
         for warning in warnings:
             print(reword_warning(warning, paths), file=sys.stderr)
         results = run(settings, overrides, fresh=fresh, callbacks=callbacks)
+    # The run repeats most warnings, merged over its seeds.
+    repeated = {w.code for w in results.warnings if isinstance(w, Notice) and w.code}
+    warnings = [w for w in warnings if not (isinstance(w, Notice) and w.code in repeated)]
     reworded = (reword_warning(warning, paths) for warning in (*warnings, *results.warnings))
     return replace(results, fit_warnings=tuple(dict.fromkeys(reworded)))
 
