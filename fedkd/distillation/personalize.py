@@ -17,7 +17,7 @@ from fedkd.errors import ArgumentError, Notice
 from fedkd.models import parse_teacher
 from fedkd.models.base import EstimatorModel, TrainableModel
 from fedkd.models.coverage import save_reference
-from fedkd.models.personalization.blend import Blend, assign_folds
+from fedkd.models.personalization.blend import Blend
 from fedkd.models.personalization.classifier import PersonalizedClassifier
 from fedkd.models.personalization.own_model import OwnModel, blend_with_own_model
 from fedkd.models.spec import ModelSpec
@@ -63,7 +63,8 @@ def personalize(
         inputs: The site's samples, in any form that ``student.predict`` accepts.
         y: Their labels, shape (num_samples,).
         teacher: The site's own model, as a name or the settings of a ``[teacher]`` table. "auto"
-            is the default model of the input type, and None fits only the intercept.
+            is the default model of the input type, and None fits only the intercept. On a small
+            table, logistic regression replaces it if that does better in cross-validation.
         groups: The ID of each sample's person, shape (num_samples,). Folds keep them together.
         seed: Seed for training the site's own model.
 
@@ -99,7 +100,7 @@ def personalize(
             raise ArgumentError(message, key="teacher", value=config.model, hint="Pass None.")
         config.check_inputs(samples, "teacher")
         recipe = OwnModel(config, len(student.class_names), seed)
-    result = fit_personalized(student, Samples.of(samples, labels, ids), recipe)
+    result, _ = fit_personalized(student, Samples.of(samples, labels, ids), recipe)
     if not result.blend.intercept:
         notice = Notice(result.blend.describe(), code="not_personalized")
         warnings.warn(notice, RuntimeWarning, stacklevel=2)
@@ -108,16 +109,16 @@ def personalize(
 
 def fit_personalized(
     student: TrainedClassifier, data: Samples, recipe: OwnModel | None
-) -> PersonalizedStudent:
-    """Personalize a student on validated samples, with the site's own model if it has a recipe."""
+) -> tuple[PersonalizedStudent, OwnModel | None]:
+    """Personalize a student on validated samples. Also return the own model's selected recipe."""
     out_of_fold = None
     if recipe and len(data):
-        out_of_fold = recipe.predict_out_of_fold(data, assign_folds(data.label, data.group))
+        recipe, out_of_fold = recipe.select(data)
     blend = blend_with_own_model(student.model, data, out_of_fold)
     own = recipe.fit(data) if recipe and blend.weight else None
     values = {field.name: getattr(student, field.name) for field in fields(TrainedClassifier)}
     values["model"] = PersonalizedClassifier(student.model, own, blend)
-    return PersonalizedStudent(**values)
+    return PersonalizedStudent(**values), recipe
 
 
 def _class_indices(student: TrainedClassifier, y: Any) -> Int64Array:

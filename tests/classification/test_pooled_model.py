@@ -1,14 +1,15 @@
-"""The choice of the pooled baseline between the student's model and logistic regression."""
+"""Logistic regression replaces the pooled baseline or a site's own model if it is better."""
 
 from __future__ import annotations
 
 import numpy as np
-import pandas as pd
 import pytest
 
 from fedkd.app.tasks.classification.supervised import SupervisedTrainer
 from fedkd.data.samples import Samples
-from fedkd.models import parse_model
+from fedkd.data.types.table import TableRows
+from fedkd.models import parse_model, parse_teacher
+from fedkd.models.personalization.own_model import OwnModel
 from fedkd.models.spec import ModelSpec
 from fedkd.models.training.trainer import predict_proba
 
@@ -24,9 +25,11 @@ X = np.random.default_rng(0).normal(size=(1000, 4))
     ],
 )
 def test_validation_chooses_the_model_that_suits_the_data(settings, label, expected):
-    data = Samples.of(pd.DataFrame(X, columns=list("abcd")), label)
+    data = Samples.of(TableRows.from_python(X, "X"), label)
     model = parse_model(ModelSpec(**settings), "student")
     trainer = SupervisedTrainer(2, 0, data.inputs)
     classifier, is_linear = trainer.fit_or_linear(model, data.select(range(800)))
     assert is_linear == expected
     assert np.mean(predict_proba(classifier, data.inputs[800:]).argmax(1) == label[800:]) > 0.85
+    own = OwnModel(parse_teacher(ModelSpec(**settings), "teacher"), 2)
+    assert (own.select(data)[0] is not own) == expected

@@ -19,11 +19,15 @@ from tests.report.html_page import Page
 def test_curve_averages_seeds_that_stop_at_different_rounds(five_seeds):
     def with_rounds(result, scores):
         rounds = [{"students": {METHODS[0]: {"accuracy": s}}, "held_out_loss": 1} for s in scores]
+        for index, record in enumerate(rounds):
+            record.update(round=index, kept=scores[index] == max(scores))
         return replace(result, rounds=rounds)
 
-    results = list(map(with_rounds, load_results(five_seeds), [[0.2, 0.4], [0.4, 0.6, 0.8]]))
+    histories = [[0.2, 0.4, 0.1], [0.4, 0.6, 0.8, 0.7]]
+    results = list(map(with_rounds, load_results(five_seeds), histories))
     curve = learning_curve(results, summarize(results))
-    assert curve.rounds == pytest.approx({0: 0.3, 1: 0.5, 2: 0.6})
+    assert curve.rounds == pytest.approx({0: 0.3, 1: 0.5, 2: 0.6, 3: 0.4})
+    assert curve.last_kept == 2
     pooled = [result.baselines["centralized"]["accuracy"] for result in results]
     assert curve.pooled == pytest.approx(sum(pooled) / 2)
 

@@ -104,7 +104,8 @@ def test_interrupted_folds_resume_and_leave_the_run_unchanged(privacy, tmp_path,
     run_scenario(scenario)
 
     assert len(seeds) == 3 and len({0, *seeds}) == 3  # Each fold has its own noise.
-    assert all(file.read_bytes() == content for file, content in before.items())
+    changed = {file.name for file, content in before.items() if file.read_bytes() != content}
+    assert changed <= {"README.md"}  # Every report rewrites the model card.
     result = read_result(run)
     assert result.methods == methods and not run.folds.exists()
     folds = [read_arrays(file) for file in run.baselines.glob("sites-*.npz")]

@@ -109,7 +109,7 @@ def test_simulation_leads_with_sites_and_the_command_reproduces_them(tmp_path):
     central = result.methods["cross-entropy"]["clients"]["acute"]["brier"]
     assert acute["personalized"] < acute["student"] == pytest.approx(central, abs=1e-6)
     page = results.report.read_text("utf-8")
-    assert page.index('class="sites"') < page.index('class="facts"')
+    assert page.index('class="forest"') < page.index('class="facts"')
     assert read_json(results.folder / "summary.json")["sites"]["spa"]["verdict"] == "not estimable"
 
     target = tmp_path / "acute"

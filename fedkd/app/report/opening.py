@@ -11,7 +11,7 @@ from statistics import fmean
 from fedkd.app.report.charts.html import Scale
 from fedkd.app.report.formatting import format_interval, format_number, join_words
 from fedkd.app.report.parts import render_template
-from fedkd.app.report.results import SeedResult
+from fedkd.app.report.results import SeedResult, kept_round
 from fedkd.app.report.sections.client_evaluation import federated_headline
 from fedkd.app.report.sites import SiteRow, SiteSummary
 from fedkd.app.report.sites_text import SITE_SPECS, describe_folds, format_gain
@@ -55,9 +55,13 @@ class ForestPlot:
 
 @dataclass(frozen=True)
 class LearningCurve:
-    """A test metric by round number, for the final student, and for pooled training if known."""
+    """A test metric by round number, for the final student, and for pooled training if known.
+
+    Validation discarded the rounds after ``last_kept``.
+    """
 
     title: str
+    last_kept: int
     rounds: dict[int, float]
     final: float
     pooled: float | None
@@ -129,7 +133,12 @@ def learning_curve(results: Sequence[SeedResult], summary: Summary) -> LearningC
     if final is None or length < 2 or any(not h or None in h for h in histories):
         return None
     first = 0 if results[0].has_anchored_rounds else 1
-    rounds = {first + i: fmean(h[min(i, len(h) - 1)] for h in histories) for i in range(length)}
+    kept = [kept_round(r.rounds) if r.has_anchored_rounds else len(r.rounds) - 1 for r in results]
+    rounds = {}
+    for index in range(length):
+        ends = kept if index <= max(kept) else [len(history) - 1 for history in histories]
+        scores = (history[min(index, end)] for history, end in zip(histories, ends, strict=True))
+        rounds[first + index] = fmean(scores)
     notes = [_describe_metric(summary, metric)]
     if final.bootstrap_error:
         notes.append(f"The test set’s margin of error is ± {format_number(final.bootstrap_error)}.")
@@ -138,6 +147,7 @@ def learning_curve(results: Sequence[SeedResult], summary: Summary) -> LearningC
     pooled = summary.row(CENTRALIZED_BASELINE)
     return LearningCurve(
         title="Quality after each round",
+        last_kept=first + max(kept),
         rounds=rounds,
         final=final.mean,
         pooled=pooled.mean(metric) if pooled else None,

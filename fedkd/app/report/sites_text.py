@@ -118,7 +118,7 @@ def describe_calibration(sites: SiteSummary) -> tuple[str, ...]:
             "observed one), but there are too few test samples to be sure."
         )
     else:
-        text = f"Where it can be estimated, the predicted {subject} is not clearly off."
+        text = f"No site’s predicted {subject} is clearly off."
     names = {model: [row.name for row in found] for model, found in off.items()}
     notice = Notice(text, code="site_calibration", shareable=True, **names)
     return (notice, *_describe_slope(sites))

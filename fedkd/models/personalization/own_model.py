@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
 from fedkd.data.samples import Samples
+from fedkd.data.types.table import TableRows
+from fedkd.metrics.risk import squared_errors
 from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
 from fedkd.models.determinism import single_thread
 from fedkd.models.personalization.blend import MIN_SAMPLES, Blend, assign_folds, fit_blend
@@ -18,6 +20,7 @@ from fedkd.models.training import trainer
 from fedkd.models.training.linear import fit_single_class
 
 ENOUGH_PREDICTIONS = 250  # to choose among five weights, so that large sites skip folds
+MAX_RIVAL_SAMPLES = 10_000  # A network overfits less with more, and scikit-learn needs dense rows.
 
 
 @dataclass(frozen=True)
@@ -41,6 +44,30 @@ class OwnModel:
         """The number of out-of-fold predictions that suffice. A deep network gets the minimum."""
         is_cheap = self.config.cpu_only or isinstance(self.config, ShallowModel | EstimatorModel)
         return ENOUGH_PREDICTIONS if is_cheap else MIN_SAMPLES
+
+    def candidates(self, data: Samples) -> list[OwnModel]:
+        """Return this recipe and, for a small table, logistic regression, which often beats it."""
+        if not isinstance(data.inputs, TableRows) or len(data) > MAX_RIVAL_SAMPLES:
+            return [self]
+        from fedkd.models.tabular.estimator import SklearnModel  # noqa: PLC0415 (slow import)
+
+        linear = SklearnModel(estimator="LogisticRegression", params={"max_iter": 1000})
+        if isinstance(self.config, SklearnModel) and self.config.estimator == linear.estimator:
+            return [self]
+        return [self, replace(self, config=linear)]
+
+    def select(self, data: Samples) -> tuple[OwnModel, Float64Array]:
+        """Return the candidate with the best Brier score, and its :meth:`predict_out_of_fold`.
+
+        A weak own model would overstate what the site gains by joining.
+        """
+        folds = assign_folds(data.label, data.group)
+        candidates = self.candidates(data)
+        probs = [candidate.predict_out_of_fold(data, folds) for candidate in candidates]
+        errors = np.array([squared_errors(p, data.label) for p in probs])
+        is_predicted = np.isfinite(errors).all(axis=0)
+        best = int(errors[:, is_predicted].sum(axis=1).argmin())
+        return candidates[best], probs[best]
 
     def fit(self, data: Samples) -> Classifier:
         """Train on labeled samples, which also determine the preprocessing."""

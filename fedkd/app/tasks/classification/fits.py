@@ -15,6 +15,7 @@ from fedkd.app.tasks.classification.fedavg import LEARNING_RATES
 from fedkd.app.tasks.classification.folds import count_folds, fold_scenario, split_fold
 from fedkd.app.tasks.classification.supervised import NUM_SELECTION_FITS, has_linear_rival
 from fedkd.data.federation import Federation
+from fedkd.data.samples import Samples
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.models import parse_model, parse_teachers
 from fedkd.models.base import EstimatorModel, TrainableModel
@@ -80,7 +81,7 @@ def _trained_teachers(
 
 def _count_site_models(scenario: Scenario, data: Federation) -> int:
     return sum(
-        _count_own(OwnModel(model, len(data.class_names)), len(data.clients[index].train))
+        _count_own(OwnModel(model, len(data.class_names)), data.clients[index].train)
         for index, model in _trained_teachers(scenario, data).items()
     )
 
@@ -122,8 +123,11 @@ def _count_baselines(scenario: Scenario, data: Federation) -> int:
     return count
 
 
-def _count_own(model: OwnModel, num_samples: int) -> int:
-    """Count a site's own model and its folds."""
-    if num_samples < MIN_SAMPLES:
-        return min(1, num_samples)
-    return 1 + min(NUM_FOLDS, math.ceil(NUM_FOLDS * model.num_needed_predictions / num_samples))
+def _count_own(model: OwnModel, data: Samples) -> int:
+    """Count a site's own model, and the folds of each candidate for it."""
+    if len(data) < MIN_SAMPLES:
+        return min(1, len(data))
+    return 1 + sum(
+        min(NUM_FOLDS, math.ceil(NUM_FOLDS * candidate.num_needed_predictions / len(data)))
+        for candidate in model.candidates(data)
+    )

@@ -101,8 +101,7 @@ def personalize_client(
             message = "The student's classes are $value, but this client's data has other ones."
             raise ModelError(message, key="student", value=list(student.class_names))
         site = Site.read(files.data, student.spec, files.cache).with_test_target(files.test_target)
-        recipe = site.own_model
-        result = fit_personalized(student, site.train, recipe)
+        result, recipe = fit_personalized(student, site.train, site.own_model)
         own = None
         if recipe is None:
             own = site.predict_pretrained()

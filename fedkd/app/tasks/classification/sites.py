@@ -31,7 +31,7 @@ from fedkd.models import Classifier, parse_teacher
 from fedkd.models.base import EstimatorModel, TrainableModel
 from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import single_thread
-from fedkd.models.personalization.blend import Blend, assign_folds
+from fedkd.models.personalization.blend import Blend
 from fedkd.models.personalization.own_model import OwnModel, blend_with_own_model
 from fedkd.models.teachers.base import (
     PretrainedTeacher,
@@ -232,11 +232,9 @@ def predict_own_model(site: Site, folder: RunDirectory, output: str) -> None:
 
     @rescope_error_key("model", "teacher")
     def train() -> None:
-        folds = assign_folds(site.train.label, site.train.group)
-        arrays = {
-            "test": site.predict(recipe.fit(site.train), site.test),
-            "out_of_fold": recipe.predict_out_of_fold(site.train, folds),
-        }
+        selected, out_of_fold = recipe.select(site.train)
+        test = site.predict(selected.fit(site.train), site.test)
+        arrays = {"test": test, "out_of_fold": out_of_fold}
         write_arrays(folder.root / output, arrays)
 
     settings = (recipe.config, recipe.num_classes, recipe.seed, site.config.code_version)
