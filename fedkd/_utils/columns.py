@@ -8,6 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import timedelta
 from functools import cached_property
 from itertools import chain, count
 from typing import Any
@@ -81,7 +82,10 @@ class Coded(Cells):
 
     @staticmethod
     def of(cells: Iterable[Any]) -> Coded:
-        """Encode any cells. They are equal if they have the same type and the same text."""
+        """Encode any cells. They are equal if they have the same type and the same text.
+
+        Durations become numbers of days.
+        """
         if isinstance(cells, Cells):
             return cells.coded
         if isinstance(cells, np.ndarray) and cells.ndim == 1 and cells.dtype == np.float64:
@@ -90,7 +94,9 @@ class Coded(Cells):
         cells = list(cells)
         keys = [cell if type(cell) is str else (type(cell), str(cell)) for cell in cells]
         distinct = dict(zip(keys, cells, strict=True))
-        return Coded(_objects(distinct.values()), factorize(keys)[1])
+        day = timedelta(days=1)
+        values = [cell / day if isinstance(cell, timedelta) else cell for cell in distinct.values()]
+        return Coded(_objects(values), factorize(keys)[1])
 
     @staticmethod
     def of_strings(cells: Collection[str]) -> Coded:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import timedelta
 
 import regex
 from icu4py.breakers import WordBreaker
@@ -73,7 +72,7 @@ def normalize_text(text: str) -> str:
 
 
 def to_text(value: object) -> str:
-    """Convert a value to a stripped string, or to "" for None and NaN. Durations become days.
+    """Convert a value to a stripped string, or to "" for None and NaN.
 
     Raises :class:`TypeError` for lists, dictionaries and bytes that are not valid UTF-8.
     """
@@ -81,8 +80,6 @@ def to_text(value: object) -> str:
         return value.strip()
     if value is None or value != value:  # noqa: PLR0124  # NaN check for any type
         return ""
-    if isinstance(value, timedelta):
-        return str(value / timedelta(days=1))
     if isinstance(value, bytes):
         try:
             return value.decode().strip()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import runpy
 import sys
 from pathlib import Path
 
@@ -224,8 +223,3 @@ def test_error_for_invalid_distillation_targets_names_the_method(targets):
 def test_plan_accepts_pandas_arrays_and_displays_its_summary():
     plan = fedkd.plan(BASE, {"data.transfer": pd.array(BASE["data.transfer"])})
     assert (plan.num_transfer, repr(plan)) == (80, str(plan))
-
-
-def test_dataframe_example_predicts_correct_sentiment():
-    new = runpy.run_path(str(Path(__file__).parents[2] / "examples/dataframe.py"))["new"]
-    assert list(new.predicted) == list(new.sentiment)

@@ -104,7 +104,7 @@ class RunResults:
         return render_template(
             "notebook.html",
             opening=task_from_results(self.folder).render_opening(results),
-            privacy=filter(None, [*describe_leakage(results), describe_scope(results)]),
+            privacy=[*describe_leakage(results), *filter(None, [describe_scope(results)])],
             metrics=self.metrics.to_html(float_format="{:.3f}".format, na_rep="", max_rows=40),
             warnings=self.warnings,
             reused_seeds=list(self.reused_seeds),
