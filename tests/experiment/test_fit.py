@@ -195,6 +195,7 @@ def test_bad_input_is_named_before_training(sites, key, value):
 def test_example_notebook_runs_and_tabulates_each_sites_gain(monkeypatch):
     def run_briefly(settings, overrides, **options):
         brief = {"data.transfer.max_samples": 300, "teacher.max_steps": 10, "student.max_steps": 30}
+        brief["run.baselines"] = "privacy.epsilon" not in settings
         return fedkd.run(settings | brief, overrides, **options)
 
     monkeypatch.setattr("fedkd.app.fit.api.run", run_briefly)

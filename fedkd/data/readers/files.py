@@ -17,7 +17,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from fedkd._utils.columns import concat_cells
+from fedkd._utils.columns import Coded, concat_cells
 from fedkd.data.readers.arrow import has_row_of, read_regular_csv, scalar_cells, string_cells
 from fedkd.data.readers.images import METADATA_FILES, read_image_folder
 from fedkd.data.readers.tables import (
@@ -177,6 +177,8 @@ def _python_values(column: pa.ChunkedArray) -> list[Any]:
         data = column.flatten()[column.type.get_field_index("bytes")]
         if not data.null_count:  # Views leave the images of a memory-mapped dataset on disk.
             return [{"bytes": memoryview(cell.as_buffer())} for cell in data]
+    if pa.types.is_duration(column.type):
+        return list(Coded.of(column.to_pylist()))  # in days
     is_low_precision = pa.types.is_floating(column.type) and column.type != pa.float64()
     return to_python_values(column.to_numpy()) if is_low_precision else list(column.to_pylist())
 
