@@ -1,5 +1,8 @@
 """Federated knowledge distillation: train a student from the predictions of private teachers.
 
+Clients send statistics and predictions instead of gradients. Without differential privacy, these
+can reveal as much.
+
 Public names are imported lazily, so ``import fedkd`` is fast.
 """
 
@@ -30,7 +33,7 @@ if TYPE_CHECKING:
     from fedkd.methods.base import Method, Requirements
     from fedkd.models.student import Student
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 __all__ = [
     "Callback",
     "DistillResult",
