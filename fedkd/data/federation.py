@@ -78,6 +78,7 @@ class Federation:
         has_drafted_schema: Whether the run completed the schema from the clients' training sets.
         pool: Public texts from which the generator will select the transfer set, if any.
         peak_memory_bytes: The forecast for a run on these datasets, or 0 before it is made.
+        has_given_test_set: Whether a source has its own test split, rather than a random one.
     """
 
     class_names: tuple[str, ...]
@@ -94,6 +95,7 @@ class Federation:
     has_drafted_schema: bool = False
     pool: Inputs = field(default_factory=Texts)
     peak_memory_bytes: int = field(default=0, compare=False)
+    has_given_test_set: bool = False
 
     def with_drafted_schema(self, schema: DataSchema) -> Federation:
         """Read all tables with a schema that was drafted from the clients' training sets.
@@ -235,6 +237,7 @@ def _split(tables: tuple[str | None, ...], seed: int, environment: object) -> Fe
         server=server_data,
         sites=_group_by_site(corpus, data),
         pool=transfer_split.pool,
+        has_given_test_set=corpus.has_given_test_set,
     )
 
 

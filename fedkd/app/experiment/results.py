@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
-from html import escape
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -14,11 +13,14 @@ from fedkd._utils.cache.keys import code_hash
 from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_json, read_json_or_none
 from fedkd.app.experiment.integrity import report_corruption
+from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import check_positive_class, read_result
-from fedkd.app.report.sections.leakage import describe_leakage
+from fedkd.app.report.sections.leakage import describe_leakage, describe_scope
+from fedkd.app.report.seed_warnings import merge_warnings, with_codes
+from fedkd.app.report.sites import sites_frame, summarize_sites
 from fedkd.app.tasks.task_type import TaskType, task_from_results, task_from_student
 from fedkd.errors import ModelError, Notice, closest
-from fedkd.federation.run_directory import RunDirectory, completed_seeds, started_seeds
+from fedkd.federation.run_directory import FOLDS_DIR, RunDirectory, completed_seeds, started_seeds
 from fedkd.models.serialization import check_model_format
 from fedkd.models.student import Student
 
@@ -30,13 +32,14 @@ MAX_WARNINGS = 20
 
 @dataclass(frozen=True)
 class RunResults:
-    """The metrics, student and output locations of a run. Notebooks display it as a table.
+    """The metrics, student and output locations of a run. Notebooks display a summary.
 
     Attributes:
         folder: Configuration directory, which contains ``summary.json``.
         seeds: One directory per seed, with its students, ledger and metrics (``result.json``).
         report: Path of ``report.html``.
         reused_seeds: Seeds whose students come from an earlier run of the same configuration.
+        fit_warnings: The warnings in terms of the arguments of ``fit``, if it started the run.
         student: The student of the first method and seed. ``load_student`` loads the others.
     """
 
@@ -44,6 +47,7 @@ class RunResults:
     seeds: tuple[RunDirectory, ...]
     report: Path
     reused_seeds: tuple[int, ...] = ()
+    fit_warnings: tuple[str, ...] = field(default=(), repr=False)
 
     @cached_property
     def student(self) -> Student:
@@ -78,16 +82,34 @@ class RunResults:
         return self.seed_metrics.groupby("model", sort=False).mean()
 
     @property
+    def sites(self) -> pd.DataFrame:
+        """A DataFrame with each site's gain over its own model, and the 95% interval of that gain.
+
+        ``own``, ``student`` and ``personalized`` are the models' values of ``metric`` on the site's
+        held-out samples. ``gain``, from ``gain_low`` to ``gain_high``, is that of the personalized
+        student, as in the report, and ``student_gain`` that of the shared one. Positive is better.
+        ``note`` says why a gain is NaN. There are no rows if the run did not compare sites.
+        """
+        results = [read_result(seed) for seed in self.seeds]
+        return sites_frame(summarize_sites([r.sites for r in results], results[0].class_names))
+
+    @property
     def warnings(self) -> tuple[str, ...]:
         """Warnings about the data and the clients."""
-        return run_warnings(self.seeds)
+        return self.fit_warnings or run_warnings(self.seeds)
 
     def _repr_html_(self) -> str:
-        table: str = self.metrics.to_html(float_format="{:.3f}".format, na_rep="", max_rows=40)
-        reused = [f"Reused seeds: {list(self.reused_seeds)}"] if self.reused_seeds else []
-        privacy = describe_leakage([read_result(seed) for seed in self.seeds])
-        notes = (*privacy, *self.warnings, *reused, f"Report: {self.report}")
-        return table + "".join(f"<p>{escape(note)}</p>" for note in notes)
+        results = [read_result(seed) for seed in self.seeds]
+        is_below_cwd = self.report.is_relative_to(Path.cwd())
+        return render_template(
+            "notebook.html",
+            opening=task_from_results(self.folder).render_opening(results),
+            privacy=[*describe_leakage(results), *filter(None, [describe_scope(results)])],
+            metrics=self.metrics.to_html(float_format="{:.3f}".format, na_rep="", max_rows=40),
+            warnings=self.warnings,
+            reused_seeds=list(self.reused_seeds),
+            report=self.report.relative_to(Path.cwd()) if is_below_cwd else self.report,
+        )
 
 
 def find_student_dir(run: Path, method: str | None) -> Path:
@@ -126,13 +148,15 @@ def run_warnings(seeds: Sequence[RunDirectory]) -> tuple[str, ...]:
 
     They are for the terminal: unlike a report, they may quote cells and paths.
     """
-    inputs = [text for seed in seeds for text in seed.input_warnings()]
-    inputs += [text for seed in seeds for text in seed.warnings()]
+    by_seed = {}
     results = [read_json_or_none(seed.result) or {} for seed in seeds]
     for seed, result in zip(seeds, results, strict=True):
         shortened = (read_json_or_none(seed.manifest) or {}).get("warnings", ())
         repeated = shortened if seed.input_warnings() else ()
-        inputs += [text for text in result.get("warnings", ()) if text not in repeated]
+        texts = [text for text in result.get("warnings", ()) if text not in repeated]
+        stored = with_codes(texts, result.get("warning_codes", {}))
+        by_seed[seed.root.name] = [*seed.input_warnings(), *seed.warnings(), *stored]
+    inputs = merge_warnings(by_seed)
     inputs += check_positive_class(result["positive"] for result in results if "positive" in result)
     if any(stamp["code"] != code_hash() for s in seeds for stamp in read_stamps(s.root, ".")):
         text = "Another version of fedkd computed these results. Update them with --fresh."
@@ -150,4 +174,6 @@ def find_ledger_dirs(run: Path) -> list[Path]:
         return [run]
     depths = (f"{'*/' * depth}ledger.jsonl" for depth in range(1, 6))
     folders = {file.parent for pattern in depths for file in run.glob(pattern)}
-    return sorted(folder for folder in folders if folder.parent.name != "clients") or [run]
+    return sorted(
+        folder for folder in folders if folder.parent.name not in ("clients", FOLDS_DIR)
+    ) or [run]
