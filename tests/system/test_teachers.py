@@ -201,7 +201,7 @@ def test_bundled_mixed_teachers_scenario_beats_chance(bert, tmp_path):
     kinds = {client["teacher"] for client in result["clients"].values()}
     assert kinds == {"bow", "encoder", "transformer"}
     chance = 1 / len(result["class_names"])
-    assert result["methods"]["knot/mixture/norm"]["accuracy"] > chance
+    assert result["methods"]["knot/mixture/size"]["accuracy"] > chance
 
 
 @pytest.mark.parametrize("name", ["pretrained-knot", "topics-quickstart"])
