@@ -63,7 +63,7 @@ def run(
         >>> from tempfile import TemporaryDirectory
         >>> small = {"data.max_samples": 300, "data.transfer.max_samples": 100, "method": "kd"}
         >>> with TemporaryDirectory() as folder:
-        ...     result = run("quickstart", {**small, "run.output_dir": folder})
+        ...     result = run("quickstart", {**small, "baseline": None, "run.output_dir": folder})
         ...     "accuracy" in result.metrics
         True
     """

@@ -83,6 +83,7 @@ def test_budgets_with_teachers_get_another_run_for_the_statistics_alone(scenario
 
 def test_statistics_alone_get_the_whole_budget_and_the_same_trust():
     changes = ["privacy.mechanism.name=dp-sgd", "privacy.delta=1e-6", "privacy.epsilon=1"]
+    changes += ["data.transfer={from='train', max_samples=1000}"]
     plan = plan_sweep("quickstart", changes, grid=["privacy.epsilon=[1, 8]"])
     for epsilon, budget in zip((1, 8), plan.budgets, strict=True):
         assert budget.trial.scenario.plan.has_teachers
