@@ -22,12 +22,12 @@ def _without_progress(arguments: list[str]) -> list[str]:
 
 
 def main() -> None:
-    """Store each command of the simulation with its output."""
+    """Store each ``fedkd run`` command with its output."""
     simulation, _ = re.split(r"^## .*Deploy.*", PAGE.read_text("utf-8"), flags=re.MULTILINE)
     with TemporaryDirectory() as folder, chdir(folder):
         outputs = run_script(shell_script(simulation), _without_progress)
-    del outputs["datasets heart_disease"]  # a local path
-    transcript = "\n".join(f"$ fedkd {command}\n{text}" for command, text in outputs.items())
+    runs = [command for command in outputs if command.startswith("run ")]
+    transcript = "\n".join(f"$ fedkd {command}\n{outputs[command]}" for command in runs)
     RESULT.write_text(transcript.replace(f"{folder}/", ""), encoding="utf-8")
 
 

@@ -12,6 +12,7 @@ import pytest
 from sklearn.metrics import roc_auc_score
 
 import fedkd
+from benchmarks.quality import heart_tutorial
 from fedkd._utils.files import read_json, read_jsonl
 from fedkd.app.deploy import daemon
 from fedkd.data.catalog.recipes import bundled_schema
@@ -19,7 +20,7 @@ from fedkd.federation.run_directory import RunDirectory
 from tests.shell import run_script, shell_script
 from tests.system.deployment import free_ports
 
-PAGE = (Path(__file__).parents[2] / "docs" / "heart-disease.md").read_text(encoding="utf-8")
+PAGE = heart_tutorial.PAGE.read_text(encoding="utf-8")
 SCHEMA = read_json(bundled_schema("heart_disease"))
 # The number of patients and the disease rate of each real file.
 HOSPITALS = {
@@ -47,12 +48,22 @@ def generate_patients(size: int, rate: float, seed: int) -> pd.DataFrame:
 
 
 def shrink(arguments: list[str]) -> list[str]:
-    """Train with one seed on few synthetic rows, and skip KNOT after the first run."""
-    if arguments[0] == "run" and any(word.startswith("name=") for word in arguments):
-        arguments = [*arguments, "--set", 'method=[{name="cross-entropy"}]']
+    """Train one method on few synthetic rows, and only the cheap own models of the last run."""
+    changes = []
     if arguments[0] == "run" or arguments[:2] == ["deploy", "submit"]:
-        return [*arguments, "--set", "seeds=[0]", "--set", "data.transfer.max_samples=1000"]
-    return arguments
+        changes += ['method=[{name="cross-entropy"}]', "data.transfer.max_samples=1000"]
+    if arguments[0] == "run" and "name=logistic" not in arguments:
+        changes += ["run.baselines=false"]
+    return [*arguments, *(f"--set={change}" for change in changes)]
+
+
+def test_tutorial_quotes_the_recorded_output_of_each_run() -> None:
+    """``python -m benchmarks.quality.heart_tutorial`` records it."""
+    quoted = re.findall(r"^fedkd (run [^\n]*).*?^```text\n(.*?)^```", PAGE, re.S | re.M)
+    recorded = heart_tutorial.RESULT.read_text("utf-8").split("$ fedkd ")[1:]
+    assert len(quoted) == PAGE.count("```text")
+    for (command, excerpt), output in zip(quoted, recorded, strict=True):
+        assert {command, *excerpt.splitlines()} <= set(output.splitlines())
 
 
 def test_tutorial_shows_the_bundled_schema() -> None:
