@@ -144,7 +144,8 @@ def test_readme_python_example_prints_documented_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    (snippet,) = re.findall(r"^```python\n(.*?)^```", PAGES[0].read_text("utf-8"), re.S | re.M)
+    snippets = re.findall(r"^```python\n(.*?)^```", PAGES[0].read_text("utf-8"), re.S | re.M)
+    (snippet,) = (snippet for snippet in snippets if "quickstart" in snippet)
     run_python(snippet, capsys)
     (summary,) = map(read_json, tmp_path.glob("runs/quickstart/*/summary.json"))
     scores = summary["methods"] | summary["baselines"]
