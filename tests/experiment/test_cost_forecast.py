@@ -77,7 +77,7 @@ def test_forecast_equals_the_counted_fits(changes, fits, tmp_path):
 @pytest.mark.usefixtures("blank_charts", "cross_validation")
 def test_forecast_counts_the_folds_of_one_seed_and_method(fits, tmp_path):
     write_data(tmp_path / "data.csv", size=90)
-    methods = [{"name": "cross-entropy"}, {"name": "cross-entropy", "label": "second"}]
+    methods = [{"name": "cross-entropy"}, {"name": "cross-entropy", "display_name": "second"}]
     changes = {"data.test_size": 0.5, "rounds.count": 1, "seeds": [0, 1], "method": methods}
     scenario = tiny(tmp_path, SITES, {"teacher.max_steps": 2}, changes)
     plan = make_plan(scenario)
