@@ -141,7 +141,7 @@ def learning_curve(results: Sequence[SeedResult], summary: Summary) -> LearningC
         rounds[first + index] = fmean(scores)
     notes = [_describe_metric(summary, metric)]
     if final.bootstrap_error:
-        notes.append(f"The test set’s margin of error is ± {format_number(final.bootstrap_error)}.")
+        notes.append(f"The test set’s margin of error is ±{format_number(final.bootstrap_error)}.")
     if len(results) > 1:
         notes.append(f"Mean of {len(results)} seeds; one that stops early keeps its last score.")
     pooled = summary.row(CENTRALIZED_BASELINE)
@@ -161,7 +161,7 @@ def _model_scores(results: Sequence[SeedResult], summary: Summary) -> ForestPlot
     student = summary.students[0]
     models = {
         # On other sites' samples, a site's model says nothing about what that site gains.
-        "A client alone": None if summary.sites else local_baseline(summary),
+        "Average client": None if summary.sites else local_baseline(summary),
         "Server alone": summary.row(SERVER_MODEL),
         "Statistics alone": summary.row(GENERATOR_BASELINE),
         "Federated": student,
