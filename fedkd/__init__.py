@@ -1,5 +1,8 @@
 """Federated knowledge distillation: train a student from the predictions of private teachers.
 
+Clients send statistics and predictions instead of gradients. Without differential privacy, these
+can reveal as much.
+
 Public names are imported lazily, so ``import fedkd`` is fast.
 """
 
@@ -19,6 +22,7 @@ if TYPE_CHECKING:
     from fedkd.app.scenario.load import load_scenario
     from fedkd.app.sweep.api import sweep
     from fedkd.app.sweep.results import SweepResults
+    from fedkd.callbacks import Callback, RoundMetrics
     from fedkd.distillation.api import DistillResult, distill
     from fedkd.distillation.augmentation import augment
     from fedkd.distillation.classifier import TrainedClassifier
@@ -28,14 +32,16 @@ if TYPE_CHECKING:
     from fedkd.methods.base import Method, Requirements
     from fedkd.models.student import Student
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 __all__ = [
+    "Callback",
     "DistillResult",
     "DryRun",
     "Mechanism",
     "Method",
     "Plan",
     "Requirements",
+    "RoundMetrics",
     "RunResults",
     "Scenario",
     "Student",
@@ -61,6 +67,7 @@ __getattr__, __dir__, _ = lazy_loader.attach(
         "app.api": ["load_student", "plan", "redistill", "run"],
         "app.sweep.api": ["sweep"],
         "app.sweep.results": ["SweepResults"],
+        "callbacks": ["Callback", "RoundMetrics"],
         "distillation.api": ["DistillResult", "distill"],
         "distillation.open_set": ["open_set_odds"],
         "distillation.augmentation": ["augment"],

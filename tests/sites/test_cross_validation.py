@@ -14,6 +14,7 @@ from fedkd.app.experiment.results import find_ledger_dirs
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.results import read_result
 from fedkd.app.tasks.classification.folds import count_folds, fold_scenario, split_fold
+from fedkd.callbacks import Callback
 from fedkd.data.federation import split_federation
 from fedkd.errors import DataError
 from tests.cache.tiny import tiny, write_data
@@ -104,7 +105,8 @@ def test_interrupted_folds_resume_and_leave_the_run_unchanged(privacy, tmp_path,
     run_scenario(scenario)
 
     assert len(seeds) == 3 and len({0, *seeds}) == 3  # Each fold has its own noise.
-    assert all(file.read_bytes() == content for file, content in before.items())
+    changed = {file.name for file, content in before.items() if file.read_bytes() != content}
+    assert changed <= {"README.md"}  # Every report rewrites the model card.
     result = read_result(run)
     assert result.methods == methods and not run.folds.exists()
     folds = [read_arrays(file) for file in run.baselines.glob("sites-*.npz")]
@@ -113,6 +115,19 @@ def test_interrupted_folds_resume_and_leave_the_run_unchanged(privacy, tmp_path,
         hits = [fold[f"{index}/student"].argmax(1) == fold[f"{index}/label"] for fold in folds]
         assert site["scores"]["student"]["accuracy"] == pytest.approx(np.concatenate(hits).mean())
         assert site["num_samples"] == 27 and site["paired_errors"]["personalized"]["accuracy"] > 0
+
+
+def test_folds_do_not_reach_callbacks(tmp_path):
+    rounds = []
+
+    class Recorder(Callback):
+        def on_round_end(self, metrics):
+            rounds.append(metrics)
+
+    write_data(tmp_path / "data.csv", size=81)
+    scenario = tiny(tmp_path, THREE_FOLDS, {"data.test_size": 0.5})
+    result = read_result(run_scenario(scenario, callbacks=[Recorder()]).seeds[0])
+    assert result.sites["num_folds"] == 2 and len(rounds) == len(result.rounds)
 
 
 def test_fold_that_cannot_run_leaves_the_results_of_the_test_set(tmp_path, monkeypatch):

@@ -35,7 +35,7 @@ def site_headline(sites: SiteSummary) -> tuple[str, ...]:
         return (Notice(text, code="site_gain", gain=None),)
     conclusion = {
         "gains": "Joining pays on average",
-        "loses": "On average, the sites do better alone",
+        "loses": "Joining does not pay on average",
     }.get(sites.mean.verdict(PERSONALIZED, sites.metric), "Joining brings no clear gain on average")
     count = len(sites.names(PERSONALIZED, "gains"))
     num_unknown = len(sites.names(PERSONALIZED, "not estimable"))
@@ -118,7 +118,7 @@ def describe_calibration(sites: SiteSummary) -> tuple[str, ...]:
             "observed one), but there are too few test samples to be sure."
         )
     else:
-        text = f"Where it can be estimated, the predicted {subject} is not clearly off."
+        text = f"No site’s predicted {subject} is clearly off."
     names = {model: [row.name for row in found] for model, found in off.items()}
     notice = Notice(text, code="site_calibration", shareable=True, **names)
     return (notice, *_describe_slope(sites))

@@ -25,7 +25,6 @@ from fedkd.app.tasks.classification.communication import (
 )
 from fedkd.app.tasks.classification.fits import count_fits, count_fold_fits
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces, describe_labels
-from fedkd.app.tasks.classification.memory import forecast_memory
 from fedkd.app.tasks.classification.policies import (
     ClientPolicies,
     build_policies,
@@ -143,7 +142,7 @@ def dry_run(scenario: Scenario) -> DryRun:
         num_transfer=num_original,
         num_test=num_test,
         clients=clients,
-        peak_memory_bytes=forecast_memory(scenario, federation).num_bytes,
+        peak_memory_bytes=federation.peak_memory_bytes,
         num_fold_fits=count_fold_fits(scenario, federation, anchored, len(weighted)),
         fits=count_fits(scenario, federation, anchored, len(weighted)),
         data=(
@@ -357,7 +356,11 @@ def _describe_uploads(
         )
     if scenario.plan.clients.evaluate_student:
         yield "student", _describe_client_evaluation(scenario.method[0].name, policies)
-    yield "", "Clients send nothing else: no texts, model weights or private sample values."
+    yield (
+        "",
+        "Clients send nothing else: no records, model weights or gradients. Without DP, "
+        "predictions can reveal as much as gradients.",
+    )
     averaging = [b.name for b in scenario.baseline if b.name in ("fedavg", "fedprox")]
     if averaging:
         text = (
