@@ -140,6 +140,7 @@ def test_tutorials_run_and_reach_documented_accuracy(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("blank_charts")
 def test_readme_python_example_prints_documented_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

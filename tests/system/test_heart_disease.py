@@ -48,11 +48,11 @@ def generate_patients(size: int, rate: float, seed: int) -> pd.DataFrame:
 
 
 def shrink(arguments: list[str]) -> list[str]:
-    """Train one method on few synthetic rows, and only the cheap own models of the last run."""
+    """Train one method on few synthetic rows, without the baselines."""
     changes = []
     if arguments[0] == "run" or arguments[:2] == ["deploy", "submit"]:
         changes += ['method=[{name="cross-entropy"}]', "data.transfer.max_samples=1000"]
-    if arguments[0] == "run" and "name=logistic" not in arguments:
+    if arguments[0] == "run":
         changes += ["run.baselines=false"]
     return [*arguments, *(f"--set={change}" for change in changes)]
 
