@@ -35,7 +35,7 @@ def site_headline(sites: SiteSummary) -> tuple[str, ...]:
         return (Notice(text, code="site_gain", gain=None),)
     conclusion = {
         "gains": "Joining pays on average",
-        "loses": "On average, the sites do better alone",
+        "loses": "Joining does not pay on average",
     }.get(sites.mean.verdict(PERSONALIZED, sites.metric), "Joining brings no clear gain on average")
     count = len(sites.names(PERSONALIZED, "gains"))
     num_unknown = len(sites.names(PERSONALIZED, "not estimable"))

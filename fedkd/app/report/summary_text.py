@@ -75,7 +75,10 @@ def _score_sentence(summary: Summary, student: SummaryRow) -> str:
     spec = summary.titles[metric]
     # A local model's score on the other sites' samples would inflate the gain.
     local = None if summary.sites else local_baseline(summary)
-    references = {"a client alone": local, "pooled training": summary.row(CENTRALIZED_BASELINE)}
+    references = {
+        "the average client’s model": local,
+        "pooled training": summary.row(CENTRALIZED_BASELINE),
+    }
     is_private = math.isfinite(student.epsilon)
     others = []
     for name, row in references.items():
