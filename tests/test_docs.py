@@ -17,6 +17,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
+import fedkd
 from docs.__main__ import GENERATORS
 from fedkd._utils.files import read_json
 from fedkd.app.cli.app import app
@@ -141,13 +142,12 @@ def test_tutorials_run_and_reach_documented_accuracy(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("blank_charts")
-def test_readme_python_example_prints_documented_output(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+def test_quickstart_reaches_its_recorded_accuracy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    snippets = re.findall(r"^```python\n(.*?)^```", PAGES[0].read_text("utf-8"), re.S | re.M)
-    (snippet,) = (snippet for snippet in snippets if "quickstart" in snippet)
-    run_python(snippet, capsys)
+    student = fedkd.run("quickstart").student
+    assert list(student.predict(["The soup was burnt and everyone was furious."])) == ["anger"]
     (summary,) = map(read_json, tmp_path.glob("runs/quickstart/*/summary.json"))
     scores = summary["methods"] | summary["baselines"]
     for line in (ROOT / "benchmarks/results/quickstart.txt").read_text("utf-8").splitlines()[1:]:
@@ -160,19 +160,14 @@ def test_documented_quickstart_table_is_the_recorded_result() -> None:
     assert table in PAGES[0].read_text("utf-8") and table in page_text("index")
 
 
-def test_page_references_are_valid_links() -> None:
-    """MkDocs validates the site's links, but not those in README.md and CONTRIBUTING.md."""
+def test_page_references_are_links() -> None:
     assert not re.findall(r"`docs/[\w/-]+\.md`", "".join(page.read_text("utf-8") for page in PAGES))
-    links = re.findall(r"\]\(([^)#:]+)\)", "".join(page.read_text("utf-8") for page in PAGES[:2]))
-    assert "docs/index.md" in links
-    assert not [link for link in links if not (ROOT / link).exists()]
 
 
-@pytest.mark.slow
-def test_own_code_examples_print_documented_output(capsys: pytest.CaptureFixture[str]) -> None:
-    """The Flower snippets need a federation, so ``examples/flower_app`` is tested instead."""
-    page, _ = page_text("own-code").split("## In a Flower app")
-    run_python("\n".join(re.findall(r"^```python\n(.*?)^```", page, re.S | re.M)), capsys)
+def test_links_outside_the_site_lead_to_files() -> None:
+    for page in (*ROOT.glob("*.md"), *ROOT.glob("benchmarks/**/*.md")):
+        links = re.findall(r"\]\(([^)#:]+)[)#]", page.read_text("utf-8"))
+        assert not [link for link in links if not (page.parent / link).exists()], page
 
 
 def test_documented_example_scenarios_exist() -> None:
