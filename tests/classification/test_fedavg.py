@@ -12,9 +12,10 @@ import torch
 from fedkd._utils.registry import parse_config
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.formatting import format_bytes
+from fedkd.app.report.opening import opening_html
 from fedkd.app.report.results import read_result
 from fedkd.app.report.summary import summarize
-from fedkd.app.report.summary_text import headline, overview_rows
+from fedkd.app.report.summary_text import overview_rows
 from fedkd.app.scenario.baselines import BaselineConfig
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.fedavg import FedAvgTrainer, tune_learning_rate
@@ -124,9 +125,8 @@ def test_run_reports_fedavg_accuracy_and_bytes(tmp_path: Path) -> None:
     rounds = fedavg["rounds"]
     rows = {name: cells for name, *cells in overview_rows([result], summarize([result]))}
     assert rows["fedavg"][2:4] == [str(len(rounds)), format_bytes(rounds[-1]["up"])]
-    assert any(
-        f"{fedavg['accuracy']:.3f}" in s and "fedavg" in s for s in headline(summarize([result]))
-    )
+    opening = opening_html([result], summarize([result]))
+    assert f"{fedavg['accuracy']:.3f}" in opening.split("FedAvg")[1].split("</div>")[0]
 
 
 @pytest.mark.parametrize(

@@ -165,6 +165,9 @@ def _model_scores(results: Sequence[SeedResult], summary: Summary) -> ForestPlot
         "Server alone": summary.row(SERVER_MODEL),
         "Statistics alone": summary.row(GENERATOR_BASELINE),
         "Federated": student,
+        "FedAvg with DP": summary.row("dp-fedavg"),
+        "FedAvg, no DP": summary.row("fedavg"),
+        "FedProx, no DP": summary.row("fedprox"),
         "Pooled training": summary.row(CENTRALIZED_BASELINE),
     }
     rows = []

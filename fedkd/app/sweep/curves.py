@@ -12,12 +12,11 @@ import pandas as pd
 
 from fedkd.app.report.metrics import Metric, MetricStats
 from fedkd.app.report.results import read_result, seed_guarantee
-from fedkd.app.report.summary import Summary, SummaryRow, summarize
+from fedkd.app.report.summary import CENTRALIZED_BASELINE, Summary, SummaryRow, summarize
 from fedkd.app.report.summary_text import overview_metrics
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.scenario.sharing import PathMask
 from fedkd.app.sweep.points import Trial, format_params
-from fedkd.app.tasks.classification.baselines import CENTRALIZED_BASELINE
 from fedkd.app.tasks.classification.dp_fedavg import DP_FEDAVG
 from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import DataError, FedkdError

@@ -20,8 +20,8 @@ from matplotlib.patches import Patch
 from fedkd.app.report.charts.svg import BACKGROUND_COLOR, GRID_COLOR, MUTED_COLOR, TEXT_COLOR
 from fedkd.app.report.formatting import format_epsilon, shorten
 from fedkd.app.report.metrics import Metric
+from fedkd.app.report.summary import CENTRALIZED_BASELINE
 from fedkd.app.sweep.curves import STATISTICS_ALONE, CurvePoint, PrivacyCurves
-from fedkd.app.tasks.classification.baselines import CENTRALIZED_BASELINE
 from fedkd.app.tasks.classification.dp_fedavg import DP_FEDAVG
 
 FIGURE_NAME = "privacy-utility"
