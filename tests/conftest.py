@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
+import sys
 from collections.abc import Callable, Iterator
 from functools import cache
 from itertools import count
@@ -42,6 +44,24 @@ SUBPROCESS_SITE = str(Path(__file__).with_name("subprocess_site"))
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.getenv("PYTHONPATH"), SUBPROCESS_SITE]))
 
 BLANK = '<svg viewBox="0 0 1 1"></svg>'
+TESTS_OF_CHARTS = (
+    "tests/report/",
+    "tests/audit/test_audit_run.py",
+    "tests/classification/test_unlabeled.py",
+    "tests/cli/test_export.py",
+    "tests/cli/test_inspection.py",
+    "tests/data/test_bins.py",
+    "tests/server/test_subclass_view.py",
+    "tests/sites/",
+    "tests/sweep/test_results.py",
+    "tests/system/test_rounds.py",
+    "tests/system/test_without_test_set.py",
+    "tests/topics/test_report.py",
+    "tests/test_benchmarks.py",
+    "tests/test_cli.py",
+    "tests/test_docs.py",
+    "tests/test_full_benchmark.py",
+)
 LONGEST_FILES = (
     "tests/system/test_remote.py",
     "tests/system/test_ray_cluster.py",
@@ -54,6 +74,7 @@ LONGEST_FILES = (
     "tests/sweep/test_run.py",
     "tests/training/test_hardware.py",
     "tests/system/",
+    "tests/deploy/",
     "tests/topics/",
 )
 
@@ -61,6 +82,15 @@ LONGEST_FILES = (
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Schedule the longest files first, so that parallel workers finish at about the same time."""
     items.sort(key=lambda item: [not item.nodeid.startswith(path) for path in LONGEST_FILES])
+
+
+def pytest_collection_finish() -> None:
+    """Avoid repeated work in the libraries that the test modules have imported."""
+    gc.freeze()  # The modules and test items live until the end.
+    # Each ONNX export would load the same list of PyTorch's operators dozens of times.
+    export = sys.modules.get("torch._export.utils")
+    if hasattr(export, "_materialize_cpp_cia_ops"):
+        export._materialize_cpp_cia_ops = cache(export._materialize_cpp_cia_ops)
 
 
 @pytest.fixture(scope="session")
@@ -99,13 +129,22 @@ def reset_logging() -> Iterator[None]:
         logger.setLevel(logging.NOTSET)
 
 
+def save_blank(_, file, **__):
+    file.write_text(BLANK) if isinstance(file, Path) else file.write(BLANK)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def blank_charts_by_default(request):
+    """Apply ``blank_charts`` to the tests and module fixtures outside ``TESTS_OF_CHARTS``."""
+    with pytest.MonkeyPatch.context() as patch:
+        if not request.node.nodeid.startswith(TESTS_OF_CHARTS):
+            patch.setattr("matplotlib.figure.Figure.savefig", save_blank)
+        yield
+
+
 @pytest.fixture
 def blank_charts(monkeypatch):
     """Build the figures of reports, but skip matplotlib's layout and rendering, which are slow."""
-
-    def save_blank(_, file, **__):
-        file.write_text(BLANK) if isinstance(file, Path) else file.write(BLANK)
-
     monkeypatch.setattr("matplotlib.figure.Figure.savefig", save_blank)
 
 

@@ -37,7 +37,6 @@ def scenario_with(folder: Path, code: str) -> Path:
     return write_scenario(folder / "s.toml", scenario)
 
 
-@pytest.mark.usefixtures("blank_charts")
 def test_documented_plugins_run_alongside_builtin_methods(tmp_path: Path) -> None:
     overrides = [
         'teacher={model="quick"}',
@@ -208,7 +207,6 @@ def test_method_must_have_its_statistics_released(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("blank_charts")
 def test_method_receives_the_total_of_its_statistic(tmp_path: Path) -> None:
     spy = """
 class Spy(Smoothed):

@@ -115,15 +115,12 @@ def binary_scores(
     """
     if is_event.all() or not is_event.any():
         return {}
-    from sklearn import metrics  # noqa: PLC0415 (slow import)
-
     weights = np.ones(len(risk)) if sample_weight is None else sample_weight
     line = calibration_line(risk, is_event, weights)
+    # A run computes hundreds of these. scikit-learn would spend most of its time on validation.
+    ranking = _replicate_ranking(risk, is_event, weights[:, None])
     return {
-        "auroc": float(metrics.roc_auc_score(is_event, risk, sample_weight=weights)),
-        "average_precision": float(
-            metrics.average_precision_score(is_event, risk, sample_weight=weights)
-        ),
+        **{name: min(value.item(), 1.0) for name, value in ranking.items()},
         "calibration_slope": None if line is None else line[1],
         "predicted_observed": float(weights @ risk / (weights @ is_event)),
     }

@@ -16,8 +16,6 @@ from tests.deploy.jobs import run_job, submit
 from tests.deploy.reviews import deploy_reviews
 from tests.errors import codes, raises, run_cli
 
-pytestmark = pytest.mark.usefixtures("blank_charts")
-
 ONE_SHOT = {"rounds.protocol": "one-shot"}  # Validation would depend on the student.
 SECURE = {"privacy.secure_aggregation": True}
 LELP = {"teacher.hidden_size": 16, "method": [{"name": "lelp", "num_subclasses": 2}]}

@@ -25,8 +25,6 @@ from tests.errors import codes, raises, run_cli
 from tests.fake_endpoint import listing, serve
 from tests.system.small import write_scenario
 
-pytestmark = pytest.mark.usefixtures("blank_charts")
-
 PLUGIN = """
 from typing import Literal
 from cache_test_helper import SCALE

@@ -19,8 +19,6 @@ from fedkd.models.hf.sentence_encoder import load_sentence_encoder, open_sentenc
 from tests.cache.tiny import tiny
 from tests.errors import raises
 
-pytestmark = pytest.mark.usefixtures("blank_charts")
-
 COMMAND = """
 import sys
 from fedkd.app.cli.app import main
@@ -60,14 +58,13 @@ def test_rerun_rewrites_the_report_only_after_a_change(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("hidden_size", [0, 4])
 def test_run_on_cached_embeddings_saves_a_standalone_student_without_transformers(
-    hidden_size, tiny_bert, tmp_path
+    tiny_bert, tmp_path
 ):
     from sentence_transformers import SentenceTransformer
 
     name = shutil.copytree(tiny_bert, tmp_path / "encoder")
-    model = {"model": "encoder", "name": str(name), "hidden_size": hidden_size, "epochs": 2}
+    model = {"model": "encoder", "name": str(name), "hidden_size": 0, "epochs": 2}
     scenario = tiny(
         tmp_path,
         {"teacher": None, "student": None},
@@ -76,15 +73,20 @@ def test_run_on_cached_embeddings_saves_a_standalone_student_without_transformer
     )
     (file := tmp_path / "tiny.toml").write_text(dump_scenario(scenario))
     imported_by("run", file)  # Plugins of earlier tests would change this process's cache keys.
-    changes = ["student.epochs=5", "teacher.epochs=3"]
-    modules = imported_by("run", file, *(f"--set={change}" for change in changes))
-    assert not modules & {"transformers", "sentence_transformers"}
-    (folder,) = fedkd.load_scenario(file, changes).folder(0).glob("students/*/modules.json")
+    students = []
+    for hidden_size in (0, 4):
+        changes = ["student.epochs=5", "teacher.epochs=3"]
+        changes += [f"{role}.hidden_size={hidden_size}" for role in ("teacher", "student")]
+        modules = imported_by("run", file, *(f"--set={change}" for change in changes))
+        assert not modules & {"transformers", "sentence_transformers"}
+        (saved,) = fedkd.load_scenario(file, changes).folder(0).glob("students/*/modules.json")
+        students.append(saved.parent)
     shutil.rmtree(name)
     shutil.rmtree(tmp_path / "runs" / ".cache")
-    logits = SentenceTransformer(str(folder.parent)).encode(TEXTS, convert_to_tensor=True)
-    expected = fedkd.load_student(folder.parent).output_probabilities(TEXTS)
-    np.testing.assert_allclose(logits.softmax(1), expected, atol=1e-5)
+    for folder in students:
+        logits = SentenceTransformer(str(folder)).encode(TEXTS, convert_to_tensor=True)
+        expected = fedkd.load_student(folder).output_probabilities(TEXTS)
+        np.testing.assert_allclose(logits.softmax(1), expected, atol=1e-5)
 
 
 def test_known_encoder_is_loaded_on_use_and_never_confused_with_an_edited_one(tiny_bert, tmp_path):

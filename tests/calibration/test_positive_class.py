@@ -30,6 +30,7 @@ def run(root, source, **labels):
     data = {"source": source, "input_type": "table"}
     data["transfer"] = {"from": "synthetic", "max_samples": 200}
     settings = {"data": data, "labels": labels, "clients": {"count": 2}, "method": "cross-entropy"}
+    settings |= {"teacher": {"max_steps": 20}, "student": {"max_steps": 20}}
     return fedkd.run(settings | {"rounds": {"count": 1}, "run": {"output_dir": str(root)}})
 
 
@@ -67,7 +68,6 @@ def test_pos_label_must_be_one_of_two_classes(tmp_path):
         run(tmp_path, ROWS.assign(label=LABELS), pos_label="ill")
 
 
-@pytest.mark.usefixtures("blank_charts")
 def test_run_scores_the_students_positive_class_whatever_the_test_set_holds(tmp_path):
     rows = ROWS.assign(label=LABELS)
     test = rows[400:].groupby("label").head(20)  # balanced, unlike the training set

@@ -88,7 +88,6 @@ def test_teachers_of_a_continuous_target_are_judged_by_its_errors(mae, accuracy,
     assert len(list(check_teacher_gain(generator, [student]))) == expected
 
 
-@pytest.mark.usefixtures("blank_charts")
 def test_run_on_random_labels_says_so_without_baselines(tmp_path):
     rng = np.random.default_rng(0)
     rows = pd.DataFrame(rng.normal(size=(400, 2)), columns=["a", "b"])

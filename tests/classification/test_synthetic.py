@@ -33,8 +33,7 @@ from tests.errors import raises
 from tests.patients import PATIENT_SCHEMA, patients, symptoms
 from tests.wire import expand_bytes
 
-pytestmark = pytest.mark.usefixtures("blank_charts")
-
+SHORT_TEACHERS = {"teacher.epochs": None, "teacher.max_steps": 20}
 GENERATOR = "generator-classifier"
 FEDAVG = {"name": "fedavg", "num_rounds": 2, "learning_rate": 0.1}
 
@@ -297,7 +296,7 @@ def test_dp_needs_declared_ranges_and_warns_about_noise(tmp_path):
     [
         {"method": [{"name": "lelp"}, {"name": "embedding-distillation"}, {"name": "feddf"}]},
         {"method": [{"name": "knot", "weights": "bias"}], "baseline": [FEDAVG]},
-        {"teacher.model": "sklearn", "teacher.epochs": None, "clients.evaluate_student": True},
+        {"teacher.model": "sklearn", "teacher.max_steps": None, "clients.evaluate_student": True},
         {"rounds.count": 2, "rounds.samples_per_round": 200},
         {"server.max_samples": 60, "server.pretrain_teachers": True},
         {"privacy.statistics_only": True, "clients.evaluate_student": True},
@@ -305,7 +304,7 @@ def test_dp_needs_declared_ranges_and_warns_about_noise(tmp_path):
     ids=lambda changes: next(iter(changes)),
 )
 def test_other_features_work_on_synthetic_rows(tmp_path, changes):
-    result = run(hospitals(tmp_path, **changes))
+    result = run(hospitals(tmp_path, **SHORT_TEACHERS | changes))
     assert all(scores["accuracy"] > 0.75 for scores in result.methods.values())
     assert not [e for e in result.folder.records("events") if e["event"] == "unusable reply"]
 

@@ -25,8 +25,6 @@ from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR
 from tests.errors import raises
 from tests.patients import patients, stays, symptoms, visits
 
-pytestmark = pytest.mark.usefixtures("blank_charts")
-
 FEATURES = ("age", "glucose", "smoker", "ward")
 WORDS = ["seen", "today", "mild", "pain", "sleeps", "well", "no", "fever", "follow", "up", "rest"]
 
@@ -209,7 +207,7 @@ def test_unedited_scenario_learns_from_few_distinct_rows():
 @pytest.mark.slow
 def test_coin_toss_per_patient_scores_at_chance():
     assert init_table(visits()).data.group_column == "patient_id"
-    result = read_result(fedkd.run("a.toml").seeds[0])
+    result = read_result(fedkd.run("a.toml", {"data.transfer.max_samples": 1000}).seeds[0])
     for scores in (*result.methods.values(), result.baselines["centralized"]):
         assert abs(scores["accuracy"] - 0.5) < scores[BOOTSTRAP_ERROR]["accuracy"]
 
@@ -235,7 +233,7 @@ def test_binned_student_is_close_to_pooled_ridge_regression():
     ridge = make_pipeline(StandardScaler(), RidgeCV(np.logspace(-2, 3))).fit(x, y)
     assert len(clients) == 4
     assert (
-        fedkd.run("a.toml").metrics.mae.iloc[0]
+        fedkd.run("a.toml", {"baseline": None, "run.baselines": False}).metrics.mae.iloc[0]
         < 1.1 * np.abs(ridge.predict(x_test) - y_test).mean()
     )
 

@@ -48,7 +48,11 @@ def run(tmp_path_factory):
         cli("init", "north.csv", "south.csv", "west.csv", "--label", "died")
         (scenario,) = folder.glob("*.toml")
         changes = {"student": STUDENT, "seeds": [0], "run.output_dir": str(folder / "runs")}
-        return fedkd.run(scenario, changes | {"run.backend": "inline"})
+        return fedkd.run(
+            scenario,
+            changes
+            | {"run.backend": "inline", "data.transfer.max_samples": 1000, "teacher.max_steps": 30},
+        )
 
 
 def test_student_of_a_csv_run_predicts_booleans_and_has_coefficients(run):

@@ -13,7 +13,7 @@ CONSENT = "allow_exact_statistics = true\nallow_student_evaluation = true\n"
 SCENARIO = """
 name = "hospitals"
 clients.count = 4
-teacher.epochs = 15
+teacher.max_steps = 20
 student.epochs = 15
 method = [{ name = "cross-entropy" }]
 [data]

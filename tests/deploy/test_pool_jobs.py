@@ -75,9 +75,10 @@ def test_client_teaches_from_the_fine_tuned_student_that_it_receives(client, tmp
     pooling = {"embedding_dimension": 32, "pooling_mode": "mean"}
     write_json(tmp_path / "encoder/1_Pooling/config.json", pooling)
     write_csv(client / "private.csv", reviews(240, "a"))
-    model = {"model": "transformer", "name": name}
+    model = {"model": "transformer", "name": name, "max_steps": 5}
     configure(client, teacher=model, data={"path": "private.csv"})
-    job = submit(root, f"student={{ model = 'transformer', name = '{name}' }}", "rounds.count=2")
+    student = f"student={{ model = 'transformer', name = '{name}', max_steps = 5 }}"
+    job = submit(root, student, "rounds.count=2")
     assert JobPlan(client, job).models
 
     run = run_job(root, job)

@@ -159,7 +159,6 @@ def test_check_counts_the_clients_that_withhold_test_metrics(tmp_path, settings,
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("blank_charts")
 def test_completed_dp_job_states_its_epsilon_and_claims_no_teachers(tmp_path):
     root = deploy(tmp_path, "epsilon = 3\n")
     run = run_job(root, submit(root, "privacy.epsilon=3", "student.epochs=1"))

@@ -13,7 +13,6 @@ import pytest
 from fedkd._utils.files import read_json, read_rows
 from fedkd.app.deploy.approval.decisions import start_new_budget
 from fedkd.app.deploy.settings import read_client_settings
-from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.tasks.topics.prepare import baseline_warnings
 from fedkd.app.tasks.topics.report.page import write_topic_report
@@ -30,8 +29,7 @@ from tests.deploy.topic_deployment import (
     set_data,
     topic_scenario,
 )
-
-pytestmark = pytest.mark.usefixtures("blank_charts")
+from tests.system.small import run as simulate
 
 
 def test_client_settings_include_per_client_topic_model_overrides(topic_deployment: Path) -> None:
@@ -57,7 +55,7 @@ def test_topic_deployment_matches_simulation_and_resumes_without_retraining(
     scenario = topic_scenario(
         tmp_path / "runs", data=data, method=methods, topics=topics, rounds={"count": rounds}
     )
-    inline = run_scenario(scenario).seeds[0]
+    inline = simulate(scenario)
     folder = make_topic_deployment(tmp_path, scenario, inline)
     for name in NAMES:
         with (folder / "clients" / name / "policy.toml").open("a") as policy:

@@ -25,8 +25,6 @@ from fedkd.methods.base import Method, Targets, concat_chunks
 from fedkd.methods.baselines import CrossEntropy
 from tests.errors import raises
 
-pytestmark = pytest.mark.usefixtures("blank_charts")
-
 LABELS = ["bad", "good"] * 40
 FRAME = pd.DataFrame(
     {

@@ -184,7 +184,7 @@ def write_sites(folder):
         "data.input_type": "table",
         "data.transfer": {"from": "train", "max_samples": 200, "num_augmented": 0},
         "clients": {"count": 3, "partition": {"by": "source"}},
-        "teacher": {"model": "mlp", "epochs": 1},
+        "teacher": {"model": "mlp", "max_steps": 2},
         "student": {"model": "mlp", "epochs": 1},
         "method": "cross-entropy",
         "run": {"output_dir": str(folder), "baselines": False},

@@ -21,8 +21,6 @@ from fedkd.models.onnx_export import export_onnx
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.models.teachers.frozen import FrozenTeacher
 
-pytestmark = pytest.mark.usefixtures("blank_charts")
-
 WORDS = ["seen", "today", "mild", "pain", "sleeps", "well", "no", "fever", "follow", "up", "rest"]
 
 
@@ -151,7 +149,8 @@ def test_up_to_a_thousand_frequent_categories_are_told_apart(num_codes, num_left
 
 @pytest.mark.slow
 def test_student_and_its_export_learn_the_gap_between_two_dates():
-    run = fedkd.run(settings(stays(900)) | {"run": {"threads": 1, "baselines": False}})
+    brief = {"data.transfer.max_samples": 1000, "rounds.count": 2, "teacher.max_steps": 30}
+    run = fedkd.run(settings(stays(900)), brief | {"run.threads": 1, "run.baselines": False})
     new = stays(500, seed=1)
     probs = run.student.output_probabilities(new)
     assert roc_auc_score(new.label, probs[:, 1]) > 0.95

@@ -148,7 +148,8 @@ def test_student_learns_from_deep_private_and_8_bit_public_images(black, white, 
     write(tmp_path / "private", stored(180, white, black))
     write(tmp_path / "public", stored(90, seed=1))
     transfer = {"source": str(tmp_path / "public")}
-    run = fedkd.run(scenario(tmp_path / "private", tmp_path, transfer=transfer))
+    brief = {"teacher.max_steps": 150, "student.max_steps": 150}
+    run = fedkd.run(scenario(tmp_path / "private", tmp_path, transfer=transfer), brief)
     assert run.metrics.accuracy["cross-entropy"] > 0.85
     saved = InputSpec.load(find_student_dir(run.folder, None))
     assert saved.schema == {"pixelRange": [black, white]}

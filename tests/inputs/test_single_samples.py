@@ -17,6 +17,7 @@ RNG = np.random.default_rng(0)
 PROBS = np.tile(np.eye(2), (10, 1))
 COLOR = RNG.integers(256, size=(20, 8, 8, 3), dtype=np.uint8)
 GRAY = COLOR[..., 0]
+CNN = {"model": "cnn", "max_steps": 1}
 ROWS = RNG.normal(size=(20, 3))
 TEXTS = ["good film", "bad film"] * 10
 
@@ -24,10 +25,10 @@ TEXTS = ["good film", "bad film"] * 10
 @pytest.mark.parametrize(
     ("transfer", "student", "sample"),
     [
-        (COLOR, None, COLOR[0]),
-        (COLOR, None, torch.tensor(COLOR[0]).permute(2, 0, 1)),
-        (GRAY, None, GRAY[0]),
-        (GRAY, None, GRAY[0, ..., None]),
+        (COLOR, CNN, COLOR[0]),
+        (COLOR, CNN, torch.tensor(COLOR[0]).permute(2, 0, 1)),
+        (GRAY, CNN, GRAY[0]),
+        (GRAY, CNN, GRAY[0, ..., None]),
         (ROWS, None, ROWS[0]),
         (ROWS, None, ROWS[0].tolist()),
         (ROWS, nn.Linear(3, 2), ROWS[0]),
@@ -49,4 +50,4 @@ def test_one_text_or_pair_is_refused(transfer):
 
 
 def test_three_grayscale_images_are_a_batch_for_a_grayscale_student():
-    assert fedkd.distill([PROBS], GRAY, epochs=1).predict(GRAY[:3]).shape == (3,)
+    assert fedkd.distill([PROBS], GRAY, CNN).predict(GRAY[:3]).shape == (3,)

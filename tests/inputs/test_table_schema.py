@@ -25,8 +25,6 @@ from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.models.teachers.frozen import FrozenTeacher
 from tests.errors import raises
 
-pytestmark = pytest.mark.usefixtures("blank_charts")
-
 FEATURES = ["age", "glucose", "smoker", "ward"]
 WARDS = ["north", "south", "east", "west"]
 WORDS = [
@@ -87,7 +85,8 @@ def scenario(tmp_path, private, public, schema=None):
         data["schema"] = str(tmp_path / "schema.json")
     run = {"output_dir": str(tmp_path), "threads": 1, "baselines": False}
     tables = {"data": data, "clients": {"count": 2}, "rounds": {"count": 2}, "run": run}
-    return tables | {"method": "cross-entropy"}
+    model = {"model": "mlp", "max_steps": 40}
+    return tables | {"method": "cross-entropy", "teacher": model, "student": dict(model)}
 
 
 def accuracy(student, new):

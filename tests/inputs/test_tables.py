@@ -221,6 +221,7 @@ def test_init_run_predict_audit_and_export(tmp_path):
     run_cli("init", "a.csv", "--clients", "2", cwd=tmp_path)
     teacher = LogisticRegression(C=100)
     overrides = {"teacher": teacher, "student": SHORT, "run.output_dir": str(tmp_path)}
+    overrides["data.transfer.max_samples"] = 1000
     run, new = fedkd.run(tmp_path / "a.toml", overrides), customers(20, 1).replace("prö", "unseen")
     new.iloc[:, ::-1].to_csv(file := tmp_path / "new.csv")
     lines = predict_arguments(run.folder, [str(file)])

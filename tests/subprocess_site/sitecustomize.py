@@ -1,4 +1,4 @@
-"""Apply the settings of ``tune_gc`` to every Python process that a test starts.
+"""Collect garbage rarely, like ``tune_gc``, in every Python process that a test starts.
 
 Flower's and Ray's executables and ``python -c`` bypass fedkd's entry points, and would spend a
 third of their time collecting garbage during imports. This module must not import fedkd, because
@@ -8,5 +8,5 @@ some tests check that a process works without it.
 import atexit
 import gc
 
-gc.set_threshold(50_000)
+gc.set_threshold(500_000)
 atexit.register(gc.freeze)

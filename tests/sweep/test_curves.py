@@ -17,8 +17,6 @@ from fedkd.app.sweep.figure import make_figure
 from fedkd.app.sweep.plan import plan_sweep
 from tests.sweep.fake_results import fake_curves
 
-pytestmark = pytest.mark.usefixtures("blank_charts")
-
 
 @pytest.fixture
 def scenario(tmp_path):

@@ -24,8 +24,6 @@ from fedkd.data.server_data import ServerDataset
 from fedkd.federation.run_directory import RunDirectory
 from tests.system.small import COMMAND, brief, same_result, small, write_scenario
 
-pytestmark = pytest.mark.usefixtures("blank_charts")
-
 TRANSFER_METRICS = ("transfer/agreement", "transfer/cross_entropy")
 
 

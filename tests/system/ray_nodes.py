@@ -22,7 +22,7 @@ HEAD, WORKER, RUN, SUBMIT = re.findall(r"```sh\n(.*)\n", (ROOT / "docs/cluster.m
 HAS_JOB_SERVER = find_spec("aiohttp_cors") is not None  # part of ray[default]
 SHARED_MACHINE = (
     "--block --object-store-memory=100000000 --min-worker-port=0 --max-worker-port=0 "
-    "--disable-usage-stats"
+    "--disable-usage-stats --include-log-monitor=false"
 )
 
 

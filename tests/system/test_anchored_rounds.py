@@ -35,8 +35,6 @@ from tests.system.anchored import (
 from tests.system.hostile import edit_array
 from tests.system.small import PowerCutError, run, same_result
 
-pytestmark = pytest.mark.usefixtures("blank_charts")
-
 NAMES = [f"client-{index}" for index in range(4)]
 GAIN = 0.05  # in accuracy over student 0, about half of what two rounds give
 RELEASES = ("query.statistic", "query.anchored", "query.secagg_masked")

@@ -13,7 +13,7 @@ from fedkd.federation.run_directory import RunDirectory
 from tests.system.small import BRIEF_TEACHER, Recorder, brief, run, same_result, small
 
 # Each test compares several runs.
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_charts")]
+pytestmark = pytest.mark.slow
 
 
 def list_files(folder: Path) -> dict[str, bytes]:

@@ -1,9 +1,9 @@
 """The student depends on the data, and not on the route by which the replies reach the pipeline.
 
-All runs use the default settings without public data, but stop after two rounds. A simulation
-derives each client's noise from the seed, and the Flower nodes get the same keys. ``fedkd.distill``
-and nodes that only predict have no rounds, so they are compared with a one-shot run. For
-``AnchoredNode``, see ``tests/flower/test_anchored_rounds.py``.
+All runs use the default settings without public data, but stop after two rounds, which are short
+for the table. A simulation derives each client's noise from the seed, and the Flower nodes get the
+same keys. ``fedkd.distill`` and nodes that only predict have no rounds, so they are compared with a
+one-shot run. For ``AnchoredNode``, see ``tests/flower/test_anchored_rounds.py``.
 """
 
 from __future__ import annotations
@@ -43,6 +43,8 @@ def scenario(kind, root, **tables):
     settings = {"clients": CLIENTS, "method": [{"name": "knot"}], "rounds": {"count": 2}, **tables}
     if kind == "table":
         defaults = {"teacher.epochs": None, "student.epochs": None, "data.transfer.from": None}
+        if "count" in settings["rounds"]:
+            defaults |= {"teacher.max_steps": 30, "student.max_steps": 100}
         return hospitals(root, **settings, **defaults, **{"data.transfer.max_samples": NUM_SAMPLES})
     transfer = {"max_samples": NUM_SAMPLES}
     data = {"source": "generated:moods", "max_samples": 1200, "transfer": transfer}

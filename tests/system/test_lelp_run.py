@@ -32,7 +32,7 @@ from tests.system.small import Recorder, run, small
 from tests.wire import expand, expand_bytes
 
 # Each test compares several runs.
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_charts")]
+pytestmark = pytest.mark.slow
 
 BOW = {"model": "bow", "hidden_size": 16, "epochs": 3}
 METHODS = [
@@ -248,6 +248,8 @@ def test_lelp_scenarios_run(name, tmp_path):
         "seeds=[0]",
         "student.max_steps=20",
         "teacher.max_steps=40",
+        "data.max_samples=1000",
+        "run.baselines=false",
     ]
     result = read_json(run(load_scenario(file, changes)).result)
     assert result["num_transfer"] == {"lelp-digits": 150}.get(name, 300)

@@ -137,7 +137,6 @@ def test_interrupted_run_adds_the_charged_noise_once_and_gives_the_same_students
     assert read_result(folder).hashes == read_result(forced[1]).hashes
 
 
-@pytest.mark.usefixtures("blank_charts")
 def test_run_can_be_reported_and_redistilled(forced):
     scenario, folder = forced
     result = read_result(folder)

@@ -27,8 +27,6 @@ from tests.errors import raises
 from tests.system.anchored import held_out_losses, kept_round
 from tests.system.small import COMMAND, brief, same_result, small, write_scenario
 
-pytestmark = pytest.mark.usefixtures("blank_charts")
-
 RAY_PROCESS_NAMES = ("raylet", "gcs_server", "ray::")
 
 

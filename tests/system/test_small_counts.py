@@ -49,6 +49,7 @@ def traffic(tmp_path_factory):
     values = {"name": "counts", "data": data, "clients": clients}
     values["rounds"] = {"count": 1}  # for both independent teachers and validation
     values |= {"method": [{"name": "cross-entropy"}], "run": {"output_dir": str(root / "runs")}}
+    values["student"] = {"max_steps": 50}
     recorder = Recorder()
     folder = run(parse_scenario(values), tap=recorder)
     for name, size in SIZES.items():

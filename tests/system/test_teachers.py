@@ -24,8 +24,6 @@ from tests.errors import codes, raises
 from tests.system.small import run, small
 from tests.tiny_bert import write_tiny_bert
 
-pytestmark = pytest.mark.usefixtures("blank_charts")
-
 TINY = {"num_layers": 1, "hidden_size": 16, "num_heads": 2, "vocab_size": 300, "max_length": 24}
 
 
@@ -96,9 +94,17 @@ def test_public_texts_are_embedded_once_across_server_clients_and_seeds(
 @pytest.mark.slow
 @pytest.mark.parametrize("student", ["encoder", "transformer"])
 def test_encoder_and_transformer_students_are_deterministic(student, bert, tmp_path):
-    model = {"model": student, "epochs": 2} | ({"name": bert} if student == "encoder" else TINY)
+    model = {"model": student, "max_steps": 5} | ({"name": bert} if student == "encoder" else TINY)
     runs = [
-        run(small(tmp_path / str(i), public=True, student=model, method=[{"name": "knot"}]))
+        run(
+            small(
+                tmp_path / str(i),
+                public=True,
+                num_augmented=20,
+                student=model,
+                method=[{"name": "knot"}],
+            )
+        )
         for i in range(2)
     ]
     hashes = [read_json(run.result)["hashes"] for run in runs]

@@ -8,8 +8,6 @@ from fedkd._utils.files import read_json
 from fedkd.app.experiment.runner import run_scenario
 from tests.system.small import MIXED_TEACHERS, same_result, small
 
-pytestmark = pytest.mark.usefixtures("blank_charts")
-
 
 @pytest.mark.slow
 def test_results_are_independent_of_worker_count(tmp_path):

@@ -15,8 +15,6 @@ from fedkd.errors import FedkdError, QuorumError, ScenarioError
 from tests.errors import events, raises
 from tests.topics.small_run import small_topics
 
-pytestmark = pytest.mark.usefixtures("blank_charts")
-
 
 def test_clients_with_unusable_data_are_excluded(tmp_path):
     override = [{"clients": [1], "num_topics": 5000}]

@@ -22,8 +22,6 @@ from tests.errors import events, raises
 from tests.topics.small_run import small_topics
 from tests.topics.synthetic import NUM_TOPICS, VOCAB_SIZE, make_architecture, make_documents
 
-pytestmark = pytest.mark.usefixtures("blank_charts")
-
 NUM_DOCS = 30
 TOP_K = 8
 HEADER = "public", "vocabulary", (0, NUM_DOCS)

@@ -17,8 +17,6 @@ from server.run import run_seed
 from tests.errors import raises
 from tests.topics.small_run import small_topics
 
-pytestmark = pytest.mark.usefixtures("blank_charts")
-
 
 class Killed(BaseException):
     """Simulates the process being killed."""

@@ -39,8 +39,6 @@ from tests.system.small import PowerCutError, power_cut
 from tests.topics.small_run import small_topics
 from tests.wire import expand
 
-pytestmark = pytest.mark.usefixtures("blank_charts")
-
 NAMES = ("client-0", "client-1", "client-2")
 
 

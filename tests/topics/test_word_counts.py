@@ -37,8 +37,6 @@ from fedkd.federation.topics.vocabulary import (
 from tests.errors import events, raises
 from tests.topics.small_run import small_topics
 
-pytestmark = pytest.mark.usefixtures("blank_charts")
-
 VOCABULARY = {"epsilon": 40.0, "delta": 1e-6, "max_words_per_doc": 20}
 
 
