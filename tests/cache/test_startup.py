@@ -58,13 +58,14 @@ def test_rerun_rewrites_the_report_only_after_a_change(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("hidden_size", [0, 4])
 def test_run_on_cached_embeddings_saves_a_standalone_student_without_transformers(
-    tiny_bert, tmp_path
+    hidden_size, tiny_bert, tmp_path
 ):
     from sentence_transformers import SentenceTransformer
 
     name = shutil.copytree(tiny_bert, tmp_path / "encoder")
-    model = {"model": "encoder", "name": str(name), "hidden_size": 0, "epochs": 2}
+    model = {"model": "encoder", "name": str(name), "hidden_size": hidden_size, "epochs": 2}
     scenario = tiny(
         tmp_path,
         {"teacher": None, "student": None},
@@ -73,20 +74,15 @@ def test_run_on_cached_embeddings_saves_a_standalone_student_without_transformer
     )
     (file := tmp_path / "tiny.toml").write_text(dump_scenario(scenario))
     imported_by("run", file)  # Plugins of earlier tests would change this process's cache keys.
-    students = []
-    for hidden_size in (0, 4):
-        changes = ["student.epochs=5", "teacher.epochs=3"]
-        changes += [f"{role}.hidden_size={hidden_size}" for role in ("teacher", "student")]
-        modules = imported_by("run", file, *(f"--set={change}" for change in changes))
-        assert not modules & {"transformers", "sentence_transformers"}
-        (saved,) = fedkd.load_scenario(file, changes).folder(0).glob("students/*/modules.json")
-        students.append(saved.parent)
+    changes = ["student.epochs=5", "teacher.epochs=3"]
+    modules = imported_by("run", file, *(f"--set={change}" for change in changes))
+    assert not modules & {"transformers", "sentence_transformers"}
+    (folder,) = fedkd.load_scenario(file, changes).folder(0).glob("students/*/modules.json")
     shutil.rmtree(name)
     shutil.rmtree(tmp_path / "runs" / ".cache")
-    for folder in students:
-        logits = SentenceTransformer(str(folder)).encode(TEXTS, convert_to_tensor=True)
-        expected = fedkd.load_student(folder).output_probabilities(TEXTS)
-        np.testing.assert_allclose(logits.softmax(1), expected, atol=1e-5)
+    logits = SentenceTransformer(str(folder.parent)).encode(TEXTS, convert_to_tensor=True)
+    expected = fedkd.load_student(folder.parent).output_probabilities(TEXTS)
+    np.testing.assert_allclose(logits.softmax(1), expected, atol=1e-5)
 
 
 def test_known_encoder_is_loaded_on_use_and_never_confused_with_an_edited_one(tiny_bert, tmp_path):

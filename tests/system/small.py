@@ -40,24 +40,14 @@ MIXED_TEACHERS = {
 }
 
 
-def small(
-    out: Path,
-    *,
-    public: bool = False,
-    chunk_size: int = 500,
-    num_augmented: int | None = None,
-    **changes: Any,
-) -> Scenario:
+def small(out: Path, *, public: bool = False, chunk_size: int = 500, **changes: Any) -> Scenario:
     """Return a four-client scenario on generated data. ``changes`` replace entire tables.
 
     It has 150 transfer and 1,000 test samples. Smaller chunks make a run several times slower.
     The transfer set is the default, a synthetic one, unless ``public`` asks for the papers'
-    setting: real samples, and independent teachers without validation. Real samples are augmented
-    with 600 more, unless ``num_augmented`` is given.
+    setting: real samples, and independent teachers without validation.
     """
     origin = {"from": "train"} if public else {}
-    if num_augmented is not None:
-        origin["num_augmented"] = num_augmented
     values: dict[str, Any] = {
         "name": "small",
         "seeds": [0],

@@ -105,13 +105,7 @@ def test_calibrating_the_student_does_not_affect_its_training_in_later_rounds(tm
             "calibrate": calibrate,
         }
         folder = run(
-            small(
-                tmp_path / str(calibrate),
-                public=True,
-                num_augmented=20,
-                server=server,
-                rounds={"count": 2},
-            )
+            small(tmp_path / str(calibrate), public=True, server=server, rounds={"count": 2})
         )
         undo = Calibration.load(folder.student("cross-entropy")).inverse()
         with np.load(folder.predictions_file) as arrays:

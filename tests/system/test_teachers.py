@@ -100,7 +100,6 @@ def test_encoder_and_transformer_students_are_deterministic(student, bert, tmp_p
             small(
                 tmp_path / str(i),
                 public=True,
-                num_augmented=20,
                 student=model,
                 method=[{"name": "knot"}],
             )
