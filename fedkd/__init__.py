@@ -1,5 +1,8 @@
 """Federated knowledge distillation: train a student from the predictions of private teachers.
 
+Clients send statistics and predictions instead of gradients. Without differential privacy, these
+can reveal as much.
+
 Public names are imported lazily, so ``import fedkd`` is fast.
 """
 
@@ -14,11 +17,13 @@ import lazy_loader
 if TYPE_CHECKING:
     from fedkd.app.api import load_student, plan, redistill, run
     from fedkd.app.experiment.results import RunResults
+    from fedkd.app.fit.api import fit
     from fedkd.app.report.terminal.dry_run import DryRun
     from fedkd.app.scenario.config import Scenario, TopicScenario
     from fedkd.app.scenario.load import load_scenario
     from fedkd.app.sweep.api import sweep
     from fedkd.app.sweep.results import SweepResults
+    from fedkd.callbacks import Callback, RoundMetrics
     from fedkd.distillation.api import DistillResult, distill
     from fedkd.distillation.augmentation import augment
     from fedkd.distillation.classifier import TrainedClassifier
@@ -28,14 +33,16 @@ if TYPE_CHECKING:
     from fedkd.methods.base import Method, Requirements
     from fedkd.models.student import Student
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 __all__ = [
+    "Callback",
     "DistillResult",
     "DryRun",
     "Mechanism",
     "Method",
     "Plan",
     "Requirements",
+    "RoundMetrics",
     "RunResults",
     "Scenario",
     "Student",
@@ -45,6 +52,7 @@ __all__ = [
     "__version__",
     "augment",
     "distill",
+    "fit",
     "load_scenario",
     "load_student",
     "open_set_odds",
@@ -59,8 +67,10 @@ __getattr__, __dir__, _ = lazy_loader.attach(
     __name__,
     submod_attrs={
         "app.api": ["load_student", "plan", "redistill", "run"],
+        "app.fit.api": ["fit"],
         "app.sweep.api": ["sweep"],
         "app.sweep.results": ["SweepResults"],
+        "callbacks": ["Callback", "RoundMetrics"],
         "distillation.api": ["DistillResult", "distill"],
         "distillation.open_set": ["open_set_odds"],
         "distillation.augmentation": ["augment"],

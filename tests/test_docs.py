@@ -17,6 +17,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
+import fedkd
 from docs.__main__ import GENERATORS
 from fedkd._utils.files import read_json
 from fedkd.app.cli.app import app
@@ -101,7 +102,7 @@ def run_python(snippet: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert expected == printed[len(printed) - len(expected) :]
 
 
-@pytest.mark.parametrize("name", ["distill", "inspection", "losses", "merging-topics"])
+@pytest.mark.parametrize("name", ["serving", "methods/topics"])
 @pytest.mark.slow
 def test_standalone_api_examples_print_documented_output(
     name: str, capsys: pytest.CaptureFixture[str]
@@ -119,7 +120,7 @@ def test_tutorials_run_and_reach_documented_accuracy(
     """The privacy tutorial reuses the first tutorial's run, so both share one directory."""
     monkeypatch.chdir(tmp_path)
     fence = re.compile(r'^```(\w*)(?: title="([^"]+)")?\n(.*?)^```', re.S | re.M)
-    for page in ("own-data", "private-run"):
+    for page in ("own-data", "privacy"):
         for language, title, text in fence.findall(page_text(page)):
             if title:
                 with Path(title.removeprefix("Append to ")).open("a", encoding="utf-8") as file:
@@ -140,12 +141,13 @@ def test_tutorials_run_and_reach_documented_accuracy(
 
 
 @pytest.mark.slow
-def test_readme_python_example_prints_documented_output(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+@pytest.mark.usefixtures("blank_charts")
+def test_quickstart_reaches_its_recorded_accuracy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    (snippet,) = re.findall(r"^```python\n(.*?)^```", PAGES[0].read_text("utf-8"), re.S | re.M)
-    run_python(snippet, capsys)
+    student = fedkd.run("quickstart").student
+    assert list(student.predict(["The soup was burnt and everyone was furious."])) == ["anger"]
     (summary,) = map(read_json, tmp_path.glob("runs/quickstart/*/summary.json"))
     scores = summary["methods"] | summary["baselines"]
     for line in (ROOT / "benchmarks/results/quickstart.txt").read_text("utf-8").splitlines()[1:]:
@@ -158,12 +160,14 @@ def test_documented_quickstart_table_is_the_recorded_result() -> None:
     assert table in PAGES[0].read_text("utf-8") and table in page_text("index")
 
 
-def test_page_references_are_valid_links() -> None:
-    """MkDocs validates the site's links, but not those in README.md and CONTRIBUTING.md."""
+def test_page_references_are_links() -> None:
     assert not re.findall(r"`docs/[\w/-]+\.md`", "".join(page.read_text("utf-8") for page in PAGES))
-    links = re.findall(r"\]\(([^)#:]+)\)", "".join(page.read_text("utf-8") for page in PAGES[:2]))
-    assert "docs/index.md" in links
-    assert not [link for link in links if not (ROOT / link).exists()]
+
+
+def test_links_outside_the_site_lead_to_files() -> None:
+    for page in (*ROOT.glob("*.md"), *ROOT.glob("benchmarks/**/*.md")):
+        links = re.findall(r"\]\(([^)#:]+)[)#]", page.read_text("utf-8"))
+        assert not [link for link in links if not (page.parent / link).exists()], page
 
 
 def test_documented_example_scenarios_exist() -> None:

@@ -35,8 +35,9 @@ from fedkd.models.training.trainer import (
     History,
     predict_proba,
 )
+from fedkd.pipeline.fitting import StudentSetup
 from fedkd.pipeline.rounds import RoundStudent
-from fedkd.pipeline.student import StudentSetup, refit_student, student_seed, train_student
+from fedkd.pipeline.student import refit_student, student_seed, train_student
 from fedkd.transport.ground_cost import LabelSpace
 
 from .subclass_view import write_subclasses
@@ -194,7 +195,7 @@ class StudentTrainer:
         assert isinstance(view, TeacherPredictions)
         folder = self.folder.at_round(index)
         trainer = replace(self, folder=folder, init_from=start.folder if start else self.init_from)
-        with folder.stage("round students", f"round {index}: student"):
+        with folder.stage("round students", shown=False):
             task = Task(
                 _refit_student,
                 (trainer, method, view, space, rows),

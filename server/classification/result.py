@@ -18,6 +18,7 @@ from fedkd.aggregation.robust import leave_one_out_influence
 from fedkd.app.report.results import SeedResult
 from fedkd.calibration.decisions import DecisionRule
 from fedkd.calibration.scaling import Calibration
+from fedkd.data.server_config import GENERATOR_BASELINE
 from fedkd.errors import Notice
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.protocol.predictions import TeacherPredictions
@@ -28,6 +29,7 @@ from fedkd.metrics.scores import (
     decision_scores,
     distillation_gap,
     per_class_scores,
+    regression_scores,
     score_by_client,
 )
 from fedkd.metrics.sharpness import CONTROL_PREFIX, match_entropy, mean_entropy
@@ -67,9 +69,11 @@ def evaluate_classifiers(
     students = {**outcome.students, **sharpness_controls(outcome)}
     teachers = teacher_prediction_loaders(replies.test)
     baselines: dict[str, FloatArray] = {**ensemble_predictions(replies.test, teachers)}
+    mean = baselines.get("teachers-mean")
+    if mean is not None and not outcome.has_teachers:  # The statistics' classifier stands in.
+        baselines = {GENERATOR_BASELINE: mean}
     baselines |= server_predictions
     ensemble = outcome.ensembles.get(outcome.methods[0].key)
-    mean = baselines.get("teachers-mean")
     if ensemble is not None and (mean is None or not np.allclose(ensemble, mean, atol=1e-6)):
         baselines["ensemble"] = ensemble
     truth = read_arrays(folder.test_labels)
@@ -124,7 +128,7 @@ def evaluate_classifiers(
         calibration=describe_calibration(outcome),
         warnings=(*space.warnings, *advice),
         positive=positive,
-        rounds=describe_rounds(history, folder),
+        rounds=describe_rounds(history, folder, space),
         client_evaluation=(
             client_evaluation.describe(outcome.methods[0].key) if client_evaluation else {}
         ),
@@ -177,17 +181,27 @@ def client_metrics(
     return clients
 
 
-def describe_rounds(history: Sequence[RoundOutcome], folder: RunDirectory) -> list[dict[str, Any]]:
+def describe_rounds(
+    history: Sequence[RoundOutcome], folder: RunDirectory, space: LabelSpace
+) -> list[dict[str, Any]]:
     """Return per-round metrics, or an empty list for a single-round run.
 
     Each entry has the students' test metrics, the clients' local metrics, and the largest
     cumulative epsilon of any client (None without differential privacy).
     """
     y_true = read_arrays(folder.test_labels)["test"].astype(np.int64)
+    target = folder.test_annotations().get("target")
 
     def score(probs: Float64Array) -> dict[str, float]:
         scores = compute_scores(probs, y_true, 1.0 - np.eye(probs.shape[1]), None)
-        return {"accuracy": scores.accuracy, "macro_f1": scores.macro_f1, "nll": scores.nll}
+        metrics = {"accuracy": scores.accuracy, "macro_f1": scores.macro_f1, "nll": scores.nll}
+        if target is not None and space.coordinates is not None:
+            metrics |= regression_scores(probs, target, space.coordinates[:, 0])
+        elif probs.shape[1] == 2 and np.ptp(y_true):
+            from sklearn.metrics import roc_auc_score  # noqa: PLC0415 (slow import)
+
+            metrics["auroc"] = float(roc_auc_score(y_true, probs[:, 1]))
+        return metrics
 
     if len(history) == 1:
         return describe_anchored_rounds(history[0], score)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import resource
+
 import numpy as np
 import pandas as pd
 import pytest
@@ -14,7 +16,7 @@ from fedkd.errors import ScenarioError
 from fedkd.federation.privacy.dp_teacher import Anchor
 from fedkd.models.training import trainer
 from fedkd.models.training.anchored import AnchoredTask
-from fedkd.pipeline import student
+from fedkd.pipeline import student, tuning
 from tests.cache.tiny import PATE, TOPICS, complete, tiny, write_data
 from tests.errors import raises
 from tests.inputs.pictures import write_folder
@@ -41,6 +43,7 @@ def fits(monkeypatch):
 
     record(trainer, "fit")
     record(student, "fit_student")
+    record(tuning, "fit_student")
     record(AnchoredTask, "_fit")
     record(Anchor, "teach")
     return calls
@@ -72,6 +75,18 @@ def test_forecast_equals_the_counted_fits(changes, fits, tmp_path):
     assert not fits
     complete(scenario)
     assert plan.num_fits == len(fits), (plan.fits, fits)
+
+
+@pytest.mark.usefixtures("blank_charts", "cross_validation")
+def test_forecast_counts_the_folds_of_one_seed_and_method(fits, tmp_path):
+    write_data(tmp_path / "data.csv", size=90)
+    methods = [{"name": "cross-entropy"}, {"name": "cross-entropy", "display_name": "second"}]
+    changes = {"data.test_size": 0.5, "rounds.count": 1, "seeds": [0, 1], "method": methods}
+    scenario = tiny(tmp_path, SITES, {"teacher.max_steps": 2}, changes)
+    plan = make_plan(scenario)
+    run_scenario(scenario)
+    assert plan.num_fits == len(fits)
+    assert plan.num_fold_fits == sum(plan.fits.values()) - plan.fits["baselines"] - 1
 
 
 def test_default_run_only_lacks_the_fits_of_rounds_that_it_skips(fits, tmp_path):
@@ -130,7 +145,7 @@ def test_job_that_cannot_fit_is_stopped_before_any_work(command, key, value, tmp
     scenario = tiny(tmp_path, table(tmp_path), {key: value})
     with raises(ScenarioError, code="insufficient_memory", key=key, value=value):
         command(scenario)
-    assert not list(tmp_path.rglob("clients"))
+    assert not scenario.folder().parent.exists()
 
 
 @pytest.mark.parametrize("command", [make_plan, run_scenario])
@@ -141,10 +156,23 @@ def test_topic_model_that_cannot_fit_is_stopped(command, tmp_path):
 
 
 def test_file_larger_than_the_memory_is_not_read(tmp_path, monkeypatch):
-    (tmp_path / "data.csv").write_bytes(bytes(2000))  # Reading it would fail.
-    monkeypatch.setenv("FEDKD_MEMORY_GB", "1e-6")
+    with (tmp_path / "data.csv").open("wb") as file:
+        file.truncate(600_000_000)  # It takes no space, and reading it would fail.
+    monkeypatch.setenv("FEDKD_MEMORY_GB", "0.5")
     with raises(ScenarioError, code="insufficient_memory", key="data.source"):
         make_plan(tiny(tmp_path))
+
+
+def test_limit_below_the_libraries_blames_no_scenario_key(tmp_path, monkeypatch):
+    monkeypatch.setenv("FEDKD_MEMORY_GB", "0.1")
+    with raises(ScenarioError, code="insufficient_memory", key="FEDKD_MEMORY_GB"):
+        make_plan(tiny(tmp_path))
+
+
+def test_address_space_limit_counts(monkeypatch):
+    limits = {resource.RLIMIT_AS: (12345, resource.RLIM_INFINITY)}
+    monkeypatch.setattr(resource, "getrlimit", limits.get)
+    assert memory_limit() == 12345
 
 
 @pytest.mark.parametrize(("factor", "is_warned"), [(1.5, True), (2.5, False)])

@@ -96,14 +96,7 @@ def test_public_texts_are_embedded_once_across_server_clients_and_seeds(
 def test_encoder_and_transformer_students_are_deterministic(student, bert, tmp_path):
     model = {"model": student, "max_steps": 5} | ({"name": bert} if student == "encoder" else TINY)
     runs = [
-        run(
-            small(
-                tmp_path / str(i),
-                public=True,
-                student=model,
-                method=[{"name": "knot"}],
-            )
-        )
+        run(small(tmp_path / str(i), public=True, student=model, method=[{"name": "knot"}]))
         for i in range(2)
     ]
     hashes = [read_json(run.result)["hashes"] for run in runs]
@@ -199,6 +192,7 @@ def test_bundled_mixed_teachers_scenario_beats_chance(bert, tmp_path):
         f"run.output_dir={tmp_path}",
         f"teacher.override.0.name={bert}",
         "teacher.epochs=8",
+        "rounds.protocol=one-shot",
         "data.max_samples=900",
         "data.transfer.max_samples=200",
     ]
@@ -206,7 +200,7 @@ def test_bundled_mixed_teachers_scenario_beats_chance(bert, tmp_path):
     kinds = {client["teacher"] for client in result["clients"].values()}
     assert kinds == {"bow", "encoder", "transformer"}
     chance = 1 / len(result["class_names"])
-    assert result["methods"]["knot/mixture/norm"]["accuracy"] > chance
+    assert result["methods"]["knot/mixture/size"]["accuracy"] > chance
 
 
 @pytest.mark.parametrize("name", ["pretrained-knot", "topics-quickstart"])

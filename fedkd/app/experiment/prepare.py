@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import platform
+import shutil
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import cache
@@ -16,6 +17,7 @@ from fedkd._utils.columns import release_memory
 from fedkd._utils.files import write_arrays, write_json, write_text
 from fedkd._utils.format_version import write_marker
 from fedkd._utils.runtime import RuntimeConfig, default_device
+from fedkd.app.report.seed_warnings import warning_code
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.load import dump_scenario
 from fedkd.app.tasks.classification.label_sets import resolve_label_sets
@@ -30,7 +32,7 @@ from fedkd.data.schema.common_values import find_common_values
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.storage import write_dataset
 from fedkd.data.types.table import TableRows, to_data_schema
-from fedkd.errors import shareable_text
+from fedkd.errors import FedkdError, shareable_text
 from fedkd.federation.adversaries import attacks_by_client
 from fedkd.federation.misbehavior import Misbehavior
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
@@ -55,10 +57,16 @@ def prepare_run(scenario: AnyScenario, seed: int) -> RunDirectory:
     """Create a seed's run directory and partition the data, unless it is already prepared."""
     folder = RunDirectory(scenario.folder(seed))
     folder.check_format()
+    is_new = not folder.root.exists()
     if not folder.scenario.is_file():
         write_scenario(folder, scenario)
     if not folder.manifest.is_file():
-        federation = get_task(scenario).prepare(scenario, seed, folder)
+        try:
+            federation = get_task(scenario).prepare(scenario, seed, folder)
+        except FedkdError:
+            if is_new:  # No client has been asked yet, so no budget is forgotten.
+                shutil.rmtree(folder.root, ignore_errors=True)
+            raise
         write_federation(scenario, seed, federation, folder)
         forget_large_splits(federation)
         del federation
@@ -167,7 +175,7 @@ def write_server_files(
         arrays["target"] = np.concatenate(targets)
     write_arrays(folder.test_labels, arrays)
     for warning in data.warnings:
-        folder.log(PRIVATE_LOG, {"warning": warning})
+        folder.log(PRIVATE_LOG, {"warning": warning, "code": warning_code(warning)})
     manifest = Manifest(
         class_names=data.class_names,
         values=data.values,
@@ -175,6 +183,7 @@ def write_server_files(
         clients=clients,
         num_transfer=len(data.transfer),
         warnings=list(dict.fromkeys(map(shareable_text, data.warnings))),
+        warning_codes={shareable_text(text): warning_code(text) for text in data.warnings},
         inputs=inputs,
         num_augmented=data.num_augmented,
         common_values=_common_values(data, tests),

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from itertools import starmap
 from pathlib import Path
@@ -14,7 +14,7 @@ from flwr.clientapp import ClientApp
 
 from fedkd._utils.cache.keys import code_hash, digest
 from fedkd._utils.files import list_files, read_text_or_none, write_text
-from fedkd._utils.progress import LogFunction
+from fedkd._utils.progress import LogFunction, label_stages
 from fedkd._utils.registry import load_plugins
 from fedkd._utils.runtime import use_runtime
 from fedkd.app.engines import apps
@@ -22,11 +22,14 @@ from fedkd.app.engines.inline import GridFactory, InlineGrid, MessageHook, UserC
 from fedkd.app.engines.placement import client_task_options, plan_placement
 from fedkd.app.engines.tasks import coordinate
 from fedkd.app.engines.workers import worker_pool
+from fedkd.app.experiment.cross_validation import CrossValidation
 from fedkd.app.experiment.prepare import prepare_run
 from fedkd.app.experiment.results import RunResults
 from fedkd.app.experiment.settings import read_scenario_values
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.tasks.task_type import TaskType, check_execution, check_resumable, get_task
+from fedkd.callbacks import Callback, CallbackList
+from fedkd.federation.progress import read_rounds, watch_rounds
 from fedkd.federation.run_directory import RunDirectory, lock_run_directory
 
 
@@ -34,28 +37,33 @@ def run_scenario(
     scenario: AnyScenario,
     *,
     fresh: bool = False,
+    callbacks: Sequence[Callback] = (),
     log: LogFunction = lambda line: None,
     on_message: MessageHook | None = None,
     client_app: ClientApp | None = None,
+    cross_validate: bool = True,
 ) -> RunResults:
     """Run all unfinished seeds, then write ``summary.json`` and ``report.html``.
 
     Args:
         scenario: Scenario to run.
         fresh: Whether to delete existing results of this configuration instead of resuming.
+        callbacks: Follow the rounds of each seed, including those that are already complete.
         log: Called with a progress line for each seed.
         on_message: Test hook that observes all messages.
         client_app: Replacement for the ClientApp, for tests.
+        cross_validate: Whether to rerun the federation if a site's test set is too small.
 
     Raises:
         FedkdError: If there is a problem that the user can fix. Calling again resumes the run.
     """
+    callback = CallbackList(callbacks)
     task = get_task(scenario)
     task.check(scenario)
     check_execution(scenario.run)
     plan_placement(scenario)
     base = scenario.folder()
-    with use_runtime(scenario.run), lock_run_directory(base):
+    with use_runtime(scenario.run), _remove_if_unused(base), lock_run_directory(base):
         if fresh and base.is_dir():
             shutil.rmtree(base)
         check_resumable(scenario)
@@ -64,13 +72,32 @@ def run_scenario(
         pending = pending_seeds(scenario)
         for seed in sorted(set(reused) - set(pending)):
             log(f"seed {seed}: already complete")
+        for seed in reused:
+            _replay(RunDirectory(scenario.folder(seed)), seed, callback)
         if pending:
             # A worker pool is better spent on the tasks of one seed at a time.
             map_seeds = coordinate if scenario.run.backend == "ray" else starmap
             with open_engine(scenario, on_message, client_app) as grid_for:
-                list(map_seeds(_finish_seed, [(scenario, s, grid_for, log) for s in pending]))
+                calls = [(scenario, seed, grid_for, log, callback) for seed in pending]
+                list(map_seeds(_finish_seed, calls))
+        folds = CrossValidation.pending(scenario) if cross_validate else None
+        if folds:
+            with open_engine(scenario, client_app=client_app) as grid_for:
+                folds.run(partial(_simulate, grid_for))
         report = _update_report(task, base)
         return RunResults(base, tuple(folders), report, reused)
+
+
+@contextmanager
+def _remove_if_unused(base: Path) -> Iterator[None]:
+    """Remove the directories down to ``base`` that a refused run has created and left empty."""
+    new = [folder for folder in (base, *base.parents) if not folder.exists()]
+    try:
+        yield
+    finally:
+        for folder in new:
+            with suppress(OSError):  # It has results.
+                folder.rmdir()
 
 
 def _update_report(task: TaskType[AnyScenario], base: Path) -> Path:
@@ -101,11 +128,25 @@ def pending_seeds(scenario: AnyScenario) -> list[int]:
     ]
 
 
-def _finish_seed(scenario: AnyScenario, seed: int, grid_for: GridFactory, log: LogFunction) -> None:
+def _replay(folder: RunDirectory, seed: int, callback: Callback) -> None:
+    """Report a completed seed as if it were running."""
+    callback.on_train_begin(seed)
+    for metrics in read_rounds(folder):
+        callback.on_round_end(metrics)
+    callback.on_train_end(seed)
+
+
+def _finish_seed(
+    scenario: AnyScenario, seed: int, grid_for: GridFactory, log: LogFunction, callback: Callback
+) -> None:
     folder = RunDirectory(scenario.folder(seed))
     log(f"seed {seed}: {folder.root}")
     if not folder.done:
-        run_seed(scenario, seed, grid_for)
+        seeds_overlap = scenario.run.backend == "ray" and len(scenario.seeds) > 1
+        callback.on_train_begin(seed)
+        with watch_rounds(folder, callback), label_stages(f"seed {seed}" if seeds_overlap else ""):
+            run_seed(scenario, seed, grid_for)
+        callback.on_train_end(seed)
     elif read_scenario_values(folder.scenario).get("run", {}).get("baselines") is False:
         log("         ran without run.baselines; use --fresh to evaluate the teachers too")
     if scenario.run.has_baselines:
@@ -116,9 +157,13 @@ def _finish_seed(scenario: AnyScenario, seed: int, grid_for: GridFactory, log: L
 def run_seed(scenario: AnyScenario, seed: int, grid_factory: GridFactory) -> RunDirectory:
     """Run the Flower ServerApp for one seed in this thread, reaching clients through a ``Grid``."""
     folder = prepare_run(scenario, seed)
+    _simulate(grid_factory, folder, seed)
+    return folder
+
+
+def _simulate(grid_factory: GridFactory, folder: RunDirectory, seed: int) -> None:
     config: UserConfig = {"seed": seed, "run-folder": str(folder.root.resolve())}
     apps.server_app()(grid_factory(folder, config), Context(1, 1, {}, RecordDict(), dict(config)))
-    return folder
 
 
 @contextmanager

@@ -21,10 +21,10 @@ from fedkd.app.report.formatting import join_words
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import SeedResult, check_positive_class
 from fedkd.app.report.sections.leakage import describe_scope
+from fedkd.app.report.seed_warnings import merge_warnings, with_codes
 from fedkd.app.scenario.sharing import PathMask
 
 _MAX_LISTED_SEEDS = 6
-_SEPARATOR = "<!-- content -->"
 _RELATIVE_LINK = re.compile(r'<a href="(?![#/]|[a-z]+:)')
 
 
@@ -49,7 +49,7 @@ def render_page(
     results: Sequence[SeedResult],
     *,
     title: str,
-    lead: Sequence[str],
+    lead: Sequence[str] = (),
     leakage: Sequence[str] = (),
     facts: Sequence[tuple[str, str]] = (),
     kind: str = "",
@@ -66,19 +66,21 @@ def render_page(
         leakage: Sentences on privacy guarantees and audited leakage.
         facts: (name, value) pairs shown below the opening sentences.
         kind: Report type, shown above the title.
-        opening: HTML of a section that directly follows the opening sentences.
+        opening: HTML that opens the page instead of ``lead``.
         values: Variables for the content template.
     """
     folders = [result.folder for result in results]
     texts = (tomli_w.dumps(PathMask().read(folder.scenario)) for folder in folders)
     environments = (read_json_or_none(folder.root / "environment.json") for folder in folders)
     devices = {(f"device of {key}", name) for r in results for key, name in r.devices.items()}
+    warnings = merge_warnings(
+        {str(r.seed): with_codes(r.warnings, r.warning_codes) for r in results}
+    )
     script = render_template("report.js")
-    html, sections = _add_section_ids(opening + _SEPARATOR + render_template(template, **values))
-    opening, body = html.split(_SEPARATOR, 1)
+    body, sections = _add_section_ids(render_template(template, **values))
     return render_template(
         "base.html",
-        warnings=[*_warnings(results), *check_positive_class(r.positive for r in results)],
+        warnings=[*warnings, *check_positive_class(r.positive for r in results)],
         script=script,
         script_hash=b64encode(sha256(script.encode()).digest()).decode(),
         sections=sections,
@@ -113,22 +115,6 @@ def _add_section_ids(html: str) -> tuple[str, list[tuple[str, str]]]:
         return f'<h2 id="{sections[-1][0]}">{match.group(1)}</h2>'
 
     return re.sub(r"<h2>([^<]+)</h2>", heading, html), sections
-
-
-def _warnings(results: Sequence[SeedResult]) -> list[str]:
-    """Deduplicate warnings, naming the affected seeds unless all seeds are affected."""
-    seeds: dict[str, list[int]] = {}
-    for result in results:
-        for warning in dict.fromkeys(result.warnings):
-            seeds.setdefault(warning, []).append(result.seed)
-    lines = []
-    for warning, affected in seeds.items():
-        if len(affected) == len(results):
-            lines.append(warning)
-        else:
-            noun = "seeds" if len(affected) > 1 else "seed"
-            lines.append(f"{warning} ({noun} {join_words(affected)})")
-    return lines
 
 
 def _flatten(values: Any, prefix: str = "") -> list[tuple[str, str]]:

@@ -68,9 +68,18 @@ from fedkd.models.training import trainer
 from fedkd.pipeline.student import check_student_loss
 
 
-def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
-    """Build one seed's federation and write its policies and server data."""
-    federation = build_federation(scenario, seed)
+def prepare(
+    scenario: Scenario, seed: int, folder: RunDirectory, split: Federation | None = None
+) -> Federation:
+    """Build one seed's federation and write its policies and server data.
+
+    Args:
+        scenario: The scenario to simulate.
+        seed: Seed of the run.
+        folder: Its directory.
+        split: The datasets of a cross-validation fold, to use instead of the seed's own.
+    """
+    federation = build_federation(scenario, seed, split)
     build_label_spaces(
         scenario.labels, parse_methods(scenario.method), federation, folder.cache.root
     )
@@ -78,8 +87,8 @@ def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
     for index, client in enumerate(federation.clients):
         if client.name in resolved.policies:
             write_policy(folder.client(index), resolved.policies[client.name])
-    if scenario.plan.generator:
-        forecast_generator(scenario, federation)  # Refuse an impossible one before any work.
+    if scenario.plan.generator:  # Refuse an impossible one before any work.
+        forecast_generator(scenario, federation, exact_size=False)
     if federation.server is not None:
         federation.server.write(folder.server)
         if scenario.server and scenario.server.pretrain_teachers:
@@ -125,14 +134,14 @@ def input_hashes(scenario: Scenario) -> dict[str, str]:
     return hash_files(files, scenario.run.input_dir) | commits
 
 
-def build_federation(scenario: Scenario, seed: int) -> Federation:
-    """Partition the data for one seed and check that every model can process it.
+def build_federation(scenario: Scenario, seed: int, split: Federation | None = None) -> Federation:
+    """Partition the data for one seed, or take ``split``, and check that all models accept it.
 
     Raises:
         FedkdError: If the data, client or model settings are invalid.
     """
     methods = parse_methods(scenario.method)
-    federation = _load_federation(scenario, seed)
+    federation = _load_federation(scenario, seed, split)
     check_held_out(scenario, len(federation.transfer))
     check_samples_per_round(scenario.plan.rounds, len(federation.transfer))
     datasets = [federation.transfer, *(p.train for p in federation.clients)]
@@ -205,9 +214,11 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
     return replace(federation, warnings=(*federation.warnings, *notes)).with_coverage(coverage)
 
 
-def _load_federation(scenario: Scenario, seed: int) -> Federation:
+def _load_federation(scenario: Scenario, seed: int, split: Federation | None = None) -> Federation:
     check_readable(scenario)
-    if not scenario.data.has_source:
+    if split is not None:
+        federation = split
+    elif not scenario.data.has_source:
         federation = build_empty_federation(scenario, seed)
     elif scenario.data.labeled:
         federation = split_federation(
@@ -219,8 +230,9 @@ def _load_federation(scenario: Scenario, seed: int) -> Federation:
         federation = draft_missing_domains(federation, scenario)
     notes = (*schema_warnings(scenario), *check_columns(federation, scenario))
     # Before any sample is drawn or model built, either of which could exhaust the memory.
-    notes += forecast_memory(scenario, federation).check(scenario)
-    federation = replace(federation, warnings=(*federation.warnings, *notes))
+    memory = forecast_memory(scenario, federation)
+    warnings = (*federation.warnings, *notes, *memory.check(scenario))
+    federation = replace(federation, warnings=warnings, peak_memory_bytes=memory.num_bytes)
     return add_placeholders(federation, scenario) if scenario.plan.sampling else federation
 
 

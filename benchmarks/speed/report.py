@@ -1,0 +1,120 @@
+"""Generate the tables in ``performance.md`` from ``benchmarks/results``.
+
+Each table is inserted between ``<!-- results:NAME -->`` and ``<!-- end -->``.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import textwrap
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from benchmarks.evidence import REPORTS
+
+PAGE = REPORTS / "performance.md"
+RESULTS = Path(__file__).resolve().parents[1] / "results"
+_MARKER = re.compile(r"(<!-- results:(\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
+Row = Mapping[str, Any]
+
+
+def render() -> str:
+    """Return the page text with all generated sections updated."""
+
+    def fill(place: re.Match[str]) -> str:
+        return f"{place[1]}{PARTS[place[2]]()}\n{place[3]}"
+
+    return _MARKER.sub(fill, PAGE.read_text(encoding="utf-8"))
+
+
+def table(rows: Iterable[Row], columns: Sequence[str]) -> str:
+    """Format the selected columns as a Markdown table."""
+    lines = [
+        [column.replace("_", " ") for column in columns],
+        ["---"] * len(columns),
+        *([_cell(row.get(column)) for column in columns] for row in rows),
+    ]
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+
+
+def _cell(value: object) -> str:
+    if value is None:
+        return ""
+    if not isinstance(value, float):
+        return str(value)
+    return f"{value:,.0f}" if value >= 1000 else f"{value:.3g}"
+
+
+def _read(name: str) -> Any:
+    return json.loads((RESULTS / f"{name}.json").read_text(encoding="utf-8"))
+
+
+def _rows(name: str) -> list[Row]:
+    rows: list[Row] = _read(name)["rows"]
+    return rows
+
+
+def _machine() -> str:
+    """Describe the hardware and package versions used for the transport benchmark."""
+    machine = _read("transport")["machine"]
+    versions = (f"{name} {version}" for name, version in machine["versions"].items() if version)
+    speed = f"{machine['gemm_gflops_float32']:.0f} GFLOP/s"
+    text = (
+        f"The transport benchmark ran on one thread of a shared {machine['cores']}-core "
+        f"{machine['processor']} machine (float32 matrix multiplication: {speed}) with "
+        f"Python {machine['python']}, {', '.join(versions)}."
+    )
+    return textwrap.fill(text, 100)
+
+
+def _peers() -> str:
+    """Tabulate what each framework needs for the same score."""
+    rows = [
+        {
+            "Job": run["job"],
+            "Tool": run["tool"],
+            "AUROC": f"{run['auroc']:.3f}",
+            "Rounds": run["rounds"],
+            "CPU s": f"{run['cpu_seconds']:.0f}",
+            "÷ Flower": f"{run['ratio']:.2f}",
+            "Peak GB": f"{run['peak_gb']:.1f}",
+            "MB up / down": f"{run['up'] / 1e6:.1f} / {run['down'] / 1e6:.1f}",
+        }
+        for run in _read("peers")
+    ]
+    return table(rows, tuple(rows[0]))
+
+
+def _scaling() -> str:
+    """Tabulate the large runs beside their forecasts."""
+    runs = _read("scale")
+    reading = runs.pop("reading")
+    rows = [
+        {
+            "Run": f"{run['rows']:,} rows" if "rows" in run else f"{run['clients']} text clients",
+            "CPU s": f"{run['cpu_seconds']:.0f}",
+            "Peak GB": f"{run['peak_gb']:.2f}",
+            "Forecast GB": run.get("forecast_gb"),
+        }
+        for run in runs.values()
+    ]
+    return (
+        f"{table(rows, tuple(rows[0]))}\n\nReading and validating {reading['rows']:,} rows takes "
+        f"{reading['ratio']:.1f} times as long as `pandas.read_csv`."
+    )
+
+
+_TIMES = ("case", "solver", "milliseconds", "ratio")
+_ERRORS = ("gradient_error", "gradient_error_p99", "value_error")
+PARTS: dict[str, Callable[[], str]] = {
+    "machine": _machine,
+    "transport": lambda: table(_rows("transport"), (*_TIMES, *_ERRORS, "target", "note")),
+    "peers": _peers,
+    "scale": _scaling,
+}
+
+
+if __name__ == "__main__":
+    PAGE.write_text(render(), encoding="utf-8")
