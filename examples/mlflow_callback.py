@@ -32,7 +32,7 @@ class MLflowCallback(fedkd.Callback):
 
 scenario = {
     "name": "clusters",
-    "data": {"source": "generated:clusters", "input_type": "table", "max_samples": 2000},
+    "data": {"source": "generated:clusters", "max_samples": 2000},
     "clients": {"count": 3},
     "run": {"baselines": False},
 }

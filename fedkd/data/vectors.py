@@ -19,6 +19,7 @@ from fedkd.errors import DataError
 
 CLASS_NAMES = ("even", "odd")
 DATASET_NAMES = ("digits", "clusters", "round-clusters")
+GENERATED_TABLES = tuple(f"generated:{name}" for name in DATASET_NAMES)
 NUM_CLUSTERS = 20
 NUM_FEATURES = 20
 DIGIT_SPLITS = {"train": 800, "test": 600, "transfer": 397}

@@ -12,10 +12,15 @@ from scipy import stats
 
 import fedkd
 from fedkd.app.experiment.listing import read_run
+from fedkd.app.experiment.python_inputs import open_scenario
+from fedkd.app.report.metrics import aggregate_seeds
 from fedkd.app.report.results import read_result
+from fedkd.app.sweep.curves import plan_budgets
+from fedkd.app.sweep.evaluation import TrialResult
 from fedkd.app.sweep.figure import make_figure
 from fedkd.app.sweep.plan import plan_sweep
-from tests.sweep.fake_results import fake_curves
+from fedkd.app.sweep.points import Trial
+from tests.sweep.fake_results import fake_curves, fake_results
 
 pytestmark = pytest.mark.usefixtures("blank_charts")
 
@@ -95,6 +100,33 @@ def test_statistics_alone_get_the_whole_budget_and_the_same_trust():
         )
         assert not budget.reference.scenario.plan.privacy.uses_dp
     assert len(plan.trials) == 3, "both budgets share the run without DP"
+
+
+def test_reference_accepts_the_cells_that_dp_clips(scenario):
+    scenario["data"]["source"].loc[:9, "x"] = 5.0
+    with open_scenario(scenario, {"privacy.epsilon": 1}) as private:
+        (budget,) = plan_budgets([Trial({}, private)])
+    assert fedkd.plan(budget.reference.scenario).num_test == 60
+
+
+def test_one_seed_has_the_interval_of_the_test_set():
+    curves = fake_curves()
+    points = tuple(replace(p, stats=aggregate_seeds([0.7], 0.03)) for p in curves.points)
+    curves = replace(curves, seeds=(0,), points=points)
+    assert np.allclose(curves.to_frame()[["low", "high"]], [0.67, 0.73])
+    (ax,) = make_figure(curves).axes
+    ends = [bars.lines[2][0].get_segments()[0][:, 1] for bars in ax.containers]
+    assert np.allclose(ends, [0.67, 0.73])
+
+
+def test_python_sweep_warns_of_a_failed_trial_and_prints_the_others(tmp_path, monkeypatch):
+    results = fake_results(tmp_path, [[0.875], [0.5]], [1, 2])
+    failed = replace(results.trials[1], result=TrialResult({}, "the cause"))
+    results = replace(results, trials=(results.trials[0], failed))
+    monkeypatch.setattr("fedkd.app.sweep.api.run_sweep", lambda plan: results)
+    with pytest.warns(RuntimeWarning, match="the cause"):
+        fedkd.sweep("quickstart", {"rounds.count": [1, 2]}, {"run.output_dir": tmp_path})
+    assert "0.875" in repr(results) and len(repr(results)) < 1000
 
 
 def test_objective_on_validation_data_ranks_budgets_instead():

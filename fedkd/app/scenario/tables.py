@@ -29,6 +29,7 @@ from fedkd.data.clients_config import BaseClientsConfig, ClientsConfig
 from fedkd.data.config import BaseDataConfig, DataConfig, LabelsConfig
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.types import INPUT_TYPES
+from fedkd.data.vectors import GENERATED_TABLES
 from fedkd.errors import ScenarioError, closest
 from fedkd.federation.adversaries import AdversaryConfig
 from fedkd.federation.faults import FaultsConfig
@@ -246,6 +247,8 @@ class ClassificationTables(BaseScenario):
     def _default_to_models_for_input_type(cls, values: Any) -> Any:
         data = _given_keys(values.get("data")) if isinstance(values, dict) else None
         name = (data or {}).get("input_type")
+        if data and name is None and data.get("source") in GENERATED_TABLES:
+            name = "table"
         if name not in (None, "text") and (kind := INPUT_TYPES.find(str(name))):
             for role in ("teacher", "student"):
                 if (table := _given_keys(values.get(role, {}))) is not None:

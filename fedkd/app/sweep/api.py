@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
@@ -33,7 +34,7 @@ def sweep(
 
     Returns:
         The numbers as a DataFrame (``table``), the path of the ``report`` and, for a sweep over
-        epsilon, the figure (``plot()``). A trial that fails has an error in ``trials``.
+        epsilon, the figure (``plot()``). A failed trial warns, and has an error in ``trials``.
 
     Raises:
         ValueError: If the scenario, the grid or any trial is invalid. Nothing has run then.
@@ -53,4 +54,9 @@ def sweep(
         file = folder / "base.toml"
         table = to_toml(settings.model_dump(mode="json", exclude_none=True))
         write_text(file, f"sweep = {table}\n{dump_scenario(resolved, folder)}")
-        return run_sweep(plan_sweep(file, allow_large=True))
+        results = run_sweep(plan_sweep(file, allow_large=True))
+    for entry in results.trials:
+        if entry.result.error:
+            message = f"The trial with {entry.trial.name} failed: {entry.result.error}"
+            warnings.warn(message, RuntimeWarning, stacklevel=2)
+    return results

@@ -20,6 +20,7 @@ from fedkd.app.sweep.points import Trial, format_params
 from fedkd.app.tasks.classification.dp_fedavg import DP_FEDAVG
 from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import DataError, FedkdError
+from fedkd.federation.plan import Plan
 from fedkd.federation.privacy.guarantee import weakest_guarantee
 from fedkd.methods import parse_methods
 
@@ -63,6 +64,13 @@ class CurvePoint:
     has_teachers: bool
     stats: MetricStats
 
+    @property
+    def half_width(self) -> float | None:
+        """Half of the 95 % interval over seeds or, with one seed, over test samples."""
+        interval = self.stats.interval
+        assert interval is not None, "points without a score are left out"
+        return interval.half_width if interval.num_seeds > 1 else interval.bootstrap_error
+
 
 @dataclass(frozen=True)
 class PrivacyCurves:
@@ -97,11 +105,12 @@ class PrivacyCurves:
         for point in self.points:
             interval = point.stats.interval
             assert interval is not None, "points without a score are left out"
-            low, high = interval.bounds or (math.nan, math.nan)
+            error = math.nan if point.half_width is None else point.half_width
             row: dict[str, Any] = {"setting": point.setting} if len(self.guarantees) > 1 else {}
             row |= {"model": point.model, "kind": point.kind, "epsilon": point.epsilon}
             row |= {"has_teachers": point.has_teachers, "metric": self.metric_name}
-            row |= {"mean": interval.mean, "low": low, "high": high}
+            row |= {"mean": interval.mean}
+            row |= {"low": interval.mean - error, "high": interval.mean + error}
             values = zip(self.seeds, point.stats.values, strict=True)
             rows.append(row | {f"seed {seed}": value for seed, value in values})
         return pd.DataFrame(rows)
@@ -120,7 +129,7 @@ def plan_budgets(trials: Sequence[Trial]) -> tuple[BudgetRuns, ...]:
         if has_baselines and trial.scenario.plan.privacy.epsilon is not None:
             runs = replace(runs, trial=_with_dp_fedavg(trial), statistics=_statistics_alone(trial))
         if has_baselines or asks_for_reference:
-            runs = replace(runs, reference=_without_dp(trial))
+            runs = replace(runs, reference=_without_dp(trial, in_grid=asks_for_reference))
         budgets.append(runs)
     return tuple(budgets)
 
@@ -154,10 +163,15 @@ def _statistics_alone(trial: Trial) -> Trial | None:
     return None
 
 
-def _without_dp(trial: Trial) -> Trial | None:
+def _without_dp(trial: Trial, *, in_grid: bool) -> Trial | None:
+    """Return the trial without DP. It repairs the same cells, unless the grid itself lists it."""
+    data = _written(trial)["data"]
+    plan = trial.scenario.plan
+    if not in_grid and isinstance(plan, Plan) and plan.data.on_bad_cells:
+        data["on_bad_cells"] = plan.data.on_bad_cells
     params = {key: value for key, value in trial.params.items() if not key.startswith("privacy")}
     tables = [table for table in _written(trial).get("baseline", ()) if table["name"] != DP_FEDAVG]
-    return _derive(trial, params | {"privacy": "none"}, privacy=None, baseline=tables)
+    return _derive(trial, params | {"privacy": "none"}, privacy=None, baseline=tables, data=data)
 
 
 def _written(trial: Trial) -> dict[str, Any]:

@@ -38,6 +38,7 @@ _PAPER_STYLE: dict[str, Any] = {
     **{"text.parse_math": False, "font.size": 8, "axes.titlesize": 8, "axes.linewidth": 0.6},
     **{"axes.spines.top": False, "axes.spines.right": False, "legend.frameon": False},
     **{"xtick.major.width": 0.6, "ytick.major.width": 0.6, "legend.fontsize": 7.5},
+    "legend.title_fontsize": 7.5,
 }
 # Okabe and Ito's colors, with distinct markers and dashes for print in gray.
 _METHOD_COLORS = ("#0072b2", "#009e73", "#cc79a7", "#56b4e9", "#e69f00")
@@ -97,7 +98,7 @@ class _PaperFigure(Figure):
 def figure_size(curves: PrivacyCurves) -> tuple[float, float]:
     """Return the width and height in inches of the panels and their legend."""
     rows, columns = _grid(curves)
-    legend_rows = math.ceil((len(_styles(curves)) + 1) / (2 * columns))
+    legend_rows = math.ceil((len(_styles(curves)) + 1) / (2 * columns)) + 1  # and its title
     return columns * _PANEL_SIZE[0], rows * _PANEL_SIZE[1] + legend_rows * _LEGEND_ROW_HEIGHT
 
 
@@ -136,7 +137,21 @@ def draw_curves(figure: Figure, curves: PrivacyCurves) -> None:
     ]
     if any(point.kind == "method" and not point.has_teachers for point in curves.points):
         handles.append(Patch(label="No teachers trained", **_SHADE))
-    figure.legend(handles=handles, loc="outside lower center", ncols=2 * columns, handlelength=2.8)
+    figure.legend(
+        handles=handles,
+        title=_describe_bars(curves),
+        loc="outside lower center",
+        ncols=2 * columns,
+        handlelength=2.8,
+    )
+
+
+def _describe_bars(curves: PrivacyCurves) -> str:
+    if len(curves.seeds) > 1:
+        return f"Bars: 95% intervals over {len(curves.seeds)} seeds"
+    if any(point.half_width for point in curves.points):
+        return "One seed. Bars: 95% intervals over test samples"
+    return "One seed"
 
 
 def _label(model: str, models: Iterable[str]) -> str:
@@ -223,10 +238,8 @@ def _draw_curve(
             ax.plot(xs[index - 1 : index + 1], [_mean(start), _mean(end)], **line)
     for x, point in zip(xs, curve, strict=True):
         if point not in merged:
-            interval = point.stats.interval
-            error = interval.half_width if interval else None
             marker = style | {"ls": "none", "elinewidth": 0.7, "capsize": 1.5, "zorder": 3}
-            ax.errorbar(x, _mean(point), error, **marker)
+            ax.errorbar(x, _mean(point), point.half_width, **marker)
 
 
 def _mark_statistics_only(ax: Axes, axis: _EpsilonAxis, budgets: set[float]) -> None:

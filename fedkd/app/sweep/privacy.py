@@ -93,7 +93,9 @@ def describe_curves(curves: PrivacyCurves) -> list[str]:
         )
         notes.append(Notice(text, code="no_teachers", epsilons=epsilons))
     if len(curves.seeds) < _MIN_SEEDS:
-        text = f"With fewer than {_MIN_SEEDS} `seeds`, intervals are missing or very wide."
+        text = f"With fewer than {_MIN_SEEDS} `seeds`, intervals are very wide."
+        if len(curves.seeds) == 1:
+            text = "With one seed, intervals leave out the randomness of DP. Add more `seeds`."
         notes.append(Notice(text, code="few_seeds"))
     models = {point.model for point in curves.points if math.isfinite(point.epsilon)}
     for name, note in _BASELINE_NOTES.items():

@@ -92,6 +92,10 @@ class SweepResults:
             raise ArgumentError(message, key="privacy.epsilon")
         return make_figure(self.curves)
 
+    def __repr__(self) -> str:
+        table = self.table.to_string(float_format="{:.4g}".format, max_rows=40)
+        return f"{table}\nReport: {self.report}"
+
     def _repr_html_(self) -> str:
         html: str = self.table.to_html(float_format="{:.3f}".format, max_rows=40)
         if self.curves:

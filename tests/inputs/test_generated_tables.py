@@ -1,0 +1,17 @@
+"""Generated tables need no ``data.input_type``."""
+
+from __future__ import annotations
+
+import pytest
+
+import fedkd
+from fedkd.app.scenario.load import parse_scenario
+
+
+@pytest.mark.parametrize("name", ["clusters", "round-clusters", "digits"])
+def test_generated_tables_default_to_a_model_for_tables(name, tmp_path):
+    data = {"source": f"generated:{name}", "max_samples": 200}
+    values = {"name": name, "data": data, "method": [{"name": "kd"}], "clients": {"count": 2}}
+    scenario = parse_scenario(values | {"run": {"output_dir": str(tmp_path)}})
+    assert scenario.teacher.model == scenario.student.model == "mlp"
+    assert len(fedkd.plan(scenario).clients) == 2
