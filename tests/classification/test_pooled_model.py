@@ -33,3 +33,14 @@ def test_validation_chooses_the_model_that_suits_the_data(settings, label, expec
     assert np.mean(predict_proba(classifier, data.inputs[800:]).argmax(1) == label[800:]) > 0.85
     own = OwnModel(parse_teacher(ModelSpec(**settings), "teacher"), 2)
     assert (own.select(data)[0] is not own) == expected
+
+
+def test_own_model_is_about_as_good_as_the_base_rate_without_signal():
+    inputs = np.random.default_rng(0).normal(size=(2000, 25))
+    label = np.arange(2000) % 8 == 0
+    data = Samples.of(TableRows.from_python(inputs, "X"), label)
+    site = data.select(range(120))
+    teacher = parse_teacher(ModelSpec(model="sklearn", estimator="LogisticRegression"), "teacher")
+    recipe, _ = OwnModel(teacher, 2).select(site)
+    risk = predict_proba(recipe.fit(site), data.inputs[120:])[:, 1]
+    assert np.mean((risk - label[120:]) ** 2) < 1.03 * label.var()

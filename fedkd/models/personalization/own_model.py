@@ -21,6 +21,9 @@ from fedkd.models.training.linear import fit_single_class
 
 ENOUGH_PREDICTIONS = 250  # to choose among five weights, so that large sites skip folds
 MAX_RIVAL_SAMPLES = 10_000  # A network overfits less with more, and scikit-learn needs dense rows.
+# Values of `C`, from scikit-learn's default to nearly the base rate. With few events, the default
+# overfits so much that even a constant student would seem to be a gain.
+INVERSE_PENALTIES = (1.0, 0.1, 0.01, 0.001)
 
 
 @dataclass(frozen=True)
@@ -46,15 +49,16 @@ class OwnModel:
         return ENOUGH_PREDICTIONS if is_cheap else MIN_SAMPLES
 
     def candidates(self, data: Samples) -> list[OwnModel]:
-        """Return this recipe and, for a small table, logistic regression, which often beats it."""
+        """Return this recipe and, for a small table, logistic regressions, which often beat it."""
         if not isinstance(data.inputs, TableRows) or len(data) > MAX_RIVAL_SAMPLES:
             return [self]
         from fedkd.models.tabular.estimator import SklearnModel  # noqa: PLC0415 (slow import)
 
-        linear = SklearnModel(estimator="LogisticRegression", params={"max_iter": 1000})
-        if isinstance(self.config, SklearnModel) and self.config.estimator == linear.estimator:
-            return [self]
-        return [self, replace(self, config=linear)]
+        rivals = (
+            SklearnModel(estimator="LogisticRegression", params={"C": value, "max_iter": 1000})
+            for value in INVERSE_PENALTIES
+        )
+        return [self, *(replace(self, config=rival) for rival in rivals)]
 
     def select(self, data: Samples) -> tuple[OwnModel, Float64Array]:
         """Return the candidate with the best Brier score, and its :meth:`predict_out_of_fold`.
