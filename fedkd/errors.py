@@ -16,7 +16,7 @@ from difflib import get_close_matches
 from pathlib import PurePath
 from typing import Any, Self
 
-SEE_CHECK = "`fedkd check` prints the details."
+SEE_CHECK = "See `fedkd check` or `result.warnings`."
 _MAX_VALUE_LENGTH = 600
 
 
@@ -185,7 +185,7 @@ class Notice(str):
     >>> notice.details
     {'count': 1}
     >>> notice.shareable
-    'A check of the inputs reported `bad_age`. `fedkd check` prints the details.'
+    'A check of the inputs reported `bad_age`. See `fedkd check` or `result.warnings`.'
     """
 
     code: str

@@ -226,6 +226,8 @@ def test_distill_and_its_saved_student_warn(tmp_path):
     result.save(tmp_path)
     student = fedkd.load_student(tmp_path)
     assert warned(student.predict, public[30:31])[1] == []
+    no_height = warned(student.predict, public.assign(height=np.nan))[1]
+    assert found(no_height) == {("mostly_missing", "inputs", "height")}  # but not the age
     one = public[30:31].assign(smoker=1, ward="burns", height=1.8)
     assert found(warned(student.predict, one)[1]) == {
         ("ignored_column", "inputs", "smoker"),

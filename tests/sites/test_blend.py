@@ -82,6 +82,7 @@ def test_gain_of_a_student_that_ranks_at_chance_is_qualified(student, is_chance)
     details = {notice.code: notice.details for notice in site_headline(sites)}
     assert details["site_gain"]["count"] == 1
     assert ("site_chance_level" in details) == is_chance
+    assert (details["site_gain"]["verdict"] == "gains") != is_chance
 
 
 @pytest.mark.parametrize("target", [10 * Y + NOISE, None])

@@ -18,6 +18,7 @@ from fedkd.app.report.results import check_positive_class, read_result
 from fedkd.app.report.sections.leakage import describe_leakage, describe_scope
 from fedkd.app.report.seed_warnings import merge_warnings, with_codes
 from fedkd.app.report.sites import sites_frame, summarize_sites
+from fedkd.app.report.sites_text import site_headline
 from fedkd.app.tasks.task_type import TaskType, task_from_results, task_from_student
 from fedkd.errors import ModelError, Notice, closest
 from fedkd.federation.run_directory import FOLDS_DIR, RunDirectory, completed_seeds, started_seeds
@@ -32,7 +33,7 @@ MAX_WARNINGS = 20
 
 @dataclass(frozen=True)
 class RunResults:
-    """The metrics, student and output locations of a run. Notebooks display a summary.
+    """The metrics, student and output locations of a run. Print or display it for a summary.
 
     Attributes:
         folder: Configuration directory, which contains ``summary.json``.
@@ -97,6 +98,18 @@ class RunResults:
     def warnings(self) -> tuple[str, ...]:
         """Warnings about the data and the clients."""
         return self.fit_warnings or run_warnings(self.seeds)
+
+    def __str__(self) -> str:
+        results = [read_result(seed) for seed in self.seeds]
+        sites = summarize_sites([r.sites for r in results], results[0].class_names)
+        lines = [self.metrics.T.to_string(float_format="{:.3f}".format, na_rep=""), ""]
+        if sites:
+            gains = sites_frame(sites)[["metric", "gain", "gain_low", "gain_high", "note"]]
+            lines += [gains.to_string(float_format="{:+.4f}".format), "", *site_headline(sites)]
+        lines += describe_leakage(results)
+        lines += filter(None, [describe_scope(results)])
+        lines += (f"Warning: {warning}" for warning in self.warnings)
+        return "\n".join([*lines, f"Full report: {self.report}"])
 
     def _repr_html_(self) -> str:
         results = [read_result(seed) for seed in self.seeds]

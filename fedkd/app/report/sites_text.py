@@ -33,10 +33,15 @@ def site_headline(sites: SiteSummary) -> tuple[str, ...]:
         reasons = join_words(dict.fromkeys(row.limitation for row in sites.rows))
         text = f"What the sites gain over their own models is not estimable ({reasons})."
         return (Notice(text, code="site_gain", gain=None),)
+    doubts = tuple(_describe_chance(sites))
+    verdict: str = sites.mean.verdict(PERSONALIZED, sites.metric)
+    if doubts and verdict == "gains":
+        verdict = "doubtful"
     conclusion = {
         "gains": "Joining pays on average",
+        "doubtful": "Joining lowers the error, but the model may be no better than chance",
         "loses": "Joining does not pay on average",
-    }.get(sites.mean.verdict(PERSONALIZED, sites.metric), "Joining brings no clear gain on average")
+    }.get(verdict, "Joining brings no clear gain on average")
     count = len(sites.names(PERSONALIZED, "gains"))
     num_unknown = len(sites.names(PERSONALIZED, "not estimable"))
     outcomes = {
@@ -50,8 +55,10 @@ def site_headline(sites: SiteSummary) -> tuple[str, ...]:
     parts[0] += f" of {len(sites.rows)} sites"
     text = f"{conclusion}: compared with training alone, the result is {join_words(parts)}."
     total = len(sites.rows) - num_unknown
-    notice = Notice(text, code="site_gain", gain=gain.mean, count=count, total=total)
-    return (notice, *_describe_chance(sites))
+    notice = Notice(
+        text, code="site_gain", gain=gain.mean, count=count, total=total, verdict=verdict
+    )
+    return (notice, *doubts)
 
 
 def describe_folds(sites: SiteSummary) -> tuple[str, ...]:
@@ -137,14 +144,16 @@ def _describe_chance(sites: SiteSummary) -> Iterator[str]:
 
 def _describe_slope(sites: SiteSummary) -> Iterator[str]:
     """Warn if the personalized risks have the right mean, but are too extreme or too moderate."""
+    if sites.mean.may_rank_at_chance(PERSONALIZED):
+        return  # Without signal, the slope is about 0 however little the risks vary.
     slope = sites.mean.score(PERSONALIZED, "calibration_slope")
     if slope and abs(slope.mean - 1) > max(slope.half_width or 0.0, SLOPE_TOLERANCE):
         fault = "extreme" if slope.mean < 1 else "moderate"
         value = format_number(slope.mean, 2)
-        text = f"The personalized risks are too {fault} (calibration slope {value})."
-        if not sites.mean.may_rank_at_chance(PERSONALIZED):  # Otherwise, neither remedy helps.
-            text += " Run `fedkd calibrate` on labeled data before personalizing, or use them only"
-            text += " for ranking."
+        text = (
+            f"The personalized risks are too {fault} (calibration slope {value}). Run "
+            "`fedkd calibrate` on labeled data before personalizing, or use them only for ranking."
+        )
         yield Notice(text, code="site_slope", slope=slope.mean)
 
 

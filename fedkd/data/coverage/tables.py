@@ -136,8 +136,13 @@ def check_tables(
         differences = list(_compare_sites(name, by_site))
         findings += differences
         public = reference.get("columns", {}).get(name)
+        # Inputs for predictions may lack what the student has learned to do without.
+        may_be_missing = not labels and public and _is_mostly_missing(ColumnSummary(**public))
         for site, column in by_site.items():
-            findings += _check_column(name, site, column)
+            if _is_mostly_missing(column) and not may_be_missing:
+                num_missing = column.total - column.present
+                findings.append(Finding(MOSTLY_MISSING, site, num_missing, column.total, name))
+            findings += _find_sentinels(name, site, column)
             if public and not differences:
                 cells = tables[site][name]
                 findings += _compare_public(name, site, cells, column, ColumnSummary(**public))
@@ -186,9 +191,11 @@ def find_undeclared_differences(
                 yield Finding(UNDECLARED, site, len(gaps), len(values), name, examples)
 
 
-def _check_column(name: str, site: str, column: ColumnSummary) -> Iterator[Finding]:
-    if column.total >= MIN_ROWS and 2 * column.present < column.total:
-        yield Finding(MOSTLY_MISSING, site, column.total - column.present, column.total, name)
+def _is_mostly_missing(column: ColumnSummary) -> bool:
+    return column.total >= MIN_ROWS and 2 * column.present < column.total
+
+
+def _find_sentinels(name: str, site: str, column: ColumnSummary) -> Iterator[Finding]:
     for value, count in column.sentinels.items():
         yield Finding(SENTINEL, site, count, column.total, name, f"the value {value}")
 
@@ -256,10 +263,9 @@ def _compare_public(
         if is_many(unseen):
             yield Finding(IGNORED, site, unseen, own.total, name)
         return
-    if public.present == public.total and own.present != own.total:
-        is_reported = own.total >= MIN_ROWS and 2 * own.present < own.total
-        if is_many(own.total - own.present) and not is_reported:
-            yield Finding(UNSEEN_MISSING, site, own.total - own.present, own.total, name)
+    num_missing = own.total - own.present
+    if public.present == public.total and is_many(num_missing) and not _is_mostly_missing(own):
+        yield Finding(UNSEEN_MISSING, site, num_missing, own.total, name)
     # A transfer set may be much broader than a site, so a typical value inside it is no evidence.
     is_inside = own.is_numeric and public.distinct > MAX_CODES and _is_inside(own, public)
     found = None if is_inside else _compare(name, site, own, [public], f"in {REFERENCE}")

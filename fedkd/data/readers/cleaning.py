@@ -25,7 +25,7 @@ from fedkd.data.schema import DataSchema, apply_schema
 from fedkd.data.types import get_input_type
 from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import Texts
-from fedkd.errors import DataError, Notice
+from fedkd.errors import SEE_CHECK, DataError, Notice
 
 HOLD_OUT_HINT = "To test on held-out training samples, set only `data.source = { train = '…' }`."
 _INTEGRAL_FLOAT = re.compile(r"(-?(?:0|[1-9]\d*))\.0+", re.ASCII)
@@ -86,7 +86,15 @@ def clean_tables(
             numbers = format_truncated(rows)
             problem = f"{len(rows)} {noun} of {origins[split]} with {reason} ({noun} {numbers})"
             problems.append(problem)
-            warnings.append(Notice(f"Dropped {problem}.", code="bad_rows", rows=rows[:MAX_LISTED]))
+            shareable = f"Unlabeled or invalid rows were dropped. {SEE_CHECK}"
+            warnings.append(
+                Notice(
+                    f"Dropped {problem}.",
+                    code="bad_rows",
+                    shareable=shareable,
+                    rows=rows[:MAX_LISTED],
+                )
+            )
     if problems and columns.on_bad_rows == "error":
         more = f"; and {len(problems) - MAX_LISTED} more" if len(problems) > MAX_LISTED else ""
         message = f"Found {'; '.join(problems[:MAX_LISTED])}{more}."
