@@ -13,7 +13,7 @@ from fedkd.app.tasks.classification.anchored import RoundsForecast
 from fedkd.app.tasks.classification.baselines import AVERAGING_BASELINES, LOCAL_BASELINE
 from fedkd.app.tasks.classification.fedavg import LEARNING_RATES
 from fedkd.app.tasks.classification.folds import count_folds, fold_scenario, split_fold
-from fedkd.app.tasks.classification.supervised import NUM_SELECTION_FITS, has_linear_rival
+from fedkd.app.tasks.classification.supervised import has_linear_rival, linear_rivals
 from fedkd.data.federation import Federation
 from fedkd.data.samples import Samples
 from fedkd.federation.privacy.config import get_mechanism
@@ -114,7 +114,10 @@ def _count_students(scenario: Scenario, data: Federation, rounds: RoundsForecast
 
 def _count_baselines(scenario: Scenario, data: Federation) -> int:
     labels = data.transfer.label[: len(data.transfer) - data.num_augmented]
-    count = NUM_SELECTION_FITS if has_linear_rival(scenario.student, data.transfer) else 1  # pooled
+    count = 1  # pooled
+    if has_linear_rival(scenario.student, data.transfer):
+        num_samples = sum(len(client.train) for client in data.clients)
+        count += len(linear_rivals(num_samples)) + 1  # The winner may be fitted again.
     count += bool((labels >= 0).all())  # on the transfer set
     for config in scenario.baseline:
         if config.name == LOCAL_BASELINE:

@@ -10,17 +10,24 @@ from fedkd.data.types.base import Inputs
 from fedkd.data.types.table import TableRows
 from fedkd.metrics.risk import squared_errors
 from fedkd.models import Classifier, TrainableModel, parse_model
+from fedkd.models.personalization.own_model import INVERSE_PENALTIES, MAX_RIVAL_SAMPLES
 from fedkd.models.spec import ModelSpec
 from fedkd.models.training import trainer
 
 LINEAR_MODEL = ModelSpec.model_validate({"model": "sklearn", "estimator": "LogisticRegression"})
-NUM_SELECTION_FITS = 3  # two candidates, and at most one refit
 
 
 def has_linear_rival(student: ModelSpec, data: Samples) -> bool:
     """Whether ``data`` is a table, and the student is not a logistic regression already."""
     is_linear = student.settings.get("estimator") == LINEAR_MODEL.settings["estimator"]
     return isinstance(data.inputs, TableRows) and not is_linear
+
+
+def linear_rivals(num_samples: int) -> list[TrainableModel]:
+    """Return the logistic regressions to try. On a large table, their penalty hardly matters."""
+    values = INVERSE_PENALTIES if num_samples <= MAX_RIVAL_SAMPLES else INVERSE_PENALTIES[:1]
+    specs = (ModelSpec(**LINEAR_MODEL.settings, params={"C": value}) for value in values)
+    return [parse_model(spec, "student") for spec in specs]
 
 
 @dataclass(frozen=True)
@@ -84,7 +91,8 @@ class SupervisedTrainer:
 
         stops_early = model.uses_gradients and not model.max_steps
         candidate = self.fit(model, data if stops_early else train)
-        linear = parse_model(LINEAR_MODEL, "student")
-        if error(self.fit(linear, train)) < error(candidate):
-            return self.fit(linear, data), True
+        rivals = linear_rivals(len(data))
+        errors = [error(self.fit(rival, train)) for rival in rivals]
+        if min(errors) < error(candidate):
+            return self.fit(rivals[errors.index(min(errors))], data), True
         return (candidate if stops_early else self.fit(model, data)), False
