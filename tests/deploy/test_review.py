@@ -25,6 +25,11 @@ def test_review_omits_the_jobs_teacher_and_says_if_none_is_trained(tmp_path):
     assert details(lines, "teacher", "used") == {False}
 
 
+@pytest.mark.parametrize(("policy", "is_revealed"), [("", True), (DP_SGD, False)])
+def test_review_says_that_only_dp_hides_the_exact_size(tmp_path, policy, is_revealed):
+    assert ("exact_size" in codes(approve(deploy_reviews(tmp_path / "d", policy)))) == is_revealed
+
+
 def test_review_says_if_the_client_adds_more_noise_than_the_job_asks_for(tmp_path):
     client = deploy_reviews(tmp_path / "d", "epsilon = 2")
     assert "dp_added" in codes(review(client))

@@ -13,7 +13,7 @@ from fedkd import RoundMetrics
 from fedkd._utils.disk import disk_full_error
 from fedkd._utils.files import write_text
 from fedkd.app.deploy import scheduler, submit
-from fedkd.app.deploy.node import APPROVED, Heartbeat
+from fedkd.app.deploy.node import APPROVED, PENDING, Heartbeat
 from fedkd.app.deploy.status import JobStatus
 from fedkd.errors import DataError, DeployError, QuorumError
 from fedkd.federation.progress import RoundReporter
@@ -79,6 +79,12 @@ def test_job_waits_for_all_clients_until_the_timeout_and_then_for_a_quorum(queue
     queue.find(FIRST).timeout = 0
     assert step(queue, {"a": absent, "b": absent}) == ["waiting", "waiting"]
     assert step(queue, {"a": READY, "b": absent}) == ["running", "waiting"]
+
+
+def test_job_is_shown_as_unapproved_only_once_the_client_says_so(queue):
+    queue.step(ALL | {"b": Heartbeat(jobs={SECOND: PENDING})})
+    assert PENDING not in queue.find(FIRST).detail
+    assert PENDING in queue.find(SECOND).detail
 
 
 def test_unapproved_job_does_not_block_the_queue(queue):

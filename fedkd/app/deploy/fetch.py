@@ -12,7 +12,7 @@ from pathlib import Path
 import httpx
 from pydantic import TypeAdapter, ValidationError
 
-from fedkd.app.deploy.approval.decisions import approved_jobs
+from fedkd.app.deploy.approval.decisions import approved_jobs, check_student_approved
 from fedkd.app.deploy.node import connect
 from fedkd.app.deploy.probe import diagnose, raise_for_refusal
 from fedkd.app.deploy.settings import MEMBER_PATH, STATE_DIR, read_client_settings
@@ -41,7 +41,8 @@ def fetch_students(folder: Path, job: str) -> Iterator[Path]:
     Raises:
         DeployError: If the client has not approved the job, or the server has no student for it.
         ReleaseError: If the server sends anything but valid weights for the approved student.
-        PolicyError: If the client already has another student or generator for the job.
+        PolicyError: If the client already has another student or generator for the job, or the
+            student is a model that no operator has approved.
     """
     folder = folder.resolve()
     settings = read_client_settings(folder)
@@ -55,6 +56,7 @@ def fetch_students(folder: Path, job: str) -> Iterator[Path]:
             suggestion=closest(job, approved),
             hint="Ask the coordinator for a copy of its student.",
         )
+    check_student_approved(folder, job)
     store = import_app_module("clients.classification.student").store_fetched_student
     http = connect(folder, settings).http
     try:

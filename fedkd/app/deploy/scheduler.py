@@ -19,7 +19,7 @@ from flwr.app import Context, RecordDict
 from fedkd._utils.disk import DISK_FULL, disk_full_error, is_disk_error
 from fedkd._utils.files import read_json, write_json, write_text
 from fedkd._utils.logs import printable
-from fedkd.app.deploy.node import APPROVED, PENDING, Heartbeat
+from fedkd.app.deploy.node import APPROVED, Heartbeat
 from fedkd.app.deploy.settings import (
     MAX_OUTAGE_HOURS,
     PROTOCOL_VERSION,
@@ -53,6 +53,7 @@ _FREE_MESSAGES = {
     for message_type in REQUESTS[kind].message_types
 }
 _BUSY = "busy"
+_LOADING = "loading the job"  # The client has not said yet whether it is approved.
 Heartbeats = Mapping[str, Heartbeat | None]
 
 
@@ -290,7 +291,7 @@ def _readiness(job: str, heartbeat: Heartbeat | None) -> str:
     if not heartbeat.can_write:
         return "its disk is full"
     # A client may still be training for a request from before the server restarted.
-    return _BUSY if heartbeat.busy else printable(heartbeat.jobs.get(job, PENDING), 200)
+    return _BUSY if heartbeat.busy else printable(heartbeat.jobs.get(job, _LOADING), 200)
 
 
 def prepare_job(folder: Path, text: str) -> JobStatus:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import threading
 from pathlib import Path
@@ -79,6 +80,7 @@ class ServerService:
         check_port_free(self.settings.bind, self.settings.port)
         forkserver_context("server")
         logging.getLogger("flwr").setLevel(logging.WARNING)  # It logs every message.
+        logging.getLogger("uvicorn.error").addFilter(_is_unexpected)
         server = self.http
         repeat(lambda: self.step() if server.started and not server.should_exit else None, 0.5)
         logger.info("Flower self-test passed. Listening on port %d.", self.settings.port)
@@ -177,3 +179,8 @@ def _read_student_chunk(run: Path, index: int) -> Fields:
     from fedkd.app.deploy.fetch import read_student_chunk  # noqa: PLC0415  # imports PyTorch
 
     return read_student_chunk(run, index)
+
+
+def _is_unexpected(record: logging.LogRecord) -> bool:
+    """Return False for the traceback of a long poll that a normal shutdown canceled."""
+    return not (record.exc_info and isinstance(record.exc_info[1], asyncio.CancelledError))

@@ -46,8 +46,12 @@ from fedkd.federation.topics.encoding import MAX_VOCAB_SIZE
 from fedkd.methods import parse_methods
 from fedkd.models import parse_model
 from fedkd.models.bow.model import BagOfWords
+from fedkd.models.vision.backbone import EVAL_BATCH_SIZE, BackboneModel
 from fedkd.pipeline.settings import MAX_ROUND_QUERIES
 from fedkd.topics.config import MAX_QUERIED_WORDS, TopicModelConfig
+
+_TYPICAL_BACKBONE_IMAGE_SIZE = 224
+_BATCH_PIXEL_BYTES = 100  # three float copies of an RGB pixel, and the first layer's activations
 
 
 @dataclass(frozen=True)
@@ -225,7 +229,8 @@ class _ClassifierJob:
             num_samples = min(self._num_queries, MAX_ROUND_QUERIES) + self.num_private
             num_passes += num_rounds * TYPICAL_EPOCHS * num_samples
         if num_passes:
-            values = parse_model(self.scenario.student, "student").model_dump()
+            model = parse_model(self.scenario.student, "student")
+            values = model.model_dump()
             student = network_size(
                 values, self.public.transfer, width, len(self.public.class_names)
             )
@@ -235,6 +240,8 @@ class _ClassifierJob:
             if tokens := values.get("eval_batch_tokens"):  # Even one text is padded to a batch.
                 num_bytes = OUTPUT_BYTES * TYPICAL_WIDTH * tokens
                 yield Demand("the encoder's batches", "student.eval_batch_tokens", num_bytes)
+            if isinstance(model, BackboneModel):
+                yield _image_batch_demand(model)
         if may_teach_with_dp:
             yield self._whitening_demand(width, num_samples, num_rounds)
 
@@ -250,6 +257,15 @@ class _ClassifierJob:
         num_bytes = OUTPUT_BYTES * num_values + FEATURE_BYTES * num_basis_values
         seconds = num_rounds * SECONDS_PER_PRODUCT * num_values * dim
         return Demand(f"whitening {dim:,.0f} features", "student", num_bytes, seconds)
+
+
+def _image_batch_demand(model: BackboneModel) -> Demand:
+    """Even one small image is enlarged to the input size, and may be repeated to fill a batch."""
+    size = model.image_size or _TYPICAL_BACKBONE_IMAGE_SIZE
+    count = model.eval_batch_size or EVAL_BATCH_SIZE
+    key = "student.eval_batch_size" if count > EVAL_BATCH_SIZE else "student.image_size"
+    cause = f"batches of {count:,} images of {size:,} × {size:,} pixels"
+    return Demand(cause, key, _BATCH_PIXEL_BYTES * count * size**2)
 
 
 def _topic_demands(

@@ -30,12 +30,13 @@ from fedkd.app.deploy.approval.ledger_entries import (
     record_job_refusal,
     record_revocation,
 )
-from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.deploy.approval.plan import JobPlan, parse_job, student_models
 from fedkd.app.deploy.approval.review import describe_changes, describe_plan
 from fedkd.app.deploy.approval.sample_keys import read_sample_keys
 from fedkd.app.deploy.approval.schema import check_routine_schema, job_schema
 from fedkd.app.deploy.reply_times import coarse_approval_time
 from fedkd.app.deploy.settings import OPEN_JOBS_FILE, STATE_DIR, read_client_settings
+from fedkd.app.scenario.config import Scenario
 from fedkd.errors import DeployError, Notice, PolicyError, closest
 from fedkd.federation.privacy import budget
 from fedkd.federation.privacy.history import JobScope
@@ -102,6 +103,19 @@ def pending_jobs(folder: Path) -> list[str]:
 def approved_jobs(folder: Path) -> list[str]:
     """Return the IDs of the jobs that were approved and not rejected since, under any policy."""
     return [job for job, approved in _decisions(folder).items() if approved]
+
+
+def check_student_approved(folder: Path, job_id: str) -> None:
+    """Raise :class:`PolicyError` if an approved job's student is a model that no operator has seen.
+
+    A standing policy that declines students approves jobs without regard to their student.
+    """
+    log = read_jsonl(folder / STATE_DIR / DECISIONS_FILE)
+    if any(entry["job"] == job_id and entry.get("by") == BY_OPERATOR for entry in log):
+        return
+    scenario = parse_job(_read_job(folder, job_id), folder)
+    if isinstance(scenario, Scenario):
+        _check_known_models(folder, student_models(scenario))
 
 
 def review_job(folder: Path, job_id: str, *, attack: bool = True) -> list[str]:
@@ -279,14 +293,20 @@ def _record_policy_change(folder: Path, policy: str | None) -> None:
         record_revocation(folder, f"{POLICY_FILE} has changed.", (BY_POLICY, ""))
 
 
+def _check_known_models(folder: Path, models: list[str]) -> None:
+    """Raise :class:`PolicyError` for a model that is in no approved job."""
+    # Never look at the disk: approval would reveal which files exist, and names contain hashes.
+    log = read_jsonl(folder / STATE_DIR / DECISIONS_FILE)
+    latest = {entry["job"]: entry.get("models", ()) for entry in log}
+    for model in set(models).difference(*latest.values()):
+        message = "The job loads the model $value, which needs explicit approval once."
+        hint = "Run `fedkd deploy review DIR JOB`, and then `approve`."
+        raise PolicyError(message, value=model, code="new_model", hint=hint)
+
+
 def _check_routine(plan: JobPlan) -> None:
     """Raise :class:`PolicyError` for a job whose risk only the operator can judge."""
-    # Never look at the disk: approval would reveal which files exist, and names contain hashes.
-    log = read_jsonl(plan.state / DECISIONS_FILE)
-    latest = {entry["job"]: entry.get("models", ()) for entry in log}
-    for model in set(plan.models).difference(*latest.values()):
-        message = "The job loads the model $value, which needs explicit approval once."
-        raise PolicyError(message, value=model, code="new_model")
+    _check_known_models(plan.folder, plan.models)
     rounds = plan.scenario.plan.rounds
     seeds = len(plan.seeds)
     epochs = seeds * (rounds.count - 1) * (rounds.digest_epochs + rounds.revisit_epochs)

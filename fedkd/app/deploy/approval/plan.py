@@ -225,9 +225,7 @@ class JobPlan:
             return [] if re.fullmatch(r"lsa:\d+", encoder) else [encoder]
         evaluates = self.seeds[0].config.student and self.policy.allow_student_evaluation
         gets_students = self.validates or self.teaches_privately
-        values = self.scenario.student.settings if evaluates or gets_students else {}
-        keys = sorted(values.keys() - TrainableModel.model_fields.keys())
-        return [", ".join(f"{key} = {values.get(key)}" for key in ("model", *keys))] if keys else []
+        return student_models(self.scenario) if evaluates or gets_students else []
 
     @property
     def unknown_classes(self) -> list[str]:
@@ -437,6 +435,13 @@ def _with_lifetime_budget(accepted: PrivacyPolicy, own: PrivacyPolicy) -> Privac
     limits = accepted.max_unmasked_epsilon, own.max_unmasked_epsilon or own.epsilon
     update = {"epsilon": own.epsilon, "max_unmasked_epsilon": min(filter(None, limits))}
     return accepted.model_copy(update=update)
+
+
+def student_models(scenario: Scenario) -> list[str]:
+    """Describe the student's Hub ID, path or custom size. A default architecture has no entry."""
+    values = scenario.student.settings
+    keys = sorted(values.keys() - TrainableModel.model_fields.keys())
+    return [", ".join(f"{key} = {values.get(key)}" for key in ("model", *keys))] if keys else []
 
 
 def parse_job(job: Job, folder: Path) -> AnyScenario:

@@ -101,6 +101,9 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
     yield from describe_unit(policy, plan.state, plan.private.group)
     sizes = f"{len(plan.private)} training and {len(plan.test)} test samples"
     yield f"Data version {plan.version[0]}: {sizes}"
+    if config.declared_samples and not plan.mechanism.unit:
+        text = "  Without DP, the releases can reveal the exact size, despite `data.num_samples`."
+        yield Notice(text, code="exact_size")
     yield from _describe_teachers(plan)
     # Under DP, an operator who acted on this count would reveal what the noise hides.
     public = (inputs for p in plan.job.public.values() for inputs in (p.transfer, p.test))
