@@ -93,3 +93,8 @@ def test_client_rebuilds_a_student_on_its_own_copy_of_the_backbone(fine_tune, tm
     load_untrusted_weights(received, pack_weights(sent), ())
     actual = trainer.predict_proba(BackboneModel.load(received), IMAGES)
     np.testing.assert_allclose(actual, trainer.predict_proba(student, IMAGES), atol=1e-6)
+
+    other = config("other")
+    save_checkpoint(other.name, seed=1)
+    other.build(2, seed=1).save(tmp_path / "mismatch", "ab")
+    assert architecture_hash(tmp_path / "mismatch") != architecture_hash(sent)

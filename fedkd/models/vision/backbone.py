@@ -153,6 +153,8 @@ class BackboneModel(TrainableModel):
         head = model.module if isinstance(model, FrozenClassifier) else model.module[1]
         head.load_state_dict(weights)
         vars(head.out)["needs_probe"] = False
+        if config.fine_tune:  # Clients compare the checkpoint that it started from with their own.
+            model.module[0].fingerprint = saved.values["fingerprint"]
         return model
 
 
@@ -206,8 +208,6 @@ class Backbone(nn.Module):
     def metadata(self, head: Head, **settings: Any) -> dict[str, Any]:
         """Return the saved values that rebuild a classifier with this backbone and ``head``."""
         settings |= {"image_size": self.shape[0], "hidden_size": head.hidden_sizes[0]}
-        if settings.get("fine_tune"):  # It is saved too, and no longer the pretrained one.
-            return {"settings": settings}
         return {"settings": settings, "fingerprint": self.fingerprint}
 
 
