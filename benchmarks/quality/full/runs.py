@@ -43,6 +43,7 @@ RUNS = {
     "cross-entropy": LOSSES,
     "lelp": LOSSES,
 }
+SINGLE_SEED_RUNS = ("cross-entropy", "lelp")  # for their cost
 EPSILONS = {"epsilon-1": 1.0, "epsilon-8": 8.0}
 CHANGES = {
     "one-round": {"rounds": {"count": 1}},
@@ -57,6 +58,7 @@ def planned_runs(seeds: Sequence[int] = SEEDS) -> list[Record]:
         key
         for seed in seeds
         for run, cases in RUNS.items()
+        if seed == SEEDS[0] or run not in SINGLE_SEED_RUNS
         for key in grid(case=cases, run=[run], seed=[seed])
     ]
 

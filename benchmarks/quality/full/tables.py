@@ -117,6 +117,14 @@ def _scores(rows: Iterable[Row], columns: Sequence[Column], results: Results) ->
     return _table(["", *(column.title for column in columns)], lines)
 
 
+def _losses(results: Results) -> str:
+    lines = [
+        [row.title, *(format_number(c.values(results, row).get(SEEDS[0])) for c in METHODS)]
+        for row in _rows(LOSSES)
+    ]
+    return _table(["One seed", *(column.title for column in METHODS)], lines)
+
+
 def _differences(results: Results) -> str:
     controls = (STATISTICS, FEDAVG, POOLED)
     lines = []
@@ -199,7 +207,7 @@ TABLES: dict[str, Callable[[Results], str]] = {
     "main": partial(_scores, ROWS.values(), MAIN),
     "other-models": partial(_scores, _rows([*CLINICAL, "amazon/bow", "tables"]), _OTHER_MODELS),
     "privacy": partial(_scores, _rows(PRIVATE), PRIVACY),
-    "losses": partial(_scores, _rows(LOSSES), METHODS),
+    "losses": _losses,
     "differences": _differences,
     "traffic": _traffic,
     "flamby": _flamby,
