@@ -41,7 +41,7 @@ RUNS = {
     "rounds": ("flamby",),
     "xgboost": CLINICAL,
     "cross-entropy": LOSSES,
-    "lelp": LOSSES,
+    "lelp": ("heart", "car/skew"),  # It needs a hidden layer, which a bag of words lacks.
 }
 SINGLE_SEED_RUNS = ("cross-entropy", "lelp")  # for their cost
 EPSILONS = {"epsilon-1": 1.0, "epsilon-8": 8.0}

@@ -5,6 +5,7 @@ A cell names its number of seeds if that is below the planned three, and has a d
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -119,7 +120,10 @@ def _scores(rows: Iterable[Row], columns: Sequence[Column], results: Results) ->
 
 def _losses(results: Results) -> str:
     lines = [
-        [row.title, *(format_number(c.values(results, row).get(SEEDS[0])) for c in METHODS)]
+        [
+            row.title,
+            *(format_number(c.values(results, row).get(SEEDS[0], math.nan)) for c in METHODS),
+        ]
         for row in _rows(LOSSES)
     ]
     return _table(["One seed", *(column.title for column in METHODS)], lines)
