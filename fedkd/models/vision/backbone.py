@@ -153,8 +153,9 @@ class BackboneModel(TrainableModel):
         head = model.module if isinstance(model, FrozenClassifier) else model.module[1]
         head.load_state_dict(weights)
         vars(head.out)["needs_probe"] = False
-        if config.fine_tune:  # Clients compare the checkpoint that it started from with their own.
-            model.module[0].fingerprint = saved.values["fingerprint"]
+        if isinstance(model, FineTunedClassifier):
+            # Clients compare the checkpoint that it started from with their own.
+            vars(model.module[0])["fingerprint"] = saved.values["fingerprint"]
         return model
 
 
