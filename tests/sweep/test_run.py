@@ -126,10 +126,10 @@ def test_failed_trial_is_reported_and_other_trials_are_ranked(
 
     run = evaluation.run_scenario
 
-    def run_or_fail(scenario: Scenario) -> object:
+    def run_or_fail(scenario: Scenario, **options: object) -> object:
         if scenario.folder() == broken:
             raise ValueError("disk full")
-        return run(scenario)
+        return run(scenario, **options)
 
     monkeypatch.setattr(evaluation, "run_scenario", run_or_fail)
     results = run_sweep(plan)
