@@ -57,6 +57,7 @@ TESTS_OF_CHARTS = (
     "tests/system/test_rounds.py",
     "tests/system/test_without_test_set.py",
     "tests/topics/test_report.py",
+    "tests/topics/test_rounds.py",
     "tests/test_benchmarks.py",
     "tests/test_cli.py",
     "tests/test_docs.py",

@@ -28,7 +28,8 @@ from tests.errors import raises
 from tests.system.anchored import held_out_losses, kept_round
 from tests.system.small import COMMAND, brief, same_result, small, write_scenario
 
-RAY_PROCESS_NAMES = ("raylet", "gcs_server", "ray::")
+# A worker keeps its script's name if it cannot set its title, which depends on the environment.
+RAY_PROCESS_NAMES = ("raylet", "gcs_server", "ray::", "default_worker.py")
 
 
 def ray_scenario(out: Path, **changes: object) -> Scenario:
@@ -46,7 +47,7 @@ def ray_processes(processes: list[psutil.Process]) -> list[str]:
             continue
         found += [
             argument
-            for argument in arguments[:1]
+            for argument in arguments[:3]
             if any(name in argument for name in RAY_PROCESS_NAMES)
         ]
     return found
@@ -137,7 +138,7 @@ def test_interrupt_terminates_all_ray_processes(tmp_path):
     with subprocess.Popen(
         command, cwd=tmp_path, stderr=subprocess.PIPE, text=True, start_new_session=True
     ) as run:
-        processes = wait_for_task(run)
+        processes = wait_for_task(run, tmp_path / "runs")
         os.killpg(run.pid, signal.SIGINT)
         _, errors = run.communicate(timeout=60)
     _, alive = psutil.wait_procs(processes, timeout=10)
@@ -146,12 +147,14 @@ def test_interrupt_terminates_all_ray_processes(tmp_path):
     assert "Traceback" not in errors
 
 
-def wait_for_task(run: subprocess.Popen[str]) -> list[psutil.Process]:
+def wait_for_task(run: subprocess.Popen[str], out: Path) -> list[psutil.Process]:
+    """Return the run's processes once a client has written to its ledger from a Ray task."""
     parent = psutil.Process(run.pid)
     deadline = time.monotonic() + 240  # Ray starts slowly on a loaded machine.
     while time.monotonic() < deadline and run.poll() is None:
-        processes = parent.children(recursive=True)
-        if any("ray::execute" in name for name in ray_processes(processes)):
+        if any(file.stat().st_size for file in out.glob("*/*/0/clients/*/ledger.jsonl")):
+            processes = parent.children(recursive=True)
+            assert ray_processes(processes)
             return processes
         time.sleep(0.1)
     raise AssertionError(f"no task started: {run.stderr.read() if run.stderr else ''}")

@@ -9,8 +9,6 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from matplotlib.ticker import MaxNLocator
-
 from fedkd.app.report.formatting import format_interval, format_number
 from fedkd.app.report.metrics import MetricStats
 
@@ -83,6 +81,8 @@ class Scale:
     @property
     def ticks(self) -> list[tuple[str, str]]:
         """The CSS position and the label of each tick."""
+        from matplotlib.ticker import MaxNLocator  # noqa: PLC0415  # too slow for `fedkd check`
+
         edge = 0.03 * (self.high - self.low)  # The locator fits at least two ticks into its range.
         locator = MaxNLocator(self.max_ticks, steps=[1, 2, 5, 10])
         values = locator.tick_values(self.low + edge, self.high - edge)
