@@ -240,10 +240,14 @@ def _count_weights(file: Path) -> int:
         return sum(math.prod(tensors.get_slice(key).get_shape()) for key in tensors.keys())  # noqa: SIM118
 
 
-def _path_kwargs(folder: Path, files: tuple[str, ...]) -> dict[str, str]:
-    if folder.suffix != GGUF_SUFFIX:
-        return {"pretrained_model_name_or_path": str(find_dir_with(folder, files) or folder)}
-    return {"pretrained_model_name_or_path": str(folder.parent), "gguf_file": folder.name}
+def _path_kwargs(folder: Path, files: tuple[str, ...]) -> dict[str, Any]:
+    """Return the arguments of ``from_pretrained`` that read a checkpoint, but never its code."""
+    options = {"trust_remote_code": False}  # By default, Transformers offers to run it.
+    if folder.suffix == GGUF_SUFFIX:
+        location = {"pretrained_model_name_or_path": str(folder.parent), "gguf_file": folder.name}
+    else:
+        location = {"pretrained_model_name_or_path": str(find_dir_with(folder, files) or folder)}
+    return location | options
 
 
 # RoBERTa-style models start their position IDs at pad_token_id + 1.

@@ -344,7 +344,9 @@ def load_with_new_head(folder: Path, name: str, config: Any, dtype: torch.dtype)
     """
     if not str((config.architectures or [""])[0]).endswith("ForSequenceClassification"):
         return load_model(AUTO_CLASS, folder, name, config, dtype, new_head=True)
-    module = getattr(import_transformers(), AUTO_CLASS).from_config(config, dtype=dtype).eval()
+    auto = getattr(import_transformers(), AUTO_CLASS)
+    with wrap_load_errors(name, "config.json"):
+        module = auto.from_config(config, dtype=dtype, trust_remote_code=False).eval()
     saved = load_model(AUTO_CLASS, folder, name, load_config(folder, name), dtype, new_head=True)
     module.base_model.load_state_dict(saved.base_model.state_dict())
     return module
