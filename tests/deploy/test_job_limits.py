@@ -202,3 +202,15 @@ def test_estimate_counts_the_layers_of_every_student(client, small, large):
         return estimate_cost(client, job, scenario, plan.settings, plan.policy).memory_gb
 
     assert memory_gb(small) < 0.1 and memory_gb(small | large) > 4
+
+
+@pytest.mark.parametrize("key", ["batch_size", "eval_batch_size", "max_length"])
+def test_batches_of_an_approved_transformer_count_toward_the_memory_limit(client, key):
+    job = submit(client.parents[1], "rounds.protocol='anchored'", "rounds.count=2")
+    student = {"model": "transformer", "name": "some/checkpoint"}
+    usual = forge(job, student=student)
+    receive_job(client, usual.to_bytes())
+    approve_job(client, usual.id)
+    assert receive_job(client, forge(job, student=student | {"batch_size": 64}).to_bytes())
+    with raises(PolicyError, key=MEMORY):
+        JobPlan(client, forge(job, student=student | {key: 10**6}))

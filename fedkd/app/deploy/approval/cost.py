@@ -46,12 +46,15 @@ from fedkd.federation.topics.encoding import MAX_VOCAB_SIZE
 from fedkd.methods import parse_methods
 from fedkd.models import parse_model
 from fedkd.models.bow.model import BagOfWords
+from fedkd.models.hf.transformer import Transformer
 from fedkd.models.vision.backbone import EVAL_BATCH_SIZE, BackboneModel
 from fedkd.pipeline.settings import MAX_ROUND_QUERIES
 from fedkd.topics.config import MAX_QUERIED_WORDS, TopicModelConfig
 
 _TYPICAL_BACKBONE_IMAGE_SIZE = 224
 _BATCH_PIXEL_BYTES = 100  # three float copies of an RGB pixel, and the first layer's activations
+_TYPICAL_MAX_TOKENS = 512
+_BATCH_TOKEN_BYTES = 32_000  # the activations of one layer of BERT-base, which has 3,072 units
 
 
 @dataclass(frozen=True)
@@ -242,6 +245,8 @@ class _ClassifierJob:
                 yield Demand("the encoder's batches", "student.eval_batch_tokens", num_bytes)
             if isinstance(model, BackboneModel):
                 yield _image_batch_demand(model)
+            elif isinstance(model, Transformer):
+                yield _text_batch_demand(model)
         if may_teach_with_dp:
             yield self._whitening_demand(width, num_samples, num_rounds)
 
@@ -266,6 +271,15 @@ def _image_batch_demand(model: BackboneModel) -> Demand:
     key = "student.eval_batch_size" if count > EVAL_BATCH_SIZE else "student.image_size"
     cause = f"batches of {count:,} images of {size:,} × {size:,} pixels"
     return Demand(cause, key, _BATCH_PIXEL_BYTES * count * size**2)
+
+
+def _text_batch_demand(model: Transformer) -> Demand:
+    """Every text counts as a long one, since the server chooses queries and the rest is private."""
+    length = model.max_length or _TYPICAL_MAX_TOKENS
+    count = model.eval_batch_size or model.batch_size
+    key = "student.eval_batch_size" if model.eval_batch_size else "student.batch_size"
+    cause = f"batches of {count:,} texts of {length:,} tokens"
+    return Demand(cause, key, _BATCH_TOKEN_BYTES * count * length)
 
 
 def _topic_demands(
