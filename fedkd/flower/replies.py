@@ -248,12 +248,23 @@ def read_array(message: Message, key: str, max_shape: tuple[int, ...]) -> AnyArr
     try:
         array = message.content.array_records["arrays"][key]
         data = decompress_array(array, max_bytes, key).data
+        _check_npy_size(data)
         # `Array.numpy` would also open a zip archive, and return something other than an array.
         return np.lib.format.read_array(io.BytesIO(data), allow_pickle=False)
     except ReleaseError:
         raise
     except Exception as error:  # NumPy raises many exception types on malformed bytes.
         raise ReleaseError("$key is missing or not a NumPy array.", key=key) from error
+
+
+def _check_npy_size(data: bytes) -> None:
+    """Raise ``ValueError`` if a header declares more than follows, since NumPy allocates first."""
+    stream = io.BytesIO(data)
+    if np.lib.format.read_magic(stream) != (1, 0):
+        raise ValueError("unknown .npy version")
+    shape, _, dtype = np.lib.format.read_array_header_1_0(stream)
+    if min(shape, default=0) < 0 or math.prod(shape) * dtype.itemsize > len(data):
+        raise ValueError("the array is larger than its data")
 
 
 def content_key(reply: Message) -> list[bytes]:

@@ -1,0 +1,34 @@
+"""An array's header cannot make its receiver allocate more than the message holds."""
+
+from __future__ import annotations
+
+import io
+import tracemalloc
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from flwr.app import Array, ArrayRecord, RecordDict
+
+from fedkd.errors import ReleaseError
+from fedkd.flower.replies import read_array
+from tests.errors import raises
+
+
+@pytest.mark.parametrize(
+    ("dtype", "shape"), [("<f8", (10**8,)), ("|S100000000", (1,)), ("<f8", (-(10**4), -(10**4)))]
+)
+def test_oversized_header_is_refused_before_any_allocation(dtype, shape):
+    stream = io.BytesIO()
+    header = {"descr": dtype, "fortran_order": False, "shape": shape}
+    np.lib.format.write_array_header_1_0(stream, header)
+    array = Array("float64", (2, 2), "numpy.ndarray", stream.getvalue())
+    message = SimpleNamespace(content=RecordDict({"arrays": ArrayRecord({"probs": array})}))
+    tracemalloc.start()
+    try:
+        with raises(ReleaseError, key="probs"):
+            read_array(message, "probs", (2, 2))
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 10**7
