@@ -112,3 +112,15 @@ def sanitize(text: str) -> str:
         else char
         for char in text
     )
+
+
+def markdown_code(text: str) -> str:
+    """Quote untrusted text as a Markdown code span, in which HTML and links have no effect.
+
+    >>> markdown_code("<b>"), markdown_code("a`b")
+    ('`<b>`', '`` a`b ``')
+    """
+    longest = max(map(len, re.findall("`+", text)), default=0)
+    fence = "`" * (longest + 1)
+    padding = " " if longest or not text else ""
+    return f"{fence}{padding}{sanitize(text)}{padding}{fence}"

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from fedkd._utils.files import read_json, read_json_or_none, write_json, write_text
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY, check_version
+from fedkd._utils.text import markdown_code
 from fedkd.calibration import Calibration, DecisionRule
 from fedkd.errors import ModelError
 from fedkd.models.base import Classifier
@@ -86,7 +87,7 @@ def save_classifier(
 def write_classifier_readme(folder: Path, class_names: Sequence[str]) -> None:
     """Write a classifier's model card, with its class names and a usage example."""
     metadata = read_metadata(folder)
-    about = f"Classes, in output order: {', '.join(class_names)}."
+    about = f"Classes, in output order: {', '.join(map(markdown_code, class_names))}."
     texts = '[("a text", "its pair")]' if metadata.values.get("pairs") else '["a text"]'
     kind = metadata.kind
     modality, example = CARD["inputs"].get(kind, ("text", texts))
@@ -160,7 +161,8 @@ def save_calibration(
     if (folder / README_FILE).is_file():
         text = CARD["calibration"].format(f"{calibration.describe()} {note}".strip(), rule.name)
         if len(class_names) == 2:
-            text += "\n\n" + CARD["positive_class"].format(class_names[rule.positive])
+            positive = markdown_code(class_names[rule.positive])
+            text += "\n\n" + CARD["positive_class"].format(positive)
         update_readme(folder, {"Calibration": text}, {})
 
 

@@ -6,9 +6,11 @@ from pathlib import Path
 
 import pytest
 from huggingface_hub import ModelCard
+from markdown_it import MarkdownIt
 
+from fedkd.calibration import Calibration, DecisionRule
 from fedkd.models.hf.transformer import Transformer
-from fedkd.models.serialization import README_FILE, update_readme
+from fedkd.models.serialization import README_FILE, save_calibration, update_readme
 from fedkd.models.standalone import make_standalone
 from fedkd.models.training import trainer
 
@@ -53,3 +55,13 @@ def test_update_readme_is_idempotent_and_preserves_user_edits(student: Path) -> 
     titles = [line for line in card.text.splitlines() if line.startswith("## ")]
     assert titles[1:] == ["## Thanks", "## Data", "## License"]
     assert "to all" in card.text and "two runs" in card.text and "one run" not in card.text
+
+
+def test_class_names_cannot_add_markup_to_the_card(tmp_path: Path) -> None:
+    names = ["![x](https://evil.example)\n\n## Privacy\n\x1b[2J", "`<img src=x onerror=alert(1)>``"]
+    model = Transformer(**SMALL).build(2, seed=0, public_inputs=TEXTS, fit_inputs=TEXTS)
+    model.save(tmp_path, names)
+    save_calibration(tmp_path, names, Calibration(), DecisionRule())
+    html = MarkdownIt().render(ModelCard.load(tmp_path / README_FILE).text)
+    assert not any(markup in html for markup in ("<img", "<h2>Privacy", "\x1b"))
+    assert html.count("<code>`&lt;img src=x onerror=alert(1)&gt;``</code>") == 2
