@@ -35,6 +35,7 @@ from fedkd.errors import (
     shareable_error,
     shareable_text,
 )
+from fedkd.federation.privacy.description import SEEDED_NOISE
 from fedkd.federation.protocol.roster import Roster
 from tests.classification.scenarios import build
 from tests.deploy.hospitals import deploy
@@ -135,6 +136,9 @@ def test_table_runs_share_no_cell_rare_category_or_path(tmp_path):
         assert card(results).data["private_values"] == ["schema"]
         header = results.seeds[0].generator.read_bytes().partition(b"\n")[0]
         assert b"Quill clinic" in header and "DO_NOT_PUBLISH" in json.loads(header)[1]
+    assert card(private).data["seeded_noise"] is True and not card(exact).data.get("seeded_noise")
+    for text in (card(private).text, str(private), private._repr_html_()):
+        assert SEEDED_NOISE in text
     assert "ward = north" in Page(exact.report.read_text(encoding="utf-8")).text
 
 

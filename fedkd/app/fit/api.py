@@ -52,6 +52,8 @@ def fit(
             ``y`` has shape (num_samples,). A directory of files or a ``groupby`` works too.
         label: Name of the label column. By default, it is inferred if that is unambiguous.
         epsilon: Each site's differential privacy budget for this call, or None for no guarantee.
+            The noise derives from the seed, so the student shows what the budget costs but is not
+            a private release. That needs a deployment, whose clients draw secret noise.
         schema: A table's input columns with their public ranges or categories, as a Table Schema
             dict, a ``DataSchema`` or a JSON file. Tables need it with ``epsilon``, and otherwise
             it is drafted from the data. An array's columns are named x0, x1, ...

@@ -25,6 +25,11 @@ DRAFTED_SCHEMA = (
     "words."
 )
 
+SEEDED_NOISE = (
+    "A simulation derives its noise from the seed, so anyone who knows the seed can subtract it. "
+    "Its student is not a private release: only deployed clients draw secret noise."
+)
+
 ANCHORED_PROCESSING = "anchored teacher"  # starts the `processing` of its ledger entries
 ANCHORED_DISCLOSURE = (
     "Clients download each round's student. Their answers can reveal as much as a model update, "

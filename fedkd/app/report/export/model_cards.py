@@ -21,6 +21,7 @@ from fedkd.data.types.spec import InputSpec
 from fedkd.errors import LedgerError
 from fedkd.federation.privacy.description import (
     DRAFTED_SCHEMA,
+    SEEDED_NOISE,
     describe_collusion,
     describe_disclosure,
 )
@@ -32,10 +33,14 @@ from fedkd.models.serialization import README_FILE, update_readme
 HUB_PREFIX = "hub:"
 HUB_METRIC_TYPES = {"Accuracy": "accuracy", "Macro-F1": "f1"}  # Hugging Face Hub metric IDs.
 PRIVACY_KEY = "differential_privacy"  # In the card's front matter.
+SEEDED_NOISE_KEY = "seeded_noise"  # Likewise: whether that guarantee is only simulated.
 DISCLOSED_KEY = "disclosed_samples"  # Likewise: the number of training samples treated as public.
 PRIVATE_VALUES_KEY = "private_values"  # Likewise: the kinds of them in the student's other files.
 _MAX_NAMED_CLIENTS = 30
-_SIMULATION_CAVEAT = "ε does not cover a simulation's test metrics and sample counts on this card."
+_SIMULATION_CAVEAT = (
+    "ε does not cover a simulation's class names, or its test metrics and sample counts on this "
+    "card."
+)
 
 
 def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
@@ -73,8 +78,9 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
                 caveats.append(describe_collusion(worst_epsilon))
             if result.num_disclosed:
                 caveats.append(describe_disclosure(result.num_disclosed))
-            if is_private and not result.folder.deployment.is_file():
-                caveats.append(_SIMULATION_CAVEAT)
+            has_seeded_noise = is_private and not result.folder.deployment.is_file()
+            if has_seeded_noise:
+                caveats += [SEEDED_NOISE, _SIMULATION_CAVEAT]
             private_values = find_private_values(result, result.folder.student(key))
             values: dict[str, dict[str, Any]] = {
                 "Data": {"sources": sources, "server": scenario.get("server")},
@@ -92,6 +98,7 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
             metadata = card_metadata(result, sources, metrics, index)
             # None removes a guarantee that the ledger no longer supports.
             metadata[PRIVACY_KEY] = privacy_metadata(totals) if totals else None
+            metadata[SEEDED_NOISE_KEY] = has_seeded_noise or None
             metadata[DISCLOSED_KEY] = result.num_disclosed or None
             metadata[PRIVATE_VALUES_KEY] = list(private_values) or None
             update_readme(result.folder.student(key), sections, metadata)

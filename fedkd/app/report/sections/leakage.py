@@ -10,7 +10,11 @@ from fedkd.app.report.formatting import format_bytes
 from fedkd.app.report.results import SeedResult, mean_bytes_sent, seed_guarantee
 from fedkd.errors import Notice
 from fedkd.federation.privacy.budget_split import BudgetSplit
-from fedkd.federation.privacy.description import describe_collusion, describe_disclosure
+from fedkd.federation.privacy.description import (
+    SEEDED_NOISE,
+    describe_collusion,
+    describe_disclosure,
+)
 from fedkd.federation.privacy.guarantee import max_unmasked_epsilon, weakest_guarantee
 from fedkd.federation.privacy.ledger import LEDGER_FILE
 
@@ -69,8 +73,8 @@ def describe_scope(results: Sequence[SeedResult]) -> Notice | None:
         return Notice(text, code="simulation_without_dp")
     text = (
         f"ε does not cover this report of a simulation. {sources} ε covers only what the clients "
-        "sent, and not the names of classes, columns and clients, a drafted schema, or choices "
-        "made by comparing runs."
+        "sent, and not the names of classes, columns and clients, a drafted schema, settings "
+        f"inferred from the data, or choices made by comparing runs. {SEEDED_NOISE}"
     )
     if any(result.sites.get("num_folds", 1) > 1 for result in results):
         text += " Cross-validation reran the federation for this report only, also outside ε."
