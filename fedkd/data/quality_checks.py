@@ -29,7 +29,7 @@ def find_similar_names(kind: str, names: Sequence[str], hint: str) -> list[str]:
     """Warn about names that differ only in case, whitespace, invisible characters or zeros."""
     groups: dict[str | Decimal, list[str]] = {}
     for name in names:
-        groups.setdefault(_canonical_name(name), []).append(name)
+        groups.setdefault(canonical_name(name), []).append(name)
     return [
         Notice(
             f"The {kind} {', '.join(map(ascii, group))} look alike but are distinct. {hint}",
@@ -40,7 +40,7 @@ def find_similar_names(kind: str, names: Sequence[str], hint: str) -> list[str]:
     ]
 
 
-def _canonical_name(name: str) -> str | Decimal:
+def canonical_name(name: str) -> str | Decimal:
     """Normalize a name for comparison, so that "07" and "7.0" are equal."""
     normalized = "".join(filter(str.isprintable, normalize_text(name)))
     try:

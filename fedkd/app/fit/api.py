@@ -84,12 +84,13 @@ def fit(
         # Inference must know about the overrides that replace its decisions.
         changes = merge_settings({}, overrides)
         data = subtable(changes, "data")
+        labels = subtable(changes, "labels")
         declared = _read_schema(data.get("schema", schema))
-        binning = _read_bins(subtable(changes, "labels").get("bins", bins))
+        binning = _read_bins(labels.get("bins", bins))
         parts, label = read_sites(sites, _column(data.get("label_column", label), "label"))
         given = _given_roles(data, declared, label=label, text=text, group=group)
         writer = FrameWriter(snapshot_dir(changes), None, is_table=True, keys=paths)
-        inferred = _infer(parts, writer, given, declared, binning)
+        inferred = _infer(parts, writer, given, declared, binning, labels=labels)
         writer.columns = [*inferred.columns, *(v for k, v in data.items() if k.endswith("_column"))]
         settings = inferred.settings | {"data.source": [site.save(writer) for site in parts]}
         if epsilon is not None:
@@ -114,6 +115,8 @@ def _infer(
     given: ColumnRoles,
     schema: DataSchema | None,
     bins: int | Bins | None,
+    *,
+    labels: Mapping[str, Any],
 ) -> InferredScenario:
     """Infer from temporary files, so that unused columns such as names do not stay on disk."""
     writer.root.mkdir(parents=True, exist_ok=True)
@@ -122,7 +125,7 @@ def _infer(
         for site, spec in zip(sites, specs, strict=True):
             if spec.startswith(folder):
                 writer.keys[spec] = site.key
-        return infer_scenario(sites, resolve_sources(specs), given, schema, bins)
+        return infer_scenario(sites, resolve_sources(specs), given, schema, bins, labels=labels)
 
 
 def _given_roles(

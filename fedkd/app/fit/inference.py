@@ -17,6 +17,7 @@ from fedkd.app.experiment.profile import (
 )
 from fedkd.app.experiment.questions import target_schema
 from fedkd.app.experiment.scaffold import TransferChoice, draft_data_schema, scaffold_scenario
+from fedkd.app.fit.classes import check_classes
 from fedkd.app.fit.sites import Site
 from fedkd.data.bins import Bins
 from fedkd.data.labels import LabelSpec, label_type
@@ -50,6 +51,8 @@ def infer_scenario(
     given: ColumnRoles,
     schema: DataSchema | None,
     bins: int | Bins | None,
+    *,
+    labels: Mapping[str, Any],
 ) -> InferredScenario:
     """Infer the columns' roles, the classes and the schema, without asking questions.
 
@@ -59,6 +62,7 @@ def infer_scenario(
         given: The roles that arguments set.
         schema: The user's schema, if any.
         bins: The bins of a continuous label, their number, 0 for classes, or None to infer them.
+        labels: The overrides of the ``labels`` table.
 
     Raises:
         DataError: If a role is ambiguous or a file is invalid.
@@ -71,7 +75,7 @@ def infer_scenario(
     cells = {site.key: table[label] for site, table in zip(sites, tables.values(), strict=True)}
     if not isinstance(bins, Bins):
         bins = interview.choose_bins(tables, roles, bins, can_ask=False)
-    notices = [] if bins else _check_labels(cells, label)
+    notices = [] if bins else check_classes(cells, label, labels)
     if given.features:
         roles = replace(roles, features=_declared_features(given.features, roles, columns))
         unused = (name for name in columns if name not in (*roles.features, label, roles.group))
@@ -154,40 +158,6 @@ def _check_features(
             hint = f"It has {format_truncated(list(table))}. Use the same names at all sites."
             message = "$key lacks the input columns $value."
             raise ArgumentError(message, key=site.key, value=absent, hint=hint)
-
-
-def _check_labels(cells: Mapping[str, Sequence[Any]], label: str) -> list[Notice]:
-    """Refuse sites without labels or with another coding, and warn if it may be shifted."""
-    classes = {}
-    for key, values in cells.items():
-        try:
-            names = sort_class_names(set(map(to_label, values)) - {""})
-        except TypeError:
-            names = ()
-        if names:
-            classes[key] = names
-        elif len(values):
-            message = "$key has no usable label in the column $value."
-            raise ArgumentError(message, key=key, value=label, hint="Label it, or leave it out.")
-    for key, names in classes.items():
-        first_key, first = next(iter(classes.items()))
-        if set(names).isdisjoint(first) and _coding(names) != _coding(first):
-            message = (
-                f"The label column $value has {format_truncated(names)} in $key, but "
-                f"{format_truncated(first)} in `{first_key}`."
-            )
-            raise ArgumentError(message, key=key, value=label, hint="Use one coding at all sites.")
-    num_classes = len(set().union(*classes.values()))
-    if classes and all(len(names) < num_classes for names in classes.values()):
-        found = format_truncated([f"`{k}` ({format_truncated(n)})" for k, n in classes.items()])
-        text = f"No site has all {num_classes} classes of {label!r}. Check their coding: {found}."
-        return [Notice(text, code="different_classes")]
-    return []
-
-
-def _coding(class_names: Sequence[str]) -> str:
-    """Return whether class names spell booleans, numbers or text."""
-    return {"b": "boolean", "O": "text"}.get(LabelSpec().decode(class_names).dtype.kind, "number")
 
 
 def _original_labels(
