@@ -102,6 +102,72 @@ def test_labels_keep_their_type_and_spelling(classes):
     assert repr(decoded.tolist()) == repr(classes)
 
 
+def with_classes(*class_sets):
+    return [patients(i).assign(ill=np.resize(names, 100)) for i, names in enumerate(class_sets)]
+
+
+@pytest.mark.parametrize("num_peers", [1, 3])
+@pytest.mark.parametrize(
+    ("usual", "own"),
+    [
+        (["no", "yes"], ["No", "Yes"]),
+        (["no", "yes"], ["no", "Yes"]),
+        (["no", "yes"], ["N", "Y"]),
+        (["no", "yes"], ["YES"]),
+        (["no", "yes"], [0]),
+        ([0, 1], [1, 2]),
+        ([0, 1], [-1, 1]),
+        ([0, 1, 2, 3], [1, 2, 3, 4]),
+    ],
+)
+def test_site_with_another_coding_of_the_labels_is_refused(usual, own, num_peers):
+    sites = with_classes(*[usual] * num_peers, own)
+    with raises(ValueError, key=f"sites[{num_peers}]", value="ill", code="different_coding"):
+        inferred(sites)
+
+
+@pytest.mark.parametrize("class_sets", [["ny", "01", [False, True]], ["ny", "ft", "NY"]])
+def test_codings_without_a_majority_are_refused(class_sets):
+    with raises(ValueError, key="sites[2]", code="different_coding"):
+        inferred(with_classes(*map(list, class_sets)))
+
+
+@pytest.mark.parametrize(
+    ("class_sets", "overrides", "expected"),
+    [
+        (["ab", "cd", "ef"], {}, "abcdef"),
+        (["ab", "ab", "ac"], {}, "abc"),
+        (["01", "01", "012"], {}, "012"),
+        (["01", "01", "0"], {}, "01"),
+        (["a", "b"], {}, "ab"),
+        (["aA", "aA", "A"], {}, "Aa"),
+        (["01", "12"], {"labels.keep": ["0", "1", "2"]}, "012"),
+        (["ny", "NY"], {"labels.rename": {"N": "n", "Y": "y"}}, "ny"),
+        (["ny", "01"], {"labels.rename": {"0": "n", "1": "y"}}, "ny"),
+    ],
+)
+def test_label_skew_and_declared_classes_are_accepted(class_sets, overrides, expected, capsys):
+    scenario = inferred(with_classes(*map(list, class_sets)), overrides=overrides)
+    assert sorted(fedkd.plan(scenario).class_names) == list(expected)
+    assert not (overrides and "No site has all" in capsys.readouterr().err)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "is_used"), [("%d/%m/%Y", True), ("%m/%d/%Y", False), ("%Y-%m-%d", True)]
+)
+def test_dates_in_different_formats_do_not_become_categories(pattern, is_used, capsys):
+    days = pd.date_range("2020-01-01", periods=100, freq="D")
+    early = days[np.arange(100) % 12]  # These also read as month first.
+    sites = [
+        NORTH.assign(seen=days.strftime("%d/%m/%Y")),
+        SOUTH.assign(seen=days.strftime(pattern)),
+        patients(2).assign(seen=early.strftime("%d/%m/%Y")),
+    ]
+    schema = DataSchema.read(inferred(sites).data.schema_)
+    assert [column.kind for column in schema.fields if column.name == "seen"] == ["date"] * is_used
+    assert ("%d/%m/%Y" in capsys.readouterr().err) != is_used
+
+
 def test_durations_are_days_in_training_and_prediction():
     sites = [rows.assign(stay=pd.to_timedelta(rows.age, "D")) for rows in (NORTH, SOUTH)]
     schema = DataSchema.read(inferred([s.drop(columns="age") for s in sites]).data.schema_)

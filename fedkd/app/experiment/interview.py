@@ -6,10 +6,12 @@ On a terminal, a question is a prompt. Elsewhere, it is an error that names the 
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from decimal import Decimal
+from itertools import islice
 from pathlib import Path
+from typing import Any
 
 import typer
 
@@ -32,9 +34,12 @@ from fedkd.data.bins import Bins, quantile_bins
 from fedkd.data.readers.cleaning import all_numeric, sort_class_names
 from fedkd.data.readers.conforming import similar_columns
 from fedkd.data.samples import format_truncated, unknown_name_error
+from fedkd.data.schema.cells import category_name
+from fedkd.data.schema.draft import infer_type
 from fedkd.errors import DataError, closest
 
 Tables = Mapping[str, Columns]  # the columns of each file, by its name
+_NUM_PROBES = 200  # cells per file and column
 
 
 def to_column(choice: str | None) -> str | None:
@@ -113,7 +118,7 @@ def _check_columns(tables: Tables, columns: Columns, given: ColumnRoles) -> None
 def _choose_features(
     tables: Tables, columns: Columns, roles: ColumnRoles
 ) -> tuple[ColumnRoles, dict[str, str]]:
-    """Use the columns that at least half of the files have, unless they are constant or leak."""
+    """Use the columns that at least half of the files have, unless they cannot help or leak."""
     questions.refuse_survival(columns, roles.label, roles.label)
     usable = infer_column_roles(columns, ColumnRoles("", roles.label, roles.domain or "")).features
     left_out = {}
@@ -127,6 +132,9 @@ def _choose_features(
             left_out[name] = "one value per file, so it only names the site"
         elif _is_constant(name, tables):
             left_out[name] = "the same value in every row"
+        elif formats := _conflicting_date_formats(name, tables):
+            found = format_truncated([f"{pattern} in {file}" for pattern, file in formats.items()])
+            left_out[name] = f"dates in different formats ({found}); convert them to one"
     time, event = questions.find_survival_columns(columns) or (None, None)
     if time and event == roles.label:
         left_out[time] = "a follow-up time, which reveals the label; censoring is not modeled"
@@ -142,6 +150,26 @@ def _is_constant(name: str, tables: Tables) -> bool:
     cells = (str(cell) for table in tables.values() for cell in table.get(name, ()))
     first = next(cells, None)
     return all(cell == first for cell in cells)
+
+
+def _conflicting_date_formats(name: str, tables: Tables) -> dict[str, str]:
+    """Return a file for each format of a date column, unless one format reads all files."""
+    samples = {file: _first_cells(table[name]) for file, table in tables.items() if name in table}
+    formats: dict[str, str] = {}
+    for file, cells in samples.items():
+        if not cells:
+            continue
+        column = infer_type(name, cells)
+        if column.kind != "date":
+            return {}
+        formats.setdefault(column.format.replace("default", "ISO 8601"), file)
+    merged = [cell for cells in samples.values() for cell in cells]
+    return formats if len(formats) > 1 and infer_type(name, merged).kind != "date" else {}
+
+
+def _first_cells(cells: Iterable[Any]) -> list[Any]:
+    """Return enough cells that are not missing to recognize a column's notation."""
+    return list(islice((cell for cell in cells if category_name(str(cell).strip())), _NUM_PROBES))
 
 
 def _identifies_files(name: str, tables: Tables) -> bool:
