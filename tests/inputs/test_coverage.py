@@ -87,7 +87,7 @@ CHANGES = {
     "shifted": ("different_categories", "stage", lambda x: x + 1),
     "swapped rare": ("swapped_codes", "smoker", lambda x: 1 - x),
     "swapped balanced": ("swapped_codes", "male", lambda x: 1 - x),
-    "swapped label": ("swapped_codes", "label", lambda x: 1 - x),
+    "swapped label": ("swapped_labels", "label", lambda x: 1 - x),
 }
 
 
@@ -99,7 +99,8 @@ def test_site_that_records_a_column_differently_is_named(name, num_sites):
     sites["s1"][column] = change(sites["s1"][column])
     suspects = sites if num_sites == 2 else ["s1"]  # Neither of two sites is the majority.
     public = pd.concat(sites.values())[::4]
-    assert found(check(sites, public)) == {(code, site, column) for site in suspects}
+    named = "" if column == "label" else column  # The check does not know the label's column.
+    assert found(check(sites, public)) == {(code, site, named) for site in suspects}
 
 
 @pytest.mark.parametrize("num_sites", [2, 5])
@@ -155,6 +156,15 @@ def test_unrecorded_columns_are_counted():
 )
 def test_transfer_set_that_misses_the_private_data_is_reported(code, column, change):
     assert found(check({"a": patients()}, change(patients(seed=1)))) == {(code, "a", column)}
+
+
+@pytest.mark.parametrize(("minimum", "is_far"), [(1e-5, False), (1.0, True)])
+def test_zero_is_far_only_from_a_quantity_that_stays_clear_of_it(minimum, is_far):
+    public = patients(seed=1)
+    public["dose"] = np.linspace(minimum, 4, len(public))
+    site = patients()
+    site["dose"] = np.linspace(minimum, 4, len(site)) * (np.arange(len(site)) % 20 > 0)
+    assert (("out_of_range", "a", "dose") in found(check({"a": site}, public))) == is_far
 
 
 def test_many_findings_give_one_short_warning():

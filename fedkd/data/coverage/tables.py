@@ -29,8 +29,9 @@ BySite = Mapping[str, ColumnSummary]
 MAX_PEERS = 15  # the largest other sites, which keeps the time linear in their number
 MIN_CONSTANT_ROWS = 20
 MIN_FRACTION = 0.02  # of the rows, for values that the transfer set lacks
-LABEL = "label"
 _LABEL_KEY = "\0label"  # cannot clash with an input column
+# A schema also selects the columns, so one written only to declare a code would drop the others.
+_MARK_MISSING = "empty those cells or, if you already have a schema, add it to `missingValues`"
 
 OTHER_UNIT = Problem(
     "different_units",
@@ -47,15 +48,20 @@ SWAPPED = Problem(
     "Either a different population or swapped codes",
     "Check that each value means the same everywhere. If it does, there is nothing to fix.",
 )
+SWAPPED_LABELS = Problem(
+    "swapped_labels",
+    "Labels that may be swapped",
+    "Check that each class means the same everywhere.",
+)
 CONSTANT = Problem(
     "constant_column",
     "Constant, although it varies elsewhere",
-    "If it means 'not recorded', empty the cells or list it in the schema's `missingValues`.",
+    f"If it means 'not recorded', {_MARK_MISSING}.",
 )
 SENTINEL = Problem(
     "missing_value_code",
     "Possibly a code for missing values",
-    "If so, empty the cells or list the code in the schema's `missingValues`.",
+    f"If so, {_MARK_MISSING}.",
 )
 MOSTLY_MISSING = Problem(
     "mostly_missing",
@@ -96,7 +102,8 @@ UNDECLARED = Problem(
     "The student has not learned such values, so check these rows.",
 )
 _OF_SITES = (OTHER_UNIT, OTHER_SPELLING, SWAPPED, CONSTANT, SENTINEL, MOSTLY_MISSING)
-_PROBLEMS_IN_ORDER = (*_OF_SITES, IGNORED, UNKNOWN, TOO_MANY, OUT_OF_RANGE, UNSEEN_MISSING)
+_OF_TRANSFER_SET = (IGNORED, UNKNOWN, TOO_MANY, OUT_OF_RANGE, UNSEEN_MISSING)
+_PROBLEMS_IN_ORDER = (SWAPPED_LABELS, *_OF_SITES, *_OF_TRANSFER_SET)
 
 
 def summarize_table(columns: Columns) -> Summary:
@@ -284,7 +291,9 @@ def _compare_public(
     elif public.is_numeric:
         low, high = public.quantiles[0], public.quantiles[-1]
         margin = (high - low) / 2
-        floor = max(low - margin, low / 2) if low > 0 else low - margin
+        # Half of the minimum is far away only for a quantity that stays clear of zero.
+        is_positive = low > public.quantiles[1] - low
+        floor = max(low - margin, low / 2) if is_positive else low - margin
         known = list(map(float, own.sentinels | public.sentinels))
         outside = cells[((cells < floor) | (cells > high + margin)) & ~np.isin(cells, known)]
         # One absurd value matters, while a long tail is ordinary.
@@ -389,11 +398,13 @@ def _same_codes(one: ColumnSummary, other: ColumnSummary) -> bool:
 def _swap_finding(
     name: str, value: str, site: str, own: ColumnSummary, shares: tuple[float, float] | None
 ) -> Finding:
+    if name == _LABEL_KEY:
+        evidence = "their correlations with the inputs are reversed"
+        return Finding(SWAPPED_LABELS, site, own.present, own.total, evidence=evidence)
     evidence = "its correlations are reversed"
     if shares and abs(shares[0] - shares[1]) >= 0.2:
         evidence = f"{shares[0]:.0%} are {sites.quote([value])}, elsewhere {shares[1]:.0%}"
-    column = LABEL if name == _LABEL_KEY else name
-    return Finding(SWAPPED, site, own.present, own.total, column, evidence)
+    return Finding(SWAPPED, site, own.present, own.total, name, evidence)
 
 
 def _round(number: float) -> str:
