@@ -105,10 +105,9 @@ def check_teacher_gain(generator: Scores, students: Sequence[Scores]) -> Iterato
         return
     if "mae" in generator:
         metric, noun = "mae", "MAE"
-        best = min(student[metric] for student in students)
-    else:
-        metric, noun = "accuracy", "accuracy"
-        best = max(student[metric] for student in students)
+    else:  # Unlike accuracy, it tells models of a rare outcome apart.
+        metric, noun = "nll", "log loss"
+    best = min(student[metric] for student in students)
     text = (
         f"The teachers add nothing here: the classifier from the statistics alone has {noun} "
         f"{generator[metric]:.3f}, and the best student {best:.3f}. With "

@@ -140,6 +140,9 @@ def _describe_calibration(results: Sequence[SeedResult]) -> dict[str, list[str]]
 
 def _facts(results: Sequence[SeedResult]) -> list[tuple[str, str]]:
     first = results[0]
+    time = f"{fmean(sum(r.seconds.values()) for r in results):.0f} s"
+    if any(result.sites.get("num_folds", 1) > 1 for result in results):
+        time += " without cross-validation"
     sizes = {"Private samples": sum(first.train_sizes.values())}
     if first.num_held_out:
         sizes |= {"Transfer samples": first.num_transfer or 0, "Held out": first.num_held_out}
@@ -149,7 +152,7 @@ def _facts(results: Sequence[SeedResult]) -> list[tuple[str, str]]:
         *((name, f"{size:,}") for name, size in sizes.items() if size),
         ("Classes", str(len(first.class_names))),
         ("Sent by clients", format_bytes(mean_bytes_sent(results))),
-        ("Time per seed", f"{fmean(sum(r.seconds.values()) for r in results):.0f} s"),
+        ("Time per seed", time),
     ]
 
 

@@ -22,7 +22,7 @@ CHANCE_AUROC = 0.5
 _GAIN_COLUMNS = {PERSONALIZED: "gain", STUDENT: "student_gain"}
 _TIE = 5e-5  # a gain that would be displayed as zero
 
-Verdict = Literal["gains", "may gain", "no gain", "loses", "not estimable"]
+Verdict = Literal["gains", "unclear", "no change", "loses", "not estimable"]
 Intervals = Mapping[str, Mapping[str, Interval]]
 
 
@@ -55,13 +55,13 @@ class SiteRow:
         return self.gains.get(model, {}).get(metric)
 
     def verdict(self, model: str, metric: str) -> Verdict:
-        """Judge a gain. "gains" and "loses" mean that its interval excludes zero."""
+        """Judge a gain. It is "unclear" if its interval spans zero, whichever sign it has."""
         gain = self.gain(model, metric)
         if gain is None:
             return "not estimable"
         if abs(gain.mean) > max(gain.half_width or 0.0, _TIE):
             return "gains" if gain.mean > 0 else "loses"
-        return "may gain" if gain.mean > _TIE else "no gain"
+        return "unclear" if (gain.half_width or 0.0) > _TIE else "no change"
 
     def may_rank_at_chance(self, model: str) -> bool:
         """Whether a model's AUROC has an interval that does not lie above 0.5."""

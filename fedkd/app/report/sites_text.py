@@ -46,9 +46,8 @@ def site_headline(sites: SiteSummary) -> tuple[str, ...]:
     num_unknown = len(sites.names(PERSONALIZED, "not estimable"))
     outcomes = {
         "clearly better": count,
-        "possibly better": len(sites.names(PERSONALIZED, "may gain")),
-        "no better": len(sites.names(PERSONALIZED, "no gain")),
         "clearly worse": len(sites.names(PERSONALIZED, "loses")),
+        "not clearly different": len(sites.names(PERSONALIZED, "unclear", "no change")),
         "unknown": num_unknown,
     }
     parts = [f"{outcome} at {number}" for outcome, number in outcomes.items() if number]
@@ -221,7 +220,7 @@ def print_site(sites: SiteSummary) -> None:
         return
     conclusion = {
         "gains": "gains by joining",
-        "may gain": "may gain by joining, but its test set is too small to tell",
+        "unclear": "may gain or lose by joining, since its test set is too small to tell",
         "loses": "does better alone",
     }.get(row.verdict(PERSONALIZED, metric), "gains nothing by joining")
     text = (
