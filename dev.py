@@ -1,8 +1,9 @@
 """Set up a virtual environment and run a development task. Requires only Python and git.
 
-python3 dev.py quickstart   Install fedkd and run the example scenario.
-python3 dev.py test         Lint, type-check and run the fast, offline tests.
-python3 dev.py test --all   Also run the slow tests and those that download models.
+python3 dev.py quickstart    Install fedkd and run the example scenario.
+python3 dev.py test          Lint, type-check and run the fast, offline tests.
+python3 dev.py test --slow   Also run the slow tests and those that download models.
+python3 dev.py test --all    Also run the long end-to-end tests, which double the time.
 
 Extra arguments are passed to the last step, as in `python3 dev.py test tests/methods -x`.
 Set FEDKD_VENV to change the location of the environment (default: .venv).
@@ -29,11 +30,13 @@ PYTHON = SCRIPTS / ("python.exe" if os.name == "nt" else "python")
 CPU_WHEELS = "https://download.pytorch.org/whl/cpu"
 CHECKS = [["ruff", "check", "."], ["ruff", "format", "--check", "."], ["mypy"]]
 PYTEST = ["pytest", "-n", "3", "--dist", "loadfile", "--no-loadscope-reorder"]
+FAST_TIER = "not slow and not long and not soak"
+TIERS = {"--slow": "not long and not soak", "--all": "not soak"}
 WARM_UP_TESTS = (
     "test_every_method_trains_a_student",
     "test_cooccurrence_matches_naive_count",
     "test_sinkhorn_float32_is_close_to_float64",
-    "test_onnx_export_includes_pooling",
+    "test_onnx_export_matches_pytorch_predictions",
 )
 
 
@@ -80,8 +83,9 @@ def steps(task: str, options: list[str]) -> list[list[str]]:
     """Return the commands of a task."""
     if task == "quickstart":
         return [["fedkd", "run", "quickstart", *options]]
-    selection = [] if "--all" in options else ["-m", "not slow and not soak"]
-    return [*CHECKS, [*PYTEST, *selection, *(option for option in options if option != "--all")]]
+    selection = next((TIERS[option] for option in options if option in TIERS), FAST_TIER)
+    others = [option for option in options if option not in TIERS]
+    return [*CHECKS, [*PYTEST, "-m", selection, *others]]
 
 
 def ensure_environment(extras: str) -> bool:

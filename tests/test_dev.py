@@ -67,3 +67,13 @@ def test_test_dependencies_are_installed_once_and_only_for_the_tests(pip: Pip) -
         dev.ensure_environment(extras)
     installed = [argument for argument in pip.arguments if argument.startswith(str(dev.ROOT))]
     assert installed == [str(dev.ROOT), f"{dev.ROOT}[test]"]
+
+
+@pytest.mark.parametrize(
+    ("options", "excluded"),
+    [([], {"slow", "long", "soak"}), (["--slow"], {"long", "soak"}), (["--all"], {"soak"})],
+)
+def test_each_tier_excludes_the_slower_ones(options: list[str], excluded: set[str]) -> None:
+    *command, flag, selection, extra = dev.steps("test", [*options, "-x"])[-1]
+    assert (command, flag, extra) == (dev.PYTEST, "-m", "-x")
+    assert {term.removeprefix("not ") for term in selection.split(" and ")} == excluded
