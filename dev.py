@@ -3,7 +3,6 @@
 python3 dev.py quickstart    Install fedkd and run the example scenario.
 python3 dev.py test          Lint, type-check and run the fast, offline tests.
 python3 dev.py test --slow   Also run the slow tests and those that download models.
-python3 dev.py test --all    Also run the long end-to-end tests, which double the time.
 
 Extra arguments are passed to the last step, as in `python3 dev.py test tests/methods -x`.
 Set FEDKD_VENV to change the location of the environment (default: .venv).
@@ -30,8 +29,6 @@ PYTHON = SCRIPTS / ("python.exe" if os.name == "nt" else "python")
 CPU_WHEELS = "https://download.pytorch.org/whl/cpu"
 CHECKS = [["ruff", "check", "."], ["ruff", "format", "--check", "."], ["mypy"]]
 PYTEST = ["pytest", "-n", "3", "--dist", "loadfile", "--no-loadscope-reorder"]
-FAST_TIER = "not slow and not long and not soak"
-TIERS = {"--slow": "not long and not soak", "--all": "not soak"}
 WARM_UP_TESTS = (
     "test_every_method_trains_a_student",
     "test_cooccurrence_matches_naive_count",
@@ -83,8 +80,8 @@ def steps(task: str, options: list[str]) -> list[list[str]]:
     """Return the commands of a task."""
     if task == "quickstart":
         return [["fedkd", "run", "quickstart", *options]]
-    selection = next((TIERS[option] for option in options if option in TIERS), FAST_TIER)
-    others = [option for option in options if option not in TIERS]
+    selection = "not soak" if "--slow" in options else "not slow and not soak"
+    others = [option for option in options if option != "--slow"]
     return [*CHECKS, [*PYTEST, "-m", selection, *others]]
 
 

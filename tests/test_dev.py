@@ -71,7 +71,7 @@ def test_test_dependencies_are_installed_once_and_only_for_the_tests(pip: Pip) -
 
 @pytest.mark.parametrize(
     ("options", "excluded"),
-    [([], {"slow", "long", "soak"}), (["--slow"], {"long", "soak"}), (["--all"], {"soak"})],
+    [([], {"slow", "soak"}), (["--slow"], {"soak"})],
 )
 def test_each_tier_excludes_the_slower_ones(options: list[str], excluded: set[str]) -> None:
     *command, flag, selection, extra = dev.steps("test", [*options, "-x"])[-1]

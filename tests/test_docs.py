@@ -103,7 +103,7 @@ def run_python(snippet: str, capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize("name", ["serving", "methods/topics"])
-@pytest.mark.long
+@pytest.mark.slow
 def test_standalone_api_examples_print_documented_output(
     name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -112,7 +112,7 @@ def test_standalone_api_examples_print_documented_output(
     run_python("\n".join(snippets), capsys)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.usefixtures("blank_charts")
 def test_tutorials_run_and_reach_documented_accuracy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

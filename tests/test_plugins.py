@@ -81,7 +81,7 @@ def test_check_refuses_a_broken_generator(tmp_path: Path, old: str, new: str) ->
         make_plan(with_generator(tmp_path, old, new))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("privacy", [{}, {"epsilon": 8, "secure_aggregation": True}])
 def test_documented_generator_runs_from_one_file(tmp_path: Path, privacy) -> None:
     folder = run(with_generator(tmp_path, privacy=privacy))

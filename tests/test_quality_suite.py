@@ -59,7 +59,7 @@ def test_report_fits_80_columns():
     assert sum(line.endswith("!") for line in lines) == len(CASES)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_command_scores_classes_in_the_order_of_the_labels_and_stores_the_run(
     tmp_path, monkeypatch
 ):

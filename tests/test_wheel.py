@@ -104,7 +104,7 @@ def installed(site) -> dict[str, str]:
     return env
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_container_commands_start_a_healthy_server(installed, tmp_path):
     init_server(folder := tmp_path / "server", "localhost", *free_ports(1))
     start, health = (json.loads(docker_command(name)) for name in ("CMD", "HEALTHCHECK .* CMD"))

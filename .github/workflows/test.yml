@@ -19,9 +19,9 @@ jobs:
   full:
     if: github.event_name == 'schedule' || github.ref == 'refs/heads/main'
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with: { python-version: "3.11", cache: pip, cache-dependency-path: constraints.txt }
-      - run: python dev.py test --all
+      - run: python dev.py test --slow

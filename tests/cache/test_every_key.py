@@ -235,7 +235,7 @@ def test_every_key_of_the_schema_can_be_varied(shared):
         vary(key, shared)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "key", [pytest.param(key, marks=() if key in ALWAYS else pytest.mark.soak) for key in FIELDS]
 )
@@ -276,7 +276,7 @@ FILES = {
 }
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("key", FILES)
 def test_cached_result_equals_uncached_after_changing_a_file(key, tmp_path):
     name, write, context = FILES[key]

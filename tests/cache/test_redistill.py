@@ -40,7 +40,7 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
         (TOPICS, {"topics.student.num_topics": 4, "method.0.alpha": 0.5}),
     ],
 )
-@pytest.mark.long
+@pytest.mark.slow
 def test_student_equals_that_of_a_full_run_without_clients_or_data(task, changes, tmp_path):
     first, expected = complete(tiny(tmp_path, task)), complete(tiny(tmp_path, task, changes))
     ledger = outcome(first)["ledger"]

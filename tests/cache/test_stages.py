@@ -102,7 +102,7 @@ def test_prune_deletes_only_selected_entries(tmp_path):
     assert list(entry.parent.iterdir()) == [own]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_sweep_over_students_trains_each_teacher_and_sends_each_prompt_once(
     tmp_path, monkeypatch, capsys
 ):
@@ -161,7 +161,7 @@ def test_private_releases_are_identical_after_cache_corruption(tmp_path):
 
 
 @pytest.mark.parametrize("version", [None, "1"])
-@pytest.mark.long
+@pytest.mark.slow
 def test_function_teachers_are_shared_only_with_a_code_version(version, tmp_path):
     teacher = {"model": "callable", "function": f"{__name__}:guess"}
     for name in ("first", "second"):

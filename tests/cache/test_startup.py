@@ -57,7 +57,7 @@ def test_rerun_rewrites_the_report_only_after_a_change(tmp_path):
     assert run_scenario(scenario).report.is_file()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("hidden_size", [0, 4])
 def test_run_on_cached_embeddings_saves_a_standalone_student_without_transformers(
     hidden_size, tiny_bert, tmp_path

@@ -290,7 +290,7 @@ def test_dp_needs_declared_ranges_and_warns_about_noise(tmp_path):
     assert codes(run(scenario)) & {"weak_signal", "absent_classes"}
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [
@@ -353,7 +353,7 @@ def test_fine_tuning_under_dp_and_images_need_public_data(tmp_path):
             make_plan(shops(tmp_path, **changes))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes", [{"clients.evaluate_student": True}, {"rounds.count": 2}, {"privacy.epsilon": 50}]
 )

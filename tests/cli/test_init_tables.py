@@ -173,7 +173,7 @@ def accuracy(run, rows):
     return np.mean(np.array(run.student.predict(rows)) == rows.outcome)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "options"),
     [
@@ -198,7 +198,7 @@ def test_drafted_schema_keeps_a_column_that_is_constant_in_the_public_rows():
     assert accuracy(run, patients(1000, 1)) > 0.87 or is_reported
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_unedited_scenario_learns_from_few_distinct_rows():
     init_table(symptoms(1000))
     assert accuracy(run_first_method(), symptoms(1000, 1)) > 0.95
@@ -222,7 +222,7 @@ def test_init_proposes_ordered_bins_for_a_continuous_target():
     np.testing.assert_allclose(labels.values, means, atol=0.1)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_binned_student_is_close_to_pooled_ridge_regression():
     scenario = init_table(load_diabetes(as_frame=True).frame)
     clients = split_federation(scenario.data, scenario.labels, scenario.clients, 0).clients

@@ -98,7 +98,7 @@ def run_with_faults(federation, stages, faults_of):
     assert min(injected["full"], injected["kill"]) >= 5
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_faults_at_every_write_of_two_clients_change_nothing(
     tmp_path, monkeypatch, undisturbed, kind
@@ -110,7 +110,7 @@ def test_faults_at_every_write_of_two_clients_change_nothing(
     assert_unharmed(federation, expected, kind)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("every_write", [False, pytest.param(True, marks=pytest.mark.soak)])
 def test_server_faults_at_every_stage_change_nothing(
@@ -131,7 +131,7 @@ def test_server_faults_at_every_stage_change_nothing(
     assert_unharmed(federation, expected, kind)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_rounds_wait_for_a_quorum_whose_disks_stay_full(tmp_path, monkeypatch, undisturbed):
     expected = undisturbed("secure")
     federation = Federation(tmp_path, monkeypatch, "secure", timeout=1)

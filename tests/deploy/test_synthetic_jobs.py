@@ -196,7 +196,7 @@ def test_second_job_replays_the_noisy_statistics_at_no_cost(tmp_path):
     assert max(e["epsilon_spent"] or 0 for e in runs[1].records("ledger")) <= 3
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "setting", ["privacy.secure_aggregation=true", "data.transfer.from='schema'"]
 )

@@ -42,7 +42,7 @@ def test_client_settings_include_per_client_topic_model_overrides(topic_deployme
         assert settings.topics.hidden_sizes == (12,) and settings.topics.epochs == 2
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("rounds", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_topic_deployment_matches_simulation_and_resumes_without_retraining(
     tmp_path: Path, rounds: int

@@ -63,7 +63,7 @@ def worker_client(
     client.worker.stop()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_worker_restarts_after_being_killed_during_a_request(worker_client: WorkerClient) -> None:
     before = worker_client.send(make_request("query.describe"))
     victim = worker_client.process

@@ -54,7 +54,7 @@ def wait_until_healthy(superlink, address):
     pytest.fail("The SuperLink did not start.")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("runtime", ["simulation", "deployment"])
 def test_example_app_trains_an_accurate_student(runtime, start, tmp_path, monkeypatch):
     port, *node_ports = free_ports(3)

@@ -81,7 +81,7 @@ def test_wrong_columns_are_refused(tmp_path, columns):
         fedkd.plan({"name": "pairs", "data": data, "clients": {"count": 2}})
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize("model", ["bow", "encoder", "transformer"])
 def test_onnx_example_reproduces_the_student(tmp_path, monkeypatch, model):

@@ -72,7 +72,7 @@ def test_run_predict_calibrate_and_audit(scenario, tmp_path):
         {"data.test_size": 0},
     ],
 )
-@pytest.mark.long
+@pytest.mark.slow
 def test_features_do_not_depend_on_the_input_type(scenario, overrides):
     new = signals(20, 1)
     assert tuple(fedkd.run(scenario, overrides).student.predict(new.wave)) == tuple(new.label)

@@ -101,7 +101,7 @@ def read(frame, schema):
     return TableRows.from_columns(dict(frame.items()), "frame", None).apply(schema)[0]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "warning"),
     [

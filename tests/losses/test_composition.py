@@ -84,7 +84,7 @@ class NoHostAccess(TorchDispatchMode):
         return result
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # PyTorch's, at a graph break
 @pytest.mark.parametrize("name", [*CHECKED, *WITH_GRAPH_BREAK])
 def test_compiled_loss_matches_eager_loss(name):

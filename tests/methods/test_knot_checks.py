@@ -161,7 +161,7 @@ def test_every_loss_recovers_a_single_teacher(
     ],
     ids=lambda value: getattr(value, "key", ""),
 )
-@pytest.mark.long
+@pytest.mark.slow
 def test_summed_teacher_losses_learn_median_and_loss_to_teacher_mixture_learns_mean(
     method: Method, expected: tuple[float, ...], make_predictions: Callable[..., TeacherPredictions]
 ) -> None:

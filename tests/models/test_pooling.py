@@ -66,7 +66,7 @@ def test_normalized_embeddings_match_sentence_transformers(
     np.testing.assert_allclose(encoder.encode(TEXTS, tmp_path / "cache"), vectors, atol=1e-5)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_onnx_export_includes_pooling_and_dense_layers(tiny_bert: str, tmp_path: Path) -> None:
     layers = st.Pooling(32, ("cls", "mean")), st.Dense(64, 8)
     folder = save(tmp_path / "model", tiny_bert, *layers)

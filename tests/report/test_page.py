@@ -158,7 +158,7 @@ def test_report_skips_corrupt_predictions(tmp_path: Path) -> None:
     assert 'class="curve"' not in html
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_report_truncates_charts_with_many_clients_and_methods(tmp_path: Path) -> None:
     folder = write_fake_run(
         tmp_path / "config",

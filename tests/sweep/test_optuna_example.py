@@ -11,7 +11,7 @@ import pytest
 EXAMPLE = Path(__file__).parents[2] / "examples" / "optuna_search.py"
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_optuna_example_selects_on_rows_outside_the_scenario(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     example = runpy.run_path(str(EXAMPLE))

@@ -90,7 +90,7 @@ def kill_after_one_run(folder: Path, *arguments: str) -> None:
     assert not list(folder.rglob("sweep.json"))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_resumed_parallel_sweep_matches_sequential_sweep(
     tmp_path: Path,
 ) -> None:

@@ -17,7 +17,7 @@ def upload_sizes(folder) -> list[int]:
 
 
 @pytest.mark.parametrize(("encoding", "names"), [("uint8", None), ("top-k", ("label", "code"))])
-@pytest.mark.long
+@pytest.mark.slow
 def test_quantized_encoding_reduces_traffic_and_preserves_accuracy(
     encoding: Encoding, names: tuple[str, ...] | None, completed_run, tmp_path: Path
 ) -> None:

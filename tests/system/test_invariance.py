@@ -90,7 +90,7 @@ def student_with(reference, root, **tables):
     return fedkd.load_student(run(scenario(reference.kind, root, **tables)).root / "student")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_secure_aggregation_leaves_the_student_nearly_unchanged(reference, tmp_path):
     student = student_with(reference, tmp_path, privacy={"secure_aggregation": True})
     assert reference.distance(student) <= TOLERANCE

@@ -25,7 +25,7 @@ def count_prediction_messages(folder: RunDirectory) -> int:
 SLOW = [pytest.param(message, marks=pytest.mark.slow) for message in (12, 21, 36, 41, 60, 77)]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("message", [0, 52, *SLOW])
 def test_run_resumes_after_server_crash_between_messages(message, brief_run, tmp_path):
     scenario = brief(tmp_path)

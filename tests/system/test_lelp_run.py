@@ -189,7 +189,7 @@ def test_pseudo_subclass_requests_are_idempotent_and_validated(traffic):
         ClassifierClient(client).release_follow_up(fields, (0, 5), "0" * 64)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_repeated_and_resumed_lelp_runs_are_bit_identical(traffic, tmp_path):
     folder, _ = traffic
     first = read_json(folder.result)["hashes"]
@@ -239,7 +239,7 @@ def test_plan_estimates_upload_size_of_lelp_pseudo_subclass_probabilities(traffi
         assert abs(sent - planned.sent_bytes) <= 0.05 * sent
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["lelp-digits", "lelp-synthetic", "lelp-federated", "lelp-feature-distillation"]
 )

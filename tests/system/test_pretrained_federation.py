@@ -28,7 +28,7 @@ def check_ledger(folder: RunDirectory) -> None:
     assert len(comparison.sides) == 2 and not comparison.differences
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("language_model", ["tiny", pytest.param(SMOLLM2, marks=pytest.mark.soak)])
 def test_pretrained_teachers_give_identical_results_on_all_backends(
     language_model: str, tmp_path: Path

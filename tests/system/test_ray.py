@@ -124,7 +124,7 @@ def test_ray_matches_inline_backend_despite_shadowing_packages_and_stale_ray_add
                 list(run_tasks([Task(os._exit, (1,))]))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_interrupt_terminates_all_ray_processes(tmp_path):
     data = {
         "source": "generated:moods",

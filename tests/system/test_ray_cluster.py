@@ -37,7 +37,7 @@ from tests.tiny_bert import write_tiny_bert
 from tests.tiny_llama import write_tiny_llama
 from tests.topics.small_run import small_topics, small_word_queries
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow
 METHOD = [{"name": "cross-entropy"}]
 PLUGIN = """
 import os, time, torch

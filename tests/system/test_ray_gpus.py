@@ -34,7 +34,7 @@ from tests.models.tiny_backbone import IMAGES, Y_TRUE, save_checkpoint
 from tests.system.small import same_result, small
 from tests.tiny_bert import write_tiny_bert
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.slow
 NUM_SLOTS = 2
 ON_GPU = {"num_gpus": 1}
 # Functions of this module are sent by value, so that a new worker does not have to import it.

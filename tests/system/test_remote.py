@@ -105,7 +105,7 @@ def run_both(deployment, scenario):
     return remote, inline
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_unapproved_job_waits_and_an_interrupt_cancels_it(deployment, tmp_path):
     def interrupt(line):
         wait_for(lambda: all(read_status(folder).notes for folder in deployment.clients))
@@ -152,7 +152,7 @@ def test_mixed_teachers_match_inline_and_private_data_stays_in_place(deployment,
     assert outputs and not [file for file in outputs if file.stat().st_mode & 0o077]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_rounds_pretraining_and_federated_evaluation_match_inline(deployment, tmp_path):
     server = {"use_as_teacher": False, "warm_start": False, "pretrain_teachers": True}
     scenario = small(
@@ -189,7 +189,7 @@ def test_anchored_rounds_match_inline_and_skip_a_client_without_consent(deployme
     assert anchoring_clients(remote) == set(NAMES[:2])
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_topic_rounds_match_inline(deployment, tmp_path):
     remote, _ = run_both(deployment, topic_scenario(tmp_path, rounds={"count": 2}))
     assert write_topic_report(remote.root.parent).is_file()
@@ -205,7 +205,7 @@ def kill_and_restart(folder):
 
 
 @pytest.mark.parametrize("seconds", [3, pytest.param(100, marks=pytest.mark.soak)])
-@pytest.mark.long
+@pytest.mark.slow
 def test_job_survives_kills_and_a_link_cut_without_resubmission(
     deployment, tmp_path, monkeypatch, seconds
 ):

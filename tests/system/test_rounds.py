@@ -100,7 +100,7 @@ def test_codistillation_replies_contain_only_sample_count(three_rounds):
     ("index", "offset"),
     [(0, 12), (1, 12), pytest.param(1, 21, marks=pytest.mark.slow), (2, 11), (2, 36)],
 )
-@pytest.mark.long
+@pytest.mark.slow
 def test_run_resumes_identically_after_crash_in_any_round(index, offset, three_rounds, tmp_path):
     messages_per_round = sum("direction" in entry for entry in three_rounds.records("wire")) // 3
     scenario = rounds_scenario(tmp_path, {"count": 3})

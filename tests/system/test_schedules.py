@@ -99,7 +99,7 @@ def run_schedules(seeds: Iterable[int], fault_free, out: Path) -> Counter[str]:
     return counts
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_protocol_invariants_hold_under_sampled_fault_schedules(fault_free, tmp_path):
     counts = run_schedules(range(0, SCHEDULES, 41), fault_free, tmp_path)
     assert counts["completed"] > 2 and counts["unusable reply"] > 5

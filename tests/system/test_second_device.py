@@ -72,7 +72,7 @@ def unload_frozen_models():
     backbone._shared_backbone.cache_clear()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("job", "layer"),
     [

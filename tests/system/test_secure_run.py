@@ -232,7 +232,7 @@ def test_run_stops_below_reconstruction_threshold_and_resumes(plain, secure, tmp
     assert all(kind != "query.secagg_unmask" for _, kind in app.seen)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_transient_faults_do_not_change_secure_aggregate(tmp_path):
     folder = run(ten_clients(tmp_path / "healthy", 64, privacy=SECURE))
     faults = {"rate": 0.3, "seed": 3, "stages": ["predict"], "delay": 0.0}

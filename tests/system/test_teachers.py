@@ -60,7 +60,7 @@ def test_heterogeneous_teachers_distill_into_transformers_compatible_student(ber
     assert list(plain.config.id2label.values()) == result["class_names"]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_public_texts_are_embedded_once_across_server_clients_and_seeds(
     bert, tmp_path, monkeypatch
 ):
@@ -91,7 +91,7 @@ def test_public_texts_are_embedded_once_across_server_clients_and_seeds(
         cached |= set(embedded)  # A private text of this seed may be public in the next.
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("student", ["encoder", "transformer"])
 def test_encoder_and_transformer_students_are_deterministic(student, bert, tmp_path):
     model = {"model": student, "max_steps": 5} | ({"name": bert} if student == "encoder" else TINY)
@@ -185,7 +185,7 @@ def test_invalid_scenario_is_rejected_before_writing_client_data(changes, error,
     assert not list(tmp_path.rglob("private.jsonl"))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_bundled_mixed_teachers_scenario_beats_chance(bert, tmp_path):
     file = Path(__file__).parents[2] / "scenarios" / "examples" / "mixed-teachers.toml"
     changes = [

@@ -9,7 +9,7 @@ from fedkd.app.experiment.runner import run_scenario
 from tests.system.small import MIXED_TEACHERS, same_result, small
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_results_are_independent_of_worker_count(tmp_path):
     folders = [
         run_scenario(

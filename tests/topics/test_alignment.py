@@ -22,7 +22,7 @@ def features(clients) -> list[TopicFeatures]:
 
 
 @pytest.mark.parametrize("plan", ["permutation", "soft", "unbalanced"])
-@pytest.mark.long
+@pytest.mark.slow
 def test_consensus_is_invariant_to_client_topic_order(plan):
     order = np.roll(np.arange(NUM_TOPICS), 1)
     clients = [make_teacher_outputs(seed) for seed in range(2)]

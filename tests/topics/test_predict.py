@@ -126,7 +126,7 @@ def test_inference_tokenization_matches_training():
     ]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_saved_student_is_self_contained(recorded, tmp_path):
     folder = recorded.run.seeds[0]
     test = read_rows(folder.public / "test.jsonl")["text"]

@@ -75,7 +75,7 @@ def test_result_and_report_include_per_round_metrics(two_rounds: RunDirectory) -
 
 # These messages fall in the co-distillation, prediction and evaluation stages of round 2.
 @pytest.mark.parametrize("message", [51, 64, pytest.param(75, marks=pytest.mark.slow)])
-@pytest.mark.long
+@pytest.mark.slow
 def test_run_resumed_in_second_round_matches_uninterrupted_run(
     message: int, two_rounds: RunDirectory, tmp_path: Path
 ) -> None:

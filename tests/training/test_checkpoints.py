@@ -87,7 +87,7 @@ def test_weight_copies_omit_the_frozen_base_of_lora():
     assert set(copy_weights(module)) == {n for n, p in module.named_parameters() if p.requires_grad}
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_run_killed_in_a_teacher_and_a_student_repeats_no_epoch(tmp_path):
     with count_epochs() as total:
         whole = run(small(tmp_path / "whole"))

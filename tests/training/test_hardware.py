@@ -159,7 +159,7 @@ def test_topic_distillation_matches_across_devices(monkeypatch):
     assert devices == {SECOND}
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_two_gloo_workers_match_one(tiny_bert):
     sizes, label_loss = [], LOSS
 
