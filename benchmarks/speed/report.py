@@ -88,7 +88,7 @@ def _peers() -> str:
 
 
 def _scaling() -> str:
-    """Tabulate the large runs beside their forecasts."""
+    """Tabulate the large runs."""
     runs = _read("scale")
     reading = runs.pop("reading")
     rows = [
@@ -96,7 +96,6 @@ def _scaling() -> str:
             "Run": f"{run['rows']:,} rows" if "rows" in run else f"{run['clients']} text clients",
             "CPU s": f"{run['cpu_seconds']:.0f}",
             "Peak GB": f"{run['peak_gb']:.2f}",
-            "Forecast GB": run.get("forecast_gb"),
         }
         for run in runs.values()
     ]

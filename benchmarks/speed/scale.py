@@ -25,7 +25,6 @@ from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import Any, TypeVar
-from unittest.mock import patch
 
 import numpy as np
 import pandas as pd
@@ -93,13 +92,10 @@ def measure_run(settings: dict[str, Any], folder: Path) -> Metrics:
     from fedkd._utils.files import read_json
     from fedkd._utils.progress import disable_progress
     from fedkd.app.experiment.runner import run_scenario
-    from fedkd.app.forecast.peak import PeakMemory
     from fedkd.app.scenario.load import parse_scenario
 
     run = {"output_dir": str(folder / "runs"), "num_workers": 1}
-    # A run makes the same forecast as `check`, which would read the data again.
-    spy = patch.object(PeakMemory, "check", autospec=True, side_effect=PeakMemory.check)
-    with disable_progress(), spy as check:
+    with disable_progress():
         finished = run_scenario(
             parse_scenario(
                 {
@@ -115,7 +111,6 @@ def measure_run(settings: dict[str, Any], folder: Path) -> Metrics:
     return {
         "cpu_seconds": time.process_time(),
         "peak_gb": _peak_gb(),
-        "forecast_gb": check.call_args.args[0].num_bytes / 1e9,
         "accuracy": scores["accuracy"],
     }
 

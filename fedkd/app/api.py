@@ -12,7 +12,7 @@ from fedkd.app.experiment import runner
 from fedkd.app.experiment.python_inputs import ScenarioLike, open_scenario
 from fedkd.app.experiment.redistill import redistill_run
 from fedkd.app.experiment.results import RunResults, find_student_dir
-from fedkd.app.experiment.reuse import add_cache_forecast, describe_reuse
+from fedkd.app.experiment.reuse import describe_reuse
 from fedkd.app.report.terminal.dry_run import DryRun
 from fedkd.app.tasks.task_type import make_plan, task_from_student
 from fedkd.callbacks import Callback
@@ -32,7 +32,7 @@ def plan(scenario: ScenarioLike, overrides: Mapping[str, Any] | None = None) -> 
         3
     """
     with open_scenario(scenario, overrides) as resolved:
-        return add_cache_forecast(make_plan(resolved))
+        return make_plan(resolved)
 
 
 def run(

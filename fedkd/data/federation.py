@@ -78,7 +78,6 @@ class Federation:
         has_drafted_schema: Whether the run completed the schema from the clients' training sets.
         pool: Public texts from which the generator will select the transfer set, if any.
         has_given_test_set: Whether a source has its own test split, rather than a random one.
-        peak_memory_bytes: The forecast for a run on these datasets, or 0 before it is made.
     """
 
     class_names: tuple[str, ...]
@@ -95,7 +94,6 @@ class Federation:
     has_drafted_schema: bool = False
     pool: Inputs = field(default_factory=Texts)
     has_given_test_set: bool = False
-    peak_memory_bytes: int = field(default=0, compare=False)
 
     def with_drafted_schema(self, schema: DataSchema) -> Federation:
         """Read all tables with a schema that was drafted from the clients' training sets.

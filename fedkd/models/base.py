@@ -178,15 +178,6 @@ class ModelConfig(BaseConfig):
         """Input size of the output layer, or None if the settings do not determine it."""
         return None
 
-    @property
-    def has_frozen_encoder(self) -> bool:
-        """Whether it trains only a head, on the embeddings of a pretrained model."""
-        return False
-
-    def num_stored_features(self, num_columns: int, width: float) -> float:
-        """Return how many of each table row's ``width`` features stay in memory during training."""
-        return width
-
     def files(self) -> Iterable[Path]:
         """Return the files and directories whose content the model depends on, for cache keys."""
         return ()

@@ -131,7 +131,6 @@ def test_new_client_and_refreshed_data_train_one_teacher_each(tmp_path):
     common = {"clients": None, "data.transfer.source": public, "run.baselines": False}
     complete(tiny(tmp_path, common, {"data.source": files[:2]}))
     joined = tiny(tmp_path, common, {"data.source": files})
-    assert fedkd.plan(joined).cached == {"teachers": 2}
     assert computed(complete(joined).root)["teachers"] == 1
     write_data(Path(files[0]), 9, 45)
     assert computed(fedkd.run(joined, fresh=True).folder)["teachers"] == 1
@@ -141,13 +140,10 @@ def test_new_client_and_refreshed_data_train_one_teacher_each(tmp_path):
     ("task", "added"), [({}, {"name": "kd"}), (TOPICS, {"name": "topics", "alpha": 0.0})]
 )
 @pytest.mark.slow
-def test_added_method_trains_only_its_student_as_forecast(task, added, tmp_path):
+def test_added_method_trains_only_its_student(task, added, tmp_path):
     first = tiny(tmp_path, task)
-    stages = computed(complete(first).root)
+    complete(first)
     second = tiny(tmp_path, task, {"method": [first.method[0].model_dump(), added]})
-    files = set(tmp_path.rglob("*"))
-    del stages["baselines"]
-    assert fedkd.plan(second).cached == stages and set(tmp_path.rglob("*")) == files
     assert computed(complete(second).root) == {"students": 1}
 
 

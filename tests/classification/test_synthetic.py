@@ -162,8 +162,6 @@ def test_generator_and_teachers_are_cached_until_the_data_changes(tmp_path, monk
         return {stamp["stage"] for stamp in read_stamps(result.folder.root) if "reused" in stamp}
 
     assert reused("first") == set()
-    forecast = fedkd.plan(hospitals(tmp_path, name="other", **quick | {"teacher.epochs": 2}))
-    assert "generators: 1" in dict(forecast.data)["cache"]
     assert reused("second", **{"student.epochs": 2}) == {"generators", "teachers", "predictions"}
     assert reused("third", patients(750).iloc[1:]) == set()
 

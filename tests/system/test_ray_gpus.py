@@ -112,7 +112,7 @@ def client(name: str, images, y_true):
         "backbone": vars(frozen.backbone).setdefault("loaded_at", time.monotonic()),
         "embeddings": frozen.embed(images).tolist(),
         "weights": [p.tolist() for model in (frozen, tuned) for p in model.module.parameters()],
-        "dry run": stages.DRY_RUN.get(),
+        "context": "stale" in stages.USED_DEVICES.get(set()),
     }
     draws = random.random(), np.random.random(), float(torch.rand(1))
     for model in (frozen, tuned):
@@ -120,7 +120,7 @@ def client(name: str, images, y_true):
     random.seed(0)
     np.random.seed(0)
     torch.manual_seed(0)
-    stages.DRY_RUN.set(True)
+    stages.USED_DEVICES.set({"stale"})
     return seen, draws
 
 
@@ -128,7 +128,7 @@ def test_worker_keeps_frozen_models_but_no_state_of_a_client(tmp_path):
     save_checkpoint(tmp_path)
     results = [run_one(client, str(tmp_path), IMAGES, Y_TRUE) for _ in range(3)]
     seen, draws = zip(*results, strict=True)
-    assert seen[0] == seen[1] == seen[2] and not seen[0]["dry run"]
+    assert seen[0] == seen[1] == seen[2] and not seen[0]["context"]
     assert all(one != other for one, other in zip(draws[1], draws[2], strict=True))
 
 

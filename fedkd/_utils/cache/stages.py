@@ -22,14 +22,12 @@ from zipfile import ZipFile
 from fedkd._utils.cache.keys import code_hash, digest, environment_key
 from fedkd._utils.files import atomic_open, file_lock, list_files, read_json_or_none, slugify
 from fedkd._utils.remote_files import fetch, publish
-from fedkd.errors import PolicyError
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 CACHE_VARIABLE = "FEDKD_CACHE"
 STAMPS_DIR = ".stages"
-DRY_RUN: ContextVar[bool] = ContextVar("dry_run", default=False)
 USED_DEVICES: ContextVar[set[str]] = ContextVar("used_devices")  # by the running stage
 _METADATA = ".stage.json"
 
@@ -76,7 +74,6 @@ class StageCache:
             shutil.rmtree(paths[0], ignore_errors=True)
             found = _restore(entry, folder) if entry else None
             if found is None:
-                refuse_in_dry_run()
                 start = time.perf_counter()
                 devices: set[str] = set()
                 USED_DEVICES.set(devices)
@@ -97,12 +94,6 @@ def shared_cache_dir(output_dir: str | Path) -> Path | None:
     setting = os.environ.get(CACHE_VARIABLE)
     default = Path(output_dir) / ".cache"
     return None if setting == "off" else Path(setting or default).expanduser()
-
-
-def refuse_in_dry_run() -> None:
-    """Decline to compute anything while ``fedkd check`` looks for reusable stages."""
-    if DRY_RUN.get():
-        raise PolicyError("This stage is not in the cache.", code="cache_miss")
 
 
 def read_stamps(folder: Path, within: str = "**") -> list[dict[str, Any]]:

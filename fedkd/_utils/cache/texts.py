@@ -16,7 +16,6 @@ import numpy as np
 
 from fedkd._utils.arrays import Float32Array, GenericArray
 from fedkd._utils.cache.keys import digest, environment_key
-from fedkd._utils.cache.stages import refuse_in_dry_run
 from fedkd._utils.files import file_lock
 from fedkd._utils.remote_files import call_on_driver
 
@@ -74,8 +73,6 @@ def cached_results(
     found = call_on_driver(read_results, file, texts)
     # Sorted by length, for fuller batches.
     missing = {t: _hash(t) for t in sorted((t for t in texts if t not in found), key=len)}
-    if missing:
-        refuse_in_dry_run()
     while missing:
         with _claim(file, missing, chunk_size) as claimed:
             found |= call_on_driver(read_results, file, claimed)  # another process may be faster

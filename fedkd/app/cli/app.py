@@ -176,11 +176,10 @@ def check(file: ScenarioFile, overrides: Overrides = None) -> None:
     scenario = load_scenario(file, overrides or [])
     width = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
     with spinner("reading the data"), add_error_locations(file, overrides or []):
-        from fedkd.app.experiment.reuse import add_cache_forecast
         from fedkd.app.report.terminal.dry_run import format_plan
         from fedkd.app.tasks.task_type import make_plan
 
-        plan = add_cache_forecast(make_plan(scenario))
+        plan = make_plan(scenario)
     typer.echo(format_plan(plan, width))
     if scenario.sweep is not None and scenario.sweep.grid:
         from fedkd.app.sweep.plan import check_sweep

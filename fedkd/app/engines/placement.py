@@ -239,19 +239,6 @@ def plan_placement(scenario: AnyScenario, machine: MachineResources | None = Non
     return f"as many models as fit on {hardware}"
 
 
-def num_local_workers(scenario: AnyScenario) -> int | None:
-    """Return how many teachers this machine's workers run at once, or None without workers."""
-    run = scenario.run
-    if run.backend != "ray":
-        return run.num_workers if run.num_workers > 1 else None
-    if cluster_address(run.resources.address):
-        return 0
-    node = detect_resources().as_node()
-    model = scenario.teacher.settings if isinstance(scenario, Scenario) else TOPIC_MODEL
-    request = ray_request(run, "teacher", model, has_gpus=bool(node["GPU"]))
-    return int(min(node[name] / need.amount for name, need in request.items() if need.amount))
-
-
 def _check_fits(scenario: AnyScenario, machine: MachineResources) -> None:
     node = machine.as_node()
     models: list[tuple[Role, dict[str, Any]]] = [("student", TOPIC_MODEL), ("teacher", TOPIC_MODEL)]

@@ -89,11 +89,6 @@ class EncoderModel(ShallowModel):
         """Size of the head's hidden layer, or None for a linear head."""
         return self.hidden_size or None
 
-    @property
-    def has_frozen_encoder(self) -> bool:
-        """True, since only the head is trained."""
-        return True
-
     def files(self) -> tuple[Path, ...]:
         """Return the directory of the pretrained weights."""
         return model_files(self.name)

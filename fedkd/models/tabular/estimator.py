@@ -225,10 +225,6 @@ class SklearnStudent(TrainableModel):
     def __hash__(self) -> int:
         return hash(self.model_dump_json())  # The estimator's `params` are a dict.
 
-    def num_stored_features(self, num_columns: int, width: float) -> float:
-        """Return about one per column if the estimator fits a sparse matrix, or else all."""
-        return num_columns if self.estimator.fits_sparse else width
-
     def check_files(self) -> None:
         """Fit a toy dataset, since scikit-learn only validates its arguments in ``fit``."""
         soft = np.ones(20), np.arange(20)

@@ -67,10 +67,6 @@ class MLP(TrainableModel):
         """Whether ``hidden_sizes`` is not empty."""
         return bool(self.hidden_sizes)
 
-    def num_stored_features(self, num_columns: int, width: float) -> float:
-        """Return 0, since it expands the categories of one batch at a time."""
-        return 0
-
     def for_client(self, num_samples: int, num_classes: int) -> Self:
         """Return a teacher's settings. A small client with few classes would soon overfit."""
         settings = super().for_client(num_samples, num_classes)

@@ -98,11 +98,6 @@ class BackboneModel(TrainableModel):
         """Whether ``fine_tune`` is set."""
         return self.fine_tune
 
-    @property
-    def has_frozen_encoder(self) -> bool:
-        """Whether ``fine_tune`` is off."""
-        return not self.fine_tune
-
     def files(self) -> tuple[Path, ...]:
         """Return the directory of the pretrained weights."""
         return (hub.locate(self.name),)

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from fedkd.app.forecast.sizes import (
+from fedkd.app.deploy.approval.sizes import (
     AUGMENTED_IMAGE_SIZE,
     CHARACTER_BYTES,
     FEATURE_BYTES,

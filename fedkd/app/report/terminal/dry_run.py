@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from textwrap import fill
 
 import numpy as np
 
-from fedkd._utils.memory_limit import memory_limit
 from fedkd._utils.text import sanitize
 from fedkd.app.report.formatting import format_bytes, shorten
 from fedkd.app.report.terminal.table import format_table
@@ -78,11 +77,6 @@ class DryRun:
         releases: (heading, description) pairs on the clients' releases and privacy guarantees.
         students: The name of each student and a description of its training targets.
         warnings: Likely problems with the scenario or its data.
-        cached: Lower bound on the stages of each kind that the first unfinished seed reuses.
-        peak_memory_bytes: Forecast of the run's peak RSS on this machine, over all its processes.
-        memory_limit_bytes: This machine's memory, within any container's limit.
-        fits: Upper bound on the models of each kind that one seed trains.
-        num_fold_fits: The same for cross-validating the federation, once for all seeds.
     """
 
     scenario: AnyScenario
@@ -94,16 +88,6 @@ class DryRun:
     releases: tuple[PlanItem, ...]
     students: tuple[PlanItem, ...]
     warnings: tuple[str, ...]
-    cached: dict[str, int] = field(default_factory=dict)
-    peak_memory_bytes: int = 0
-    memory_limit_bytes: int = field(default_factory=memory_limit)
-    fits: dict[str, int] = field(default_factory=dict)
-    num_fold_fits: int = 0
-
-    @property
-    def num_fits(self) -> int:
-        """Upper bound on the models that all seeds train. Rounds can stop early."""
-        return len(self.scenario.seeds) * sum(self.fits.values()) + self.num_fold_fits
 
     @property
     def choices(self) -> tuple[Choice, ...]:
@@ -140,20 +124,9 @@ def format_plan(plan: DryRun, width: int | None = None) -> str:
         *plan.releases,
         *(disclosed if plan.num_disclosed else ()),
         *(("student", f"{name}: {source}") for name, source in plan.students),
-        *_describe_cost(plan),
         *(("warning", text) for text in plan.warnings),
     ]
     return "\n".join([*_lines(before, width), *_client_tables(plan), *_lines(after, width)])
-
-
-def _describe_cost(plan: DryRun) -> Iterator[PlanItem]:
-    kinds = ", ".join(f"{kind}: {count:,}" for kind, count in plan.fits.items())
-    fits = f"at most {sum(plan.fits.values()):,} per seed ({kinds})"
-    if plan.num_fold_fits:
-        fits += f", and {plan.num_fold_fits:,} once to cross-validate the gains of small sites"
-    yield "model fits", fits
-    peak = format_bytes(plan.peak_memory_bytes)
-    yield "memory", f"about {peak} at the peak, of {format_bytes(plan.memory_limit_bytes)} here"
 
 
 def _lines(items: Sequence[PlanItem], width: int | None) -> list[str]:

@@ -36,14 +36,12 @@ class RoundsForecast:
         num_anchored: The largest number of anchored rounds.
         num_validations: The largest number of students that the clients would validate.
         warnings: Why that is less than the scenario asks for.
-        num_students: The largest number of students before the final ones.
     """
 
     has_independent_teachers: bool
     num_anchored: int = 0
     num_validations: int = 0
     warnings: tuple[Notice, ...] = ()
-    num_students: int = 0
 
     @classmethod
     def of(
@@ -64,10 +62,7 @@ class RoundsForecast:
         plan = scenario.plan
         if plan.anchored is None:
             split = forecast_split(scenario, federation)
-            num_students = split.validates + split.num_rounds
-            return cls(
-                plan.has_teachers, split.num_rounds, 0, tuple(split.warnings()), num_students
-            )
+            return cls(plan.has_teachers, split.num_rounds, 0, tuple(split.warnings()))
         sizes = {}
         roles = {}
         for index, client in enumerate(federation.clients):
@@ -83,7 +78,7 @@ class RoundsForecast:
             return cls(chosen.has_teachers, warnings=warnings)
         num_first = (plan.generator is not None) + chosen.has_teachers
         count = chosen.rounds.count
-        return cls(chosen.has_teachers, count, num_first + count, warnings, num_first + count)
+        return cls(chosen.has_teachers, count, num_first + count, warnings)
 
     def upload_bytes(self, scenario: Scenario, num_samples: int, classes: int) -> dict[str, int]:
         """Return the most that a client uploads in rounds and validation, under descriptions.

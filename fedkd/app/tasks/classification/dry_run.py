@@ -23,7 +23,6 @@ from fedkd.app.tasks.classification.communication import (
     prediction_bytes,
     release_bytes,
 )
-from fedkd.app.tasks.classification.fits import count_fits, count_fold_fits
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces, describe_labels
 from fedkd.app.tasks.classification.policies import (
     ClientPolicies,
@@ -142,9 +141,6 @@ def dry_run(scenario: Scenario) -> DryRun:
         num_transfer=num_original,
         num_test=num_test,
         clients=clients,
-        peak_memory_bytes=federation.peak_memory_bytes,
-        num_fold_fits=count_fold_fits(scenario, federation, anchored, len(weighted)),
-        fits=count_fits(scenario, federation, anchored, len(weighted)),
         data=(
             ("engine", f"{run.backend}: {placement}"),
             ("classes", describe_labels(spaces[scenario.labels.geometry])),

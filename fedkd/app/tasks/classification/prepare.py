@@ -12,12 +12,10 @@ from fedkd._utils.cache.stages import shared_cache_dir
 from fedkd._utils.files import hash_files, list_files
 from fedkd._utils.registry import plugin_modules
 from fedkd._utils.seeds import teacher_seed
-from fedkd.app.forecast.peak import check_readable
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.coverage import check_federation
 from fedkd.app.tasks.classification.label_sets import drop_unknown_classes, resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
-from fedkd.app.tasks.classification.memory import forecast_memory
 from fedkd.app.tasks.classification.policies import build_policies, forecast_signal
 from fedkd.app.tasks.classification.pretrained import check_pretrained_clients
 from fedkd.app.tasks.classification.privacy_units import group_privacy_warnings
@@ -35,6 +33,7 @@ from fedkd.app.tasks.classification.synthetic import (
 )
 from fedkd.app.tasks.classification.transfer import augment_transfer_set
 from fedkd.app.tasks.classification.unlabeled import build_unlabeled_federation, check_held_out
+from fedkd.app.tasks.data_size import check_data_size
 from fedkd.config import client_key_path
 from fedkd.data.catalog.recipes import bundled_schema
 from fedkd.data.federation import Federation, split_federation
@@ -215,7 +214,7 @@ def build_federation(scenario: Scenario, seed: int, split: Federation | None = N
 
 
 def _load_federation(scenario: Scenario, seed: int, split: Federation | None = None) -> Federation:
-    check_readable(scenario)
+    check_data_size(scenario)
     if split is not None:
         federation = split
     elif not scenario.data.has_source:
@@ -229,10 +228,7 @@ def _load_federation(scenario: Scenario, seed: int, split: Federation | None = N
     if scenario.plan.sampling:
         federation = draft_missing_domains(federation, scenario)
     notes = (*schema_warnings(scenario), *check_columns(federation, scenario))
-    # Before any sample is drawn or model built, either of which could exhaust the memory.
-    memory = forecast_memory(scenario, federation)
-    warnings = (*federation.warnings, *notes, *memory.check(scenario))
-    federation = replace(federation, warnings=warnings, peak_memory_bytes=memory.num_bytes)
+    federation = replace(federation, warnings=(*federation.warnings, *notes))
     return add_placeholders(federation, scenario) if scenario.plan.sampling else federation
 
 

@@ -8,7 +8,6 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from fedkd.app.engines.placement import plan_placement
-from fedkd.app.forecast.peak import check_readable
 from fedkd.app.report.formatting import format_bytes
 from fedkd.app.report.terminal.dry_run import (
     DryRun,
@@ -17,9 +16,9 @@ from fedkd.app.report.terminal.dry_run import (
     describe_client_sampling,
 )
 from fedkd.app.scenario.config import TopicScenario
+from fedkd.app.tasks.data_size import check_data_size
 from fedkd.app.tasks.topics import word_plan
 from fedkd.app.tasks.topics.advice import advise
-from fedkd.app.tasks.topics.forecast import count_fits, forecast_memory
 from fedkd.app.tasks.topics.prepare import (
     CorpusSplit,
     baseline_warnings,
@@ -77,7 +76,7 @@ def dry_run(scenario: TopicScenario) -> DryRun:
     rounds = scenario.plan.rounds
     run = scenario.run
     engine = plan_placement(scenario)
-    check_readable(scenario)
+    check_data_size(scenario)
     corpus, documents = _load_corpus(scenario, seed)
     clients: tuple[PlannedClient, ...] = ()
     vocab_size = len(corpus.vocabulary)
@@ -104,8 +103,6 @@ def dry_run(scenario: TopicScenario) -> DryRun:
             ("vocabulary", f"{'' if is_exact else 'at most '}{vocab_size:,} words are shared"),
             *(("text", note) for note in federation.text_loss),
         )
-    memory = forecast_memory(scenario, corpus.texts, len(corpus.vocabulary))
-    warnings += memory.check(scenario)
     if topics.queries_words:
         releases = word_plan.describe_releases(scenario)
         students = word_plan.describe_students(scenario)
@@ -123,8 +120,6 @@ def dry_run(scenario: TopicScenario) -> DryRun:
         num_transfer=len(documents.public),
         num_test=len(documents.test),
         clients=clients,
-        peak_memory_bytes=memory.num_bytes,
-        fits=count_fits(scenario),
         data=(
             ("engine", f"{run.backend}: {engine}"),
             (

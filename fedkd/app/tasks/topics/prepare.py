@@ -16,10 +16,9 @@ from fedkd._utils.files import (
 )
 from fedkd._utils.seeds import make_rng
 from fedkd._utils.text import normalize_text
-from fedkd.app.forecast.peak import check_readable
 from fedkd.app.scenario.config import TopicScenario
+from fedkd.app.tasks.data_size import check_data_size
 from fedkd.app.tasks.topics.advice import advise
-from fedkd.app.tasks.topics.forecast import forecast_memory
 from fedkd.app.tasks.topics.scoring import REFERENCE_FILE
 from fedkd.data.federation import ClientDataset, Federation, source_names
 from fedkd.data.partition import partition
@@ -247,15 +246,13 @@ def corpus_to_dataset(corpus: TopicCorpus) -> Samples:
 
 def prepare(scenario: TopicScenario, seed: int, folder: RunDirectory) -> Federation:
     """Partition the corpus and write client configs, policies, embeddings and evaluation data."""
-    check_readable(scenario)
+    check_data_size(scenario)
     corpus = read_corpus(scenario, seed)
     federation = build_topic_federation(scenario, corpus, seed)
     topics = scenario.topics
     public = federation.transfer.text
     policies = build_policies(scenario, federation)
     teachers = resolve_teachers(topics, federation)
-    notes = forecast_memory(scenario, corpus.texts, len(corpus.vocabulary)).check(scenario)
-    federation = replace(federation, warnings=(*federation.warnings, *notes))
     federation = check_encoders(topics, federation)
     encoders = used_encoders(topics, federation)
     vectors = {

@@ -6,7 +6,6 @@ import math
 
 from fedkd.app.report.terminal.dry_run import DryRun, PlanItem
 from fedkd.app.scenario.config import TopicScenario
-from fedkd.app.tasks.topics.forecast import count_fits, forecast_memory
 from fedkd.app.tasks.topics.prepare import DEFAULT_CLASS_NAME, baseline_warnings, check_lsa_corpus
 from fedkd.data.federation import Federation
 from fedkd.errors import DataError, PolicyError
@@ -15,7 +14,6 @@ from fedkd.federation.privacy.description import describe_statistics
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.releases.word_queries import SKETCH, WEIGHT_PER_DOCUMENT
 from fedkd.federation.topics.vocabulary import release_word_counts
-from fedkd.topics.config import MAX_QUERIED_WORDS
 from fedkd.topics.method import WORD_COUNT_CONTROL, word_query_students
 from fedkd.topics.model.settings import resolve_student
 from fedkd.topics.word_queries import (
@@ -109,8 +107,6 @@ def plan_without_source(scenario: TopicScenario) -> DryRun:
     documents = "none on the server, so it cannot compute coherence, perplexity or accuracy"
     return DryRun(
         scenario=scenario,
-        peak_memory_bytes=forecast_memory(scenario, (), MAX_QUERIED_WORDS).num_bytes,
-        fits=count_fits(scenario),
         class_names=(DEFAULT_CLASS_NAME,),
         num_transfer=0,
         num_test=0,

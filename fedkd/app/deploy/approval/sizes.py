@@ -1,4 +1,4 @@
-"""The sizes of samples and models, shared by ``fedkd check`` and a client's job approval."""
+"""The sizes of samples and models, from which a client estimates the cost of a job."""
 
 from __future__ import annotations
 
@@ -13,15 +13,12 @@ from fedkd.data.schema.draft import MAX_INTEGER_CODES, MAX_WORDS, max_categories
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.image import Images
 
-FLOAT_BYTES = 4
-
 # In bytes, with the copies that exist at the same time.
 OUTPUT_BYTES = 32  # per sample and class
 WEIGHT_BYTES = 16  # with its gradient and the optimizer's state
 FEATURE_BYTES = 8
 CHARACTER_BYTES = 16  # with its share of the tokens and n-grams
 PIXEL_BYTES = 2
-SAMPLE_BYTES = 128  # besides its content: a hash to find duplicates, a label, a site and indices
 
 SECONDS_PER_SAMPLE = 2e-5  # for one pass through the smallest model
 SECONDS_PER_PRODUCT = 3e-10  # forward and backward, on one core

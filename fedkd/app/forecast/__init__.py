@@ -1,1 +1,0 @@
-"""Forecasts of memory and model fits, from the sizes of arrays that are not yet allocated."""

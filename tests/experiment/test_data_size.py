@@ -1,0 +1,76 @@
+"""The check of data sizes against the memory of this machine."""
+
+from __future__ import annotations
+
+import resource
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from fedkd._utils.memory_limit import cgroup_limits, memory_limit
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.tasks.task_type import make_plan
+from fedkd.errors import ScenarioError
+from tests.cache.tiny import TOPICS, tiny
+from tests.errors import raises
+
+NO_BOW = {"teacher.num_features": None, "student.num_features": None}
+MLP = {"model": "mlp", "hidden_sizes": [8], "max_steps": 2}
+
+
+def table(folder):
+    values = np.random.default_rng(0).normal(size=(400, 3))
+    frame = pd.DataFrame(values, columns=list("abc")).assign(label=values[:, 0] > 0)
+    frame.to_csv(folder / "data.csv", index=False)
+    return NO_BOW | {"data.input_type": "table", "teacher": dict(MLP), "student": dict(MLP)}
+
+
+@pytest.mark.parametrize("command", [make_plan, run_scenario])
+@pytest.mark.parametrize(
+    ("key", "public"), [("data.transfer.max_samples", False), ("data.transfer.num_augmented", True)]
+)
+def test_too_many_generated_samples_are_refused_before_any_work(command, key, public, tmp_path):
+    value = 10**11
+    scenario = tiny(tmp_path, table(tmp_path), {key: value}, public=public)
+    with raises(ScenarioError, code="insufficient_memory", key=key, value=value):
+        command(scenario)
+    assert not scenario.folder().parent.exists()
+
+
+@pytest.mark.parametrize("task", [{}, TOPICS])
+def test_file_larger_than_the_memory_is_not_read(task, tmp_path, monkeypatch):
+    with (tmp_path / "data.csv").open("wb") as file:
+        file.truncate(600_000_000)  # It takes no space, and reading it would fail.
+    monkeypatch.setenv("FEDKD_MEMORY_GB", "0.5")
+    with raises(ScenarioError, code="insufficient_memory", key="data.source"):
+        make_plan(tiny(tmp_path, task))
+
+
+def test_address_space_limit_counts(monkeypatch):
+    limits = {resource.RLIMIT_AS: (12345, resource.RLIM_INFINITY)}
+    monkeypatch.setattr(resource, "getrlimit", limits.get)
+    assert memory_limit() == 12345
+
+
+@pytest.mark.parametrize(
+    ("membership", "files", "expected"),
+    [
+        ("0::/", {"memory.max": "max"}, []),
+        ("0::/job/step", {"job/memory.max": "500", "job/step/memory.max": "900"}, [900, 500]),
+        ("5:cpu:/\n4:memory:/docker/abc", {"memory/memory.limit_in_bytes": "700"}, [700]),
+    ],
+)
+def test_cgroup_limits_include_those_of_ancestors(membership, files, expected, tmp_path):
+    contents = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
+    for name, text in (contents | {"proc/self/cgroup": membership}).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    assert list(cgroup_limits(tmp_path)) == expected
+
+
+@pytest.mark.parametrize("value", ["16G", "0", "nan"])
+def test_invalid_memory_setting_is_refused(value, monkeypatch):
+    monkeypatch.setenv("FEDKD_MEMORY_GB", value)
+    with raises(ScenarioError, key="FEDKD_MEMORY_GB", value=value):
+        memory_limit()
