@@ -44,6 +44,7 @@ from fedkd.federation.protocol.client_config import ClientConfig, read_client_co
 from fedkd.federation.protocol.fields import Scalar
 from fedkd.federation.protocol.receipts import EntrySigner, receipt_signer
 from fedkd.federation.protocol.release import RowRange
+from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 from fedkd.federation.run_directory import ROUNDS_DIR, RunDirectory, run_name
 from fedkd.generators.perturbation import Perturbation
 from fedkd.models import is_pretrained, is_trainable, parse_model, parse_teacher
@@ -184,6 +185,15 @@ class Client:
         if size is None and (self._sends_generator_statistic or self.validates):
             return self.num_samples if (self.folder / "private.jsonl").is_file() else None
         return size
+
+    @property
+    def capped_samples(self) -> int:
+        """The size that sets the teacher's weight: its public one, but at most the roster's."""
+        size = self.num_teacher_samples or 1
+        file = self.root.parent / ROSTER_FILE
+        members = read_roster(file).active if self.config.deployed and file.is_file() else {}
+        member = members.get(self.config.name)
+        return min(size, member.num_samples) if member else size
 
     @property
     def _sends_generator_statistic(self) -> bool:

@@ -28,7 +28,7 @@ Parsed = TypeVar("Parsed")
 def discover_clients(
     dispatcher: RequestDispatcher, names: Collection[str], quorum: int, label_id: str
 ) -> dict[str, int]:
-    """Map Flower nodes to client names and return each client's training set size.
+    """Map Flower nodes to client names and return each client's capped training set size.
 
     A pretrained teacher whose training set size is unknown gets the median of the others.
 
@@ -81,7 +81,9 @@ def discover_clients(
     reported = [count for count in sizes.values() if count]
     median = round(statistics.median(reported)) if reported else 1
     filled = {name: count or median for name, count in sorted(sizes.items())}
-    return cap_sample_counts(dispatcher.folder, filled)
+    capped = cap_sample_counts(dispatcher.folder, filled)
+    dispatcher.outgrown |= {name: count for name, count in sizes.items() if count > capped[name]}
+    return capped
 
 
 def cap_sample_counts(folder: RunDirectory, sample_counts: Mapping[str, int]) -> dict[str, int]:

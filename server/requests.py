@@ -110,6 +110,8 @@ class RequestDispatcher:
         backoff: Delay before the first retry in seconds; it doubles with each retry.
         nodes: Flower node IDs by client name.
         noise_multipliers: The DP noise that each client requires of a masked sum.
+        outgrown: The reported size of each client that exceeds its agreed size. Its replies are
+            checked against the former, and weighted by the latter.
         registry: Public keys for verifying replies in a deployment, or None in a simulation.
         availability: The clients that are away in a deployment, or None in a simulation.
         out_of_budget: Clients that have exhausted their privacy budget.
@@ -127,6 +129,7 @@ class RequestDispatcher:
     backoff: float = 0.0
     nodes: dict[str, int] = field(default_factory=dict)
     noise_multipliers: dict[str, float] = field(default_factory=dict, init=False)
+    outgrown: dict[str, int] = field(default_factory=dict, init=False)
     registry: ClientRegistry | None = field(init=False)
     availability: Availability | None = field(default=None, init=False)
     out_of_budget: set[str] = field(default_factory=set)

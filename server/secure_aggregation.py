@@ -279,7 +279,9 @@ def pin_clients(dispatcher: RequestDispatcher, sizes: Mapping[str, int]) -> dict
     folder = dispatcher.folder.root / "secure"
     file = folder / "clients.json"
     if not (file.is_file() and any(folder.glob("*/terms.json"))):
-        write_json(file, {"sizes": dict(sizes), "noise": dispatcher.noise_multipliers})
+        reported = {"noise": dispatcher.noise_multipliers, "outgrown": dispatcher.outgrown}
+        write_json(file, {"sizes": dict(sizes), **reported})
     pinned = read_json(file)
     dispatcher.noise_multipliers = pinned["noise"]
+    dispatcher.outgrown |= pinned.get("outgrown", {})
     return dict(pinned["sizes"])

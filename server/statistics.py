@@ -21,6 +21,7 @@ from fedkd.federation.privacy.secure_aggregation.terms import max_spare_clients
 from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.protocol.messages import parse_release
 from fedkd.federation.protocol.release import Release
+from fedkd.federation.releases import EVALUATION
 from fedkd.federation.releases.statistic import STATISTIC_ROWS, Query, Statistic
 from fedkd.generators.perturbation import COUNT_NOISE
 
@@ -45,14 +46,16 @@ class Total:
         arrays: The declared arrays, in the units that the statistic computes.
         stddev: Standard deviation of the DP noise in each value, or 0.
         clients: The clients in the sum.
-        perturbation: The same for the noise of the clients without DP.
-        parts: Each client's own arrays, if they were asked for and not masked.
+        perturbation: The standard deviation of the noise of the clients without DP.
+        num_samples: The number of samples that the sum stands for.
+        parts: Each client's own arrays at its capped size, if they were asked for and not masked.
     """
 
     arrays: Mapping[str, Float64Array]
     stddev: float
     clients: list[str]
     perturbation: float = 0.0
+    num_samples: int = 0
     parts: Mapping[str, Mapping[str, Float64Array]] = field(default_factory=dict)
 
     @property
@@ -91,6 +94,9 @@ def collect(
 ) -> Total:
     """Sum a statistic over the clients. Each client's policy decides whether there is noise.
 
+    A client that has outgrown its agreed size is scaled down to it, unless the sum is masked.
+    Clients do not scale their own terms, since two sums with other weights could be solved for one.
+
     Args:
         context: The run.
         statistic: One of the scenario's statistics.
@@ -127,7 +133,8 @@ def collect(
         require_quorum(statistic.name, len(clients), max(1, context.quorum - num_excused))
         total = replies.sum(clients)
         if with_parts:
-            return replace(total, parts={client: replies.read(client) for client in total.clients})
+            parts = {name: replies.read(name, replies.cap_factor(name)) for name in total.clients}
+            return replace(total, parts=parts)
         return total
 
 
@@ -151,19 +158,26 @@ class _Replies:
         release = replace(release, arrays=statistic.conform(release.arrays, query))
         declared = statistic.declare(query)
         declared.check(release, self.context.transfer.id, self.context.label_id, STATISTIC_ROWS)
-        statistic.check(release.arrays, query, self.sizes[request.client])
+        statistic.check(release.arrays, query, self._reported_size(request.client))
         noise_multiplier = share_noise(_reported_noise(release), self.budget_share)
         share = NoiseShare(noise_multiplier, statistic.sent_sensitivity(query))
         self._stddevs[request.client] = _stddev(share)
         self.spool.write(request.client, statistic.flatten(release.arrays, query))
 
-    def read(self, client: str) -> dict[str, Float64Array]:
-        """Return a client's arrays, with the declared shapes and in the computed units."""
+    def read(self, client: str, weight: float = 1.0) -> dict[str, Float64Array]:
+        """Return a client's weighted arrays, with the declared shapes and in the computed units."""
         values = self.spool.read(client).astype(np.float64)
         if not self.statistic.is_modular:
             values /= max(1, float(np.linalg.norm(values)) / self._max_norm(client))
         values /= self.statistic.resolution(self.query)
-        return self.statistic.unflatten(values, self.query)
+        return self.statistic.unflatten(weight * values, self.query)
+
+    def cap_factor(self, client: str) -> float:
+        """Return the factor of at most 1 that scales a client's values to its agreed size."""
+        if self.statistic.is_modular:
+            return 1.0
+        agreed = _num_units(self.context, client, self.sizes[client])
+        return agreed / _num_units(self.context, client, self._reported_size(client))
 
     def sum(self, clients: list[str]) -> Total:
         """Clip and add the replies of these clients, except for those with far too much noise."""
@@ -175,10 +189,10 @@ class _Replies:
         clients = _drop_noisy_clients(self.context, statistic.name, stddevs, signals)
         noise = np.array([stddevs[client] for client in clients])
         weights = self._weights(clients, (noise / resolution).tolist())
+        weights = weights * [self.cap_factor(client) for client in clients]
 
         def scale(index: int) -> dict[str, Float64Array]:
-            arrays = self.read(clients[index])
-            return {name: weights[index] * array for name, array in arrays.items()}
+            return self.read(clients[index], weights[index])
 
         scaled = LazySequence(scale, range(len(clients)))
         total = np.zeros(statistic.num_values(query))
@@ -187,11 +201,21 @@ class _Replies:
         stddev = float(np.linalg.norm(weights * noise))
         summed = _decode(statistic, query, resolution * total, stddev, clients)
         norm_without_dp = float(np.linalg.norm(weights[noise == 0]))
-        return replace(summed, perturbation=statistic.perturbation_stddev(query) * norm_without_dp)
+        return replace(
+            summed,
+            perturbation=statistic.perturbation_stddev(query) * norm_without_dp,
+            num_samples=sum(self.sizes[client] for client in clients),
+        )
+
+    def _reported_size(self, client: str) -> int:
+        """Return the number of samples against which a client's values are checked."""
+        if self.statistic.name == EVALUATION:  # Test sets have no agreed size.
+            return self.sizes[client]
+        return self.context.dispatcher.outgrown.get(client, self.sizes[client])
 
     def _weights(self, clients: list[str], stddevs: list[float]) -> Float64Array:
         """Return the factors that clip the clients, shape (num_clients,); warn of small ones."""
-        sizes = [self.sizes[client] for client in clients]
+        sizes = [self._reported_size(client) for client in clients]
         replies = LazySequence(self.read, clients)
         weights = self.statistic.client_weights(self.query, replies, sizes, stddevs)
         if clipped := list(compress(clients, weights < _MIN_QUIET_WEIGHT)):
@@ -205,7 +229,7 @@ class _Replies:
 
     def _max_signal(self, client: str) -> float:
         """Return the largest norm of a client's fixed-point values without noise."""
-        num_units = _num_units(self.context, client, self.sizes[client])
+        num_units = _num_units(self.context, client, self._reported_size(client))
         return num_units * self.statistic.sent_sensitivity(self.query)
 
     def _max_norm(self, client: str) -> float:
@@ -277,6 +301,7 @@ def _collect_masked(
 ) -> Total:
     dispatcher = context.dispatcher
     privacy = context.plan.privacy
+    reported = {**sizes, **dispatcher.outgrown}
     demands = {client: dispatcher.noise_multipliers[client] for client in sizes}
     members = _drop_high_noise_clients(context, statistic.name, demands)
     num_dropped = len(sizes) - len(members)
@@ -304,7 +329,7 @@ def _collect_masked(
     noise = float(terms.settings["noise_multiplier"])
     share = NoiseShare(noise, statistic.sent_sensitivity(query), terms.tolerance.num_honest)
     is_client_level = privacy.protected_unit == "client"
-    num_units = len(members) if is_client_level else sum(sizes[client] for client in members)
+    num_units = len(members) if is_client_level else sum(reported[client] for client in members)
     if not statistic.is_modular:
         share.check_range(num_units * share.sensitivity, len(members))
     total, survivors = server.run(context.label_id, statistic.num_values(query))
@@ -312,7 +337,11 @@ def _collect_masked(
     signed = total.view(np.int32).ravel().astype(np.float64)
     summed = _decode(statistic, query, signed, _stddev(share) * len(survivors) ** 0.5, survivors)
     num_without_dp = sum(not dispatcher.noise_multipliers[client] for client in survivors)
-    return replace(summed, perturbation=statistic.perturbation_stddev(query) * num_without_dp**0.5)
+    return replace(
+        summed,
+        perturbation=statistic.perturbation_stddev(query) * num_without_dp**0.5,
+        num_samples=sum(reported[client] for client in survivors),
+    )
 
 
 def _drop_high_noise_clients(

@@ -162,7 +162,11 @@ class AnchoredClient:
         if state.index == 1:
             write_array(self._first_logits_file, current)
         first = current if state.index == 1 else self._first_logits(data)
-        return data.validate_logits(current, first)
+        sums = asdict(data.validate_logits(current, first))
+        # The server checks them against the declared size, which the data may have outgrown.
+        size = max(len(current), 1)
+        factor = min(1.0, (state.client.num_teacher_samples or size) / size)
+        return ValidationSums(**{name: factor * array for name, array in sums.items()})
 
     @property
     def _first_logits_file(self) -> Path:
@@ -192,7 +196,7 @@ class AnchoredClient:
             self._model,
             teacher,
             self._queries,
-            share=min(1.0, (client.num_teacher_samples or 1) / total_samples),
+            share=min(1.0, client.capped_samples / total_samples),
             seed=derive_seed(config.seed, config.name, state.index, "anchored teacher"),
             cache_dir=client.cache_dir,
         )

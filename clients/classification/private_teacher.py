@@ -157,8 +157,11 @@ class PrivateTeacher:
             weights = person_weights(data.get("group", ()), len(labels))
         exact = anchor.gradient(student_outputs(student, data["inputs"], queries), labels, weights)
         stream = client.noise_key.stream(repr((state.index, noise)), "teacher's gradient")
+        noisy = anchor.noise(noise).add_to(exact, stream)
+        # The total counts only the agreed size, so a larger gradient would overshoot.
+        factor = client.capped_samples / (client.num_teacher_samples or 1)
         probs = anchor.teach(
-            anchor.noise(noise).add_to(exact, stream),
+            np.rint(factor * noisy).astype(np.int64),
             total_samples=total_samples,
             total_noise=noise * math.sqrt(state.config.num_clients),
             index=state.index,

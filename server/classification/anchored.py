@@ -184,7 +184,7 @@ class RoundsCollector:
         if total.parts:
             return {name: statistic.decode(arrays) for name, arrays in total.parts.items()}
         sums = statistic.decode(total.arrays)  # No client's part of it could be checked.
-        sums.check(sum(asked.values()), COUNT_NOISE * len(asked) ** 0.5)
+        sums.check(total.num_samples, COUNT_NOISE * len(asked) ** 0.5)
         return {AGGREGATE_NAME: sums}
 
     def _collect_predictions(self, store: PredictionStore, sizes: Mapping[str, int]) -> list[str]:

@@ -218,7 +218,8 @@ class PrivateRoundsCollector(RoundsCollector):
             budget_share=PASS_SHARE,
             given=self._given(self._student_hash),
         )
-        num_samples = sum(sizes[name] for name in total.clients)
         return NoisySums(
-            total.arrays["sums"] / statistic.units, num_samples, total.stddev / statistic.units
+            total.arrays["sums"] / statistic.units,
+            total.num_samples,
+            total.stddev / statistic.units,
         )

@@ -193,6 +193,6 @@ class StatisticStore(StatisticsCollector):
             "_stddev": np.array(total.stddev),
             "_noise": np.array(total.noise),
             "_clients": np.array(total.clients),
-            "_num_samples": np.array(sum(sizes[client] for client in total.clients)),
+            "_num_samples": np.array(total.num_samples),
             "_census": np.array(json.dumps(census)),
         }

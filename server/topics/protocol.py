@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -54,22 +55,23 @@ class TopicProtocol:
         folder = context.folder.transfer_predictions
         return cls(context.dispatcher, folder, context.transfer, context.label_id, context.quorum)
 
-    def collect_word_counts(self, clients: Sequence[str]) -> dict[str, dict[str, int]]:
-        """Collect each client's words and their document frequencies."""
+    def collect_word_counts(self, sizes: Mapping[str, int]) -> dict[str, dict[str, int]]:
+        """Collect each client's words and their document frequencies, scaled to its capped size."""
         no_rows = (0, 0)  # Word counts do not refer to any public documents.
         store = FileStore(
             self.predictions_dir,
             self.public,
             self.label_id,
             files={no_rows: "words"},
-            declarations=dict.fromkeys(clients, WordCounts()),
+            declarations=dict.fromkeys(sizes, WordCounts()),
         )
         fields: dict[str, Scalar] = {"transfer_id": self.public.id}
-        requests = [Request(c, "query.vocabulary", f"vocabulary/{c}", fields) for c in clients]
+        requests = [Request(c, "query.vocabulary", f"vocabulary/{c}", fields) for c in sizes]
         counts = {}
         for client in collect_whole(self.dispatcher, store, requests, "collecting word counts"):
             arrays = read_arrays(store.path(client, no_rows))
-            frequencies = map(int, arrays["frequencies"].tolist())
+            factor = sizes[client] / self.dispatcher.outgrown.get(client, sizes[client])
+            frequencies = [math.ceil(factor * int(count)) for count in arrays["frequencies"]]
             counts[client] = dict(zip(unpack_words(arrays["words"]), frequencies, strict=True))
         require_quorum("vocabulary", len(counts), self.quorum)
         return counts

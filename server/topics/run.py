@@ -118,7 +118,7 @@ class TopicServer:
             present = [client for client in sizes if client in eligible]
             trained = self._codistill(protocol, present, history)
         else:
-            counts = protocol.collect_word_counts(list(sizes))
+            counts = protocol.collect_word_counts(sizes)
             vocabulary, warnings = build_shared_vocabulary(
                 counts, sizes, protocol.public.inputs, self.topics
             )

@@ -219,12 +219,13 @@ class WordQueryServer:
         members = list(sizes)
         counts: Mapping[str, Mapping[str, int]] = {}
         if not self.is_secure:
-            counts = self.protocol.collect_word_counts(members)
+            counts = self.protocol.collect_word_counts(sizes)
             members = list(counts)
         elif self.topics.vocabulary.strategy != "public":
             frequencies, members = self._sum_word_counts(sizes)
             counts = {"the clients": frequencies}
-            sizes = {"the clients": sum(sizes[client] for client in members)}
+            reported = {**sizes, **self.context.dispatcher.outgrown}  # A masked sum has no caps.
+            sizes = {"the clients": sum(reported[client] for client in members)}
         public = self.context.transfer.inputs
         vocabulary, warnings = build_shared_vocabulary(counts, sizes, public, self.topics)
         for warning in warnings:
