@@ -10,6 +10,7 @@ from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_json_or_none, slugify
 from fedkd.app.report.results import SeedResult
 from fedkd.app.report.seed_warnings import warning_code
+from fedkd.federation.plan import revise_choices
 from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.run_directory import RunDirectory
 
@@ -29,8 +30,9 @@ def write_result(result: SeedResult, context: AnyContext) -> None:
     used = sorted({(s["stage"], d) for s in read_stamps(folder.root) for d in s.get("devices", ())})
     num_original = manifest.num_transfer - manifest.num_augmented
     split = BudgetSplit.read(folder.budget_split)
-    choices = [*context.plan.choices, *([split.describe()] if split.reason else [])]
     warnings = [*result.warnings, *folder.warnings()]
+    planned = revise_choices(context.plan.choices, warnings)
+    choices = [*planned, *([split.describe()] if split.reason else [])]
     replace(
         result,
         scenario=context.plan.name,

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
@@ -15,6 +15,7 @@ from fedkd.config import BaseConfig
 from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.server_config import ServerConfig
+from fedkd.errors import Notice
 from fedkd.federation.privacy.config import PrivacyConfig, sends_only_statistics
 from fedkd.federation.privacy.secure_aggregation.plan import (
     SecureAggregationPlan,
@@ -52,6 +53,15 @@ class Choice(NamedTuple):
         value = str(self.value).lower() if isinstance(self.value, bool) else repr(self.value)
         subject = f"{self.key} = {value}" if "." in self.key else f"{self.key} {self.value}"
         return f"{subject}, because {self.reason}"
+
+
+def revise_choices(choices: Sequence[Choice], warnings: Sequence[str]) -> tuple[Choice, ...]:
+    """Replace the choices about anchored rounds if the clients turn out too small for them."""
+    if not any(isinstance(w, Notice) and w.code == "too_little_validation" for w in warnings):
+        return tuple(choices)
+    about_rounds = ("rounds.", "anchored teachers", "some teachers")
+    one_shot = Choice("rounds.protocol", "one-shot", "the clients have too few samples to validate")
+    return (one_shot, *(choice for choice in choices if not choice.key.startswith(about_rounds)))
 
 
 @dataclass(frozen=True)

@@ -44,7 +44,8 @@ class AnchoredNode:
     The node holds out a tenth of its people to validate each student, and trains teachers from the
     student on the rest. Like a scenario's client, it removes rare words and categories for built-in
     models, adds noise to class sizes, and loads only checked weights into a student that it builds
-    itself. In one Flower run, it accepts one student and trains one teacher per round.
+    itself. In one Flower run, it accepts one student and trains one teacher per round. If the
+    federation is too small to validate, its teacher trains on all samples.
 
     There is no differential privacy, and a server can build a student that reveals single samples.
     Arguments are checked when a request arrives, so that no error's text reaches the server.
@@ -224,13 +225,15 @@ class AnchoredNode:
     def _reply_with_predictions(self, message: Message, context: Context, model: Any) -> Message:
         """Answer the round of independent teachers, which some federations and methods need."""
         odds = None
+        data = self._data
         if model is None:
             models = self._read_models(message, context)
-            data = self._data_for(models)
+            is_one_shot = rounds.ONE_SHOT in message.content.config_records.get("config", {})
+            data = replace(self._data_for(models), holds_out=not is_one_shot)
             model = models.predict_independently(data, self._seed(0))
             odds = self._open_set_odds(models, data)
-        labels = self._data.training_labels
-        people = self._data.training_groups or range(len(labels))
+        labels = data.training_labels
+        people = data.training_groups or range(len(labels))
         classes_of_people = [label for label, _ in set(zip(labels, people, strict=True))]
         return reply_with_predictions(
             message,
@@ -250,8 +253,9 @@ class AnchoredNode:
         if isinstance(teacher, ModuleConfig):
             return None
         is_network = isinstance(teacher, TrainableModel) and teacher.uses_gradients
+        train, _ = data.split
         return open_set_odds(
-            data.inputs[self.train_indices],
+            data.inputs[train],
             data.training_labels,
             models.queries,
             teacher.model_dump(exclude_unset=True) if is_network else None,

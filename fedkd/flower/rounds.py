@@ -45,6 +45,7 @@ OFFER = "anchoring"
 STEP = "step"
 STUDENT = "student"
 FIRST_STUDENT = "first-student"
+ONE_SHOT = "one-shot"  # a key of the config: no validation follows, so teachers use all samples
 
 T = TypeVar("T")
 Exchange = Callable[[str, Mapping[int, RecordDict], Callable[[Message], Any]], dict[int, Any]]
@@ -208,6 +209,11 @@ class RoundPlanner:
             return result
 
         return read_and_note
+
+    @property
+    def is_one_shot(self) -> bool:
+        """Whether nodes have offered rounds, but have too few samples to validate them."""
+        return bool(self.offers) and not self._roster([]).can_judge
 
     def needs_teachers(self, nodes: Sequence[int]) -> bool:
         """Return whether to ask for independent teachers, once the statistics have arrived."""

@@ -36,7 +36,7 @@ from fedkd.flower.follow_ups import (
 )
 from fedkd.flower.local_models import is_module
 from fedkd.flower.replies import Reply, check_count, describe_task, logger, read_reply
-from fedkd.flower.rounds import RoundPlanner
+from fedkd.flower.rounds import ONE_SHOT, RoundPlanner
 from fedkd.flower.statistics import (
     MESSAGE_TYPE,
     ClientStatistics,
@@ -261,7 +261,12 @@ class DistillationStrategy(Strategy):
             self._has_teachers = self._planner.needs_teachers(nodes)
         if not self._has_teachers:
             return []
-        content = RecordDict({"config": config, "task": self._task, **self._recipe})
+        return self._prediction_requests(nodes)
+
+    def _prediction_requests(self, nodes: Iterable[int]) -> list[Message]:
+        if self._planner.is_one_shot:
+            self._config = ConfigRecord({**self._config, ONE_SHOT: True})
+        content = RecordDict({"config": self._config, "task": self._task, **self._recipe})
         if self.distilled is not None:
             content["arrays"] = ArrayRecord({"soft-labels": Array(self.distilled.soft_labels)})
         return [Message(content, node, "train") for node in nodes]
@@ -277,8 +282,15 @@ class DistillationStrategy(Strategy):
             read = self._planner.noting_offers(
                 partial(read_reply, task=self._task, shape=self._shape)
             )
-            # Rounding depends on the teachers' order, and node IDs are random, so sort by content.
             by_node = self._read(replies, self._node_ids, read)
+            if self._planner.is_one_shot and ONE_SHOT not in self._config:
+                # Without statistics, only these replies reveal that nodes held samples out in vain.
+                assert self._grid is not None, "set by configure_train"
+                nodes = list(self._planner.offers)
+                requests = self._prediction_requests(nodes)
+                replies = self._grid.send_and_receive(requests, timeout=self._timeout)
+                by_node |= self._read_valid(replies, nodes, read)
+            # Rounding depends on the teachers' order, and node IDs are random, so sort by content.
             valid = sorted(by_node.values(), key=lambda reply: reply.sort_key)
             arguments = teacher_arguments(valid)
         else:
@@ -297,7 +309,9 @@ class DistillationStrategy(Strategy):
         self._is_finished = rounds is not None
         num_teachers = len({*self._planner.offers, *(reply.node_id for reply in valid)})
         metrics = MetricRecord({"num-teachers": num_teachers, "num-failures": len(self.failures)})
-        if rounds is not None:
+        if self._planner.is_one_shot and self._is_finished:
+            self._report(RoundMetrics(1, 1))
+        elif rounds is not None:
             metrics["best-round"] = self.distilled.best_round
         else:
             self._report(RoundMetrics(server_round, self._num_flower_rounds))

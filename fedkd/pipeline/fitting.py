@@ -64,6 +64,7 @@ class StudentSetup:
         validation: Labeled data for model selection. If None, held-out soft labels are used.
         calibration_set: Labeled data on which the calibration is refined, if any.
         init_from: Directory of a saved classifier to warm-start from, if any.
+        is_continued: Whether that is the student of the method's own rounds.
         cache_dir: Directory for caching expensive features, such as embeddings.
         device: Device to move the student to. By default, the model chooses.
         positive: Index of the positive class, for the decision rules.
@@ -79,6 +80,7 @@ class StudentSetup:
     validation: Samples | None = None
     calibration_set: Samples | None = None
     init_from: Path | None = None
+    is_continued: bool = False
     cache_dir: Path | None = None
     device: str | torch.device | None = None
     positive: int = 1

@@ -31,6 +31,7 @@ class LocalData:
         perturbation: The secret source of the held-out split, and of the noise in class sizes.
         groups: The ID of each sample's person. If empty, each sample is another person.
         min_frequency: Number of people who must have a word or category for a model to see it.
+        holds_out: Whether any samples are kept for validation.
     """
 
     inputs: Any
@@ -38,10 +39,13 @@ class LocalData:
     perturbation: Perturbation
     groups: Sequence[str]
     min_frequency: int
+    holds_out: bool = True
 
     @cached_property
     def split(self) -> tuple[Int64Array, Int64Array]:
         """The indices of the training samples and of the held-out ones. No person is in both."""
+        if not self.holds_out:
+            return np.arange(len(self.labels)), np.arange(0)
         people = self._people(np.arange(len(self.labels)))
         is_held_out = self.perturbation.held_out(self.labels, people, VALIDATION_FRACTION)
         return np.flatnonzero(~is_held_out), np.flatnonzero(is_held_out)

@@ -13,7 +13,7 @@ The result is a set of soft labels, from which every method distills its final s
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal, Protocol, Self
@@ -35,6 +35,7 @@ from fedkd.callbacks import RoundMetrics
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
 from fedkd.generators.perturbation import COUNT_NOISE
+from fedkd.methods.base import Method
 from fedkd.pipeline.settings import PipelineSettings, RoundSettings, query_range
 
 MIN_HELD_OUT_SAMPLES = 20  # over all clients; with fewer, validation would pick rounds at random
@@ -47,6 +48,11 @@ Validation = Mapping[str, ValidationSums]
 """The clients' sums by name, or their secure sum under one name."""
 
 
+def can_validate(num_samples: int) -> bool:
+    """Return whether clients with this total would hold out enough to tell if a round helps."""
+    return VALIDATION_FRACTION * num_samples >= MIN_HELD_OUT_SAMPLES
+
+
 @dataclass(frozen=True)
 class Roster:
     """What each client agrees to.
@@ -56,12 +62,14 @@ class Roster:
         others: The clients that only answer one round, such as those with ready-made teachers.
         has_corrections: Whether any teacher has another architecture than the student.
         other_validators: The number of samples of those ``others`` that validate students.
+        is_small: Whether even all clients together have too few samples to validate.
     """
 
     sizes: Mapping[str, int]
     others: Collection[str] = ()
     has_corrections: bool = False
     other_validators: Mapping[str, int] = field(default_factory=dict)
+    is_small: bool = False
 
     @classmethod
     def of(cls, sizes: Mapping[str, int], roles: Mapping[str, str | None], *, secure: bool) -> Self:
@@ -84,6 +92,7 @@ class Roster:
             others,
             has_corrections="correction" in roles.values(),
             other_validators={name: sizes[name] for name in others if roles[name]},
+            is_small=not can_validate(sum(sizes.values())),
         )
 
     @property
@@ -99,7 +108,7 @@ class Roster:
     @property
     def can_judge(self) -> bool:
         """Whether the clients hold out enough samples to tell if a round helps."""
-        return VALIDATION_FRACTION * sum(self.validators.values()) >= MIN_HELD_OUT_SAMPLES
+        return can_validate(sum(self.validators.values()))
 
     def is_capped(self, max_client_weight: float) -> bool:
         """Return whether a limit on a client's share of the samples binds."""
@@ -198,11 +207,19 @@ def check_roster(roster: Roster, settings: PipelineSettings) -> Iterator[Notice]
     """Say why the clients' answers allow less than the rounds in ``settings``."""
     assert settings.rounds is not None
     has_rounds = settings.rounds.count > 1
-    if not roster.validators:
+    minimum = round(MIN_HELD_OUT_SAMPLES / VALIDATION_FRACTION)
+    if roster.is_small or (roster.validators and not roster.can_judge):
+        text = (
+            "The run is one-shot distillation: independent teachers answer one round. Validation "
+            f"and anchored rounds need {minimum} training samples among the consenting clients."
+        )
+        yield Notice(text, code="too_little_validation")
+    elif not roster.validators:
         text = (
             "No client validates students, so the teachers answer one round and the student keeps "
             "their confidence. Validation needs labeled data and `allow_validation = true`, on "
-            "every client if there is secure aggregation."
+            "every client if there is secure aggregation. A deployment's roster must also list "
+            f"{minimum} samples in total."
         )
         yield Notice(text, code="no_validation")
     elif roster.is_capped(settings.aggregation.max_client_weight):
@@ -211,12 +228,6 @@ def check_roster(roster: Roster, settings: PipelineSettings) -> Iterator[Notice]
             "loss count in full, so the teachers answer one round, without validation."
         )
         yield Notice(text, code="no_validation")
-    elif has_rounds and not roster.can_judge:
-        text = (
-            f"The clients hold out fewer than {MIN_HELD_OUT_SAMPLES} samples, too few to judge "
-            "anchored rounds, so there are none."
-        )
-        yield Notice(text, code="too_little_validation")
     elif has_rounds and roster.others:
         text = (
             f"These clients answer only one round: {format_truncated(list(roster.others))}. "
@@ -226,6 +237,18 @@ def check_roster(roster: Roster, settings: PipelineSettings) -> Iterator[Notice]
         if set(roster.others) - set(roster.validators):
             text += " Without `allow_validation = true`, their data has no say in when rounds stop."
         yield Notice(text, code="rounds_declined", clients=list(roster.others))
+
+
+def check_shared_labels(methods: Sequence[Method]) -> Iterator[Notice]:
+    """Say that the methods after the first have no rounds of their own."""
+    main, *others = (method.key for method in methods)
+    if others:
+        text = (
+            f"The soft labels are shared: only {main!r} runs the rounds, and their result teaches "
+            f"a new student for {format_truncated(others)}. To compare whole methods, give each "
+            "its own run."
+        )
+        yield Notice(text, code="shared_soft_labels", methods=others)
 
 
 def choose_first_round(
@@ -243,15 +266,15 @@ def choose_first_round(
 
     Returns:
         Settings whose ``has_teachers`` refers to independent teachers, and whose ``rounds.count``
-        to anchored ones. Without validation, they have no ``rounds``.
+        to anchored ones. Without enough validation data, they have no ``rounds``: one-shot.
     """
     rounds = settings.rounds
     assert rounds is not None
-    if not roster.validators or roster.is_capped(settings.aggregation.max_client_weight):
+    if not roster.can_judge or roster.is_capped(settings.aggregation.max_client_weight):
         return replace(settings, rounds=None)
     can_skip = rounds.starts_from_statistics and has_generator
     is_independent = roster.needs_independent_teachers or not can_skip
-    count = rounds.count - is_independent if roster.sizes and roster.can_judge else 0
+    count = rounds.count - is_independent if roster.sizes else 0
     return replace(settings, has_teachers=is_independent, rounds=replace(rounds, count=count))
 
 
@@ -316,9 +339,9 @@ def run_rounds(
                 collector.warn(_interruption(best))
             break
         asked_all = is_anchored and len(settings.sample(roster.sizes, index)) == len(roster.sizes)
-        if now < before or not roster.can_judge:  # If in doubt, the blend weighs both students.
+        if now < before:
             best = index
-            report(index, "best so far" if roster.can_judge else "too few samples to judge")
+            report(index, "best so far")
         elif asked_all or index == last:  # Otherwise, other teachers could still help.
             report(index, "discarded: no better")
             break

@@ -19,7 +19,14 @@ from fedkd.models import Classifier
 from fedkd.pipeline.fitting import StudentSetup
 from fedkd.pipeline.private_rounds import PrivateRounds
 from fedkd.pipeline.queries import Queries, QuerySource, StatisticsCollector, draw_queries
-from fedkd.pipeline.rounds import Anchoring, RoundsResult, RoundStudent, Teachers, run_rounds
+from fedkd.pipeline.rounds import (
+    Anchoring,
+    RoundsResult,
+    RoundStudent,
+    Teachers,
+    check_shared_labels,
+    run_rounds,
+)
 from fedkd.pipeline.settings import PipelineSettings
 from fedkd.pipeline.student import (
     TrainedStudent,
@@ -72,7 +79,7 @@ class Trainer(Protocol[EnsembleT_contra, StudentT_co]):
             views: Each one's ensemble, by its key.
             spaces: Each one's classes and ground cost.
             positive: Index of the positive class.
-            start: A classifier to continue training, or its directory, if any.
+            start: The class prototypes, or the directory of the rounds' student, if any.
         """
 
 
@@ -98,10 +105,12 @@ class LocalTrainer:
             views: Each one's ensemble, by its key.
             spaces: Each one's classes and ground cost.
             positive: Index of the positive class.
-            start: The directory of a classifier to continue training, if any.
+            start: The directory of the rounds' student, if any.
         """
         assert start is None or isinstance(start, Path), "only a scenario has class prototypes"
-        setup = replace(self.setup, positive=positive, init_from=start or self.setup.init_from)
+        setup = replace(self.setup, positive=positive)
+        if start is not None:
+            setup = replace(setup, init_from=start, is_continued=True)
         return {m.key: train_student(m, views[m.key], spaces[m.key], setup) for m in methods}
 
 
@@ -190,7 +199,7 @@ def run_pipeline(
 
     rounds = None
     soft_labels = settings.soft_labels
-    start: Classifier | Path | None = start_from_prototypes(setup, queries)
+    kept = settings.kept_student
     clients, round_trainer = anchored or (None, None)
     if settings.rounds is not None or isinstance(clients, PrivateRounds):
         assert clients and round_trainer, "anchored rounds need clients that train"
@@ -202,7 +211,9 @@ def run_pipeline(
             starts = _first_targets(views[main.key], queries, settings)
             rounds = run_rounds(starts, settings.rounds, clients, refit)
         soft_labels = rounds.soft_labels
-        start = rounds.history[rounds.best].student.folder
+        kept = rounds.history[rounds.best].student.folder
+        for notice in check_shared_labels(methods):
+            collector.warn(notice)
 
     targets = views
     if soft_labels is not None:
@@ -212,7 +223,11 @@ def run_pipeline(
         clients.collector.store_follow_ups(rounds.history[rounds.best].student, follow_ups)
         follow_ups = []
     targets = collector.follow_up(targets, follow_ups)
-    students = trainer.train(methods, targets, spaces, positive=positive, start=start)
+    train = partial(trainer.train, views=targets, spaces=spaces, positive=positive)
+    if kept is None:
+        students = train(methods, start=start_from_prototypes(setup, queries))
+    else:  # Any other method would get credit for what the main one has taught this student.
+        students = {**train([main], start=kept), **train(methods[1:], start=None)}
     return Outcome(queries, replies, targets if soft_labels is None else views, students, rounds)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 from fedkd._utils.arrays import Float32Array
 from fedkd._utils.seeds import make_rng
@@ -65,6 +66,7 @@ class PipelineSettings:
         rounds: The validation and anchored rounds that follow, if any.
         soft_labels: The result of an earlier run's rounds, which then takes their place, shape
             (num_samples, num_classes).
+        kept_student: The directory of those rounds' student, if the main method trained it.
     """
 
     methods: Sequence[Method]
@@ -74,6 +76,7 @@ class PipelineSettings:
     positive: int | None = None
     rounds: RoundSettings | None = None
     soft_labels: Float32Array | None = None
+    kept_student: Path | None = None
 
 
 def only_student(methods: Sequence[Method]) -> tuple[Method]:

@@ -192,8 +192,7 @@ def train_student(
         ScenarioError: If the method returns invalid targets, or a loss that is not a scalar.
         ModelError: If the student cannot be built or trained.
     """
-    is_continued = predictions.soft_labels is not None and setup.init_from is not None
-    if is_continued and continues_rounds(method):
+    if setup.is_continued and continues_rounds(method):
         method = round_method(method)
         setup = setup.for_round()
     candidates = method.tuning_candidates if isinstance(method, TunableMixin) else (method,)

@@ -71,6 +71,7 @@ class StudentTrainer:
         transfer: Texts of the transfer set.
         test: Texts of the public test set.
         init_from: Directory of a saved classifier to warm-start from, if any.
+        is_continued: Whether that is the student of the method's own rounds.
         validation: Labeled data for model selection. If None, held-out soft labels are used.
         calibration_set: Labeled data on which the calibration is refined, if any.
         previous_round: Directory of the previous round, whose students are trained further.
@@ -90,6 +91,7 @@ class StudentTrainer:
     transfer: Sequence[str]
     test: Sequence[str]
     init_from: Path | None = None
+    is_continued: bool = False
     validation: Samples | None = None
     calibration_set: Samples | None = None
     previous_round: RunDirectory | None = None
@@ -124,6 +126,7 @@ class StudentTrainer:
             validation=self.validation,
             calibration_set=self.calibration_set,
             init_from=self.init_from,
+            is_continued=self.is_continued,
             cache_dir=self.folder.cache.root,
             positive=self.positive,
             features=self._inputs,
@@ -147,11 +150,11 @@ class StudentTrainer:
             views: Each one's ensemble, by its key.
             spaces: Each one's classes and ground cost.
             positive: Index of the positive class.
-            start: A classifier to continue training, or its directory, if any.
+            start: The class prototypes, or the directory of the rounds' student, if any.
         """
         trainer = replace(self, positive=positive)
         if isinstance(start, Path):
-            trainer = replace(trainer, init_from=start)
+            trainer = replace(trainer, init_from=start, is_continued=True)
         elif start is not None:
             trainer = replace(trainer, init_from=self.folder.root / "prototypes")
             start.save(self.folder.root / "prototypes", self.class_names)

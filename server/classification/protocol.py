@@ -9,7 +9,7 @@ from typing import Self
 from flwr.app import RecordDict
 
 from fedkd.data.types.storage import fingerprint
-from fedkd.errors import Notice, ReleaseError
+from fedkd.errors import Notice, QuorumError, ReleaseError
 from fedkd.federation.protocol.fields import Scalar
 from fedkd.federation.protocol.messages import Metrics, parse_metrics
 from fedkd.federation.protocol.predictions import TeacherPredictions
@@ -162,6 +162,14 @@ def train_clients(
     if settings.consensus is not None:
         clients = sorted([*clients, *(client for client in present if client in settings.trained)])
         clients = send_consensus(dispatcher, settings.consensus, settings.transfer, clients)
+    if not clients:
+        raise QuorumError(
+            "No teacher trained: every client refused or failed.",
+            key="clients.quorum",
+            value=0,
+            hint="See events.jsonl for the reasons. Policies must allow 'train' requests, unless "
+            "`privacy.statistics_only` is set.",
+        )
     require_quorum("train", len(clients), settings.quorum)
     return {client: sizes[client] for client in clients}
 

@@ -18,6 +18,7 @@ from fedkd.data.labels import LabelSpec
 from fedkd.data.server_config import GENERATOR_BASELINE
 from fedkd.data.types import to_inputs
 from fedkd.data.types.spec import InputSpec
+from fedkd.errors import Notice
 from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.protocol.sampling import Template, encode_generator, read_pool
 from fedkd.federation.public_facts import generator_features
@@ -67,6 +68,9 @@ class ClassificationServer:
         if context.folder.origin.is_file() and context.folder.soft_labels.is_file():
             # `fedkd redistill` has copied the result of the rounds.
             self.pipeline = replace(self.pipeline, soft_labels=np.load(context.folder.soft_labels))
+            if len(self.pipeline.methods) > 1 or not context.folder.kept_student.is_dir():
+                text = "The soft labels are shared: they come from the original run's rounds."
+                context.folder.warn(Notice(text, code="shared_soft_labels"))
             if not needs_independent_teachers(plan.methods):
                 self._skip_teachers()
         self.methods = tuple(self.pipeline.methods)
@@ -83,7 +87,7 @@ class ClassificationServer:
                 self.teacher = ServerTeacher(plan.server, plan.release, evaluated)
             self.trainer = self.teacher.configure_trainer(trainer)
         if context.folder.kept_student.is_dir():
-            self.trainer = replace(self.trainer, init_from=context.folder.kept_student)
+            self.pipeline = replace(self.pipeline, kept_student=context.folder.kept_student)
 
     def run_round(self, sample: ClientSample, history: Sequence[RoundOutcome]) -> RoundOutcome:
         """Run the pipeline on one round's samples, warm-starting from the previous round."""
@@ -154,6 +158,12 @@ class ClassificationServer:
         roster = read_roster(self.context)
         for notice in check_roster(roster, self.pipeline):
             self.context.folder.warn(notice)
+        if roster.validators and not roster.can_judge:  # They expected more data from the others.
+            text = (
+                f"Clients held out a tenth of {sum(roster.validators.values())} samples in vain. "
+                "Set `rounds.protocol = 'one-shot'` to train on all."
+            )
+            self.context.folder.warn(Notice(text, code="unused_validation_samples"))
         has_generator = self.queries.generator is not None
         self.pipeline = choose_first_round(self.pipeline, roster, has_generator=has_generator)
         if not self.pipeline.has_teachers:

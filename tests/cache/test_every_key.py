@@ -29,7 +29,7 @@ from fedkd.methods import METHODS
 from fedkd.models import MODELS
 from fedkd.topics.config import TopicsConfig
 from fedkd.topics.method import TopicMethod
-from tests.cache.tiny import PATE, TOPICS, complete, outcome, tiny, write_data
+from tests.cache.tiny import PATE, TOPICS, VALIDATED_SIZE, complete, outcome, tiny, write_data
 from tests.tiny_bert import write_tiny_bert
 
 pytestmark = pytest.mark.usefixtures("hard_labels")
@@ -246,6 +246,17 @@ def test_cached_result_equals_uncached_after_changing_a_key(key, shared, monkeyp
         complete(before)
     cached, uncached = cached_and_uncached(after)
     assert cached == uncached
+
+
+@pytest.mark.slow
+def test_cached_rounds_equal_uncached_ones_after_a_change(tmp_path):
+    write_data(tmp_path / "data.csv", size=VALIDATED_SIZE)
+    methods = [{"name": "cross-entropy"}, {"name": "kd", "temperature": 2.0}]
+    base = {"rounds.count": 2, "teacher.max_steps": 2, "run.baselines": False, "method": methods}
+    complete(tiny(tmp_path, base))
+    for change in ({"method": methods[::-1]}, {"student.epochs": 1}, {"rounds.bounded": True}):
+        cached, uncached = cached_and_uncached(tiny(tmp_path, base, change))
+        assert cached == uncached and len(cached["rounds"]) > 1
 
 
 def write_matrix(file: Path, seed: int) -> None:

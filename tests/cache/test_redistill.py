@@ -11,7 +11,7 @@ from fedkd._utils.files import hash_directory, read_json
 from fedkd.errors import DataError, ScenarioError
 from fedkd.federation.run_directory import RunDirectory, completed_seeds
 from fedkd.models.training import checkpoints
-from tests.cache.tiny import PATE, TOPICS, complete, outcome, tiny
+from tests.cache.tiny import PATE, TOPICS, VALIDATED_SIZE, complete, outcome, tiny, write_data
 from tests.deploy.jobs import run_job, submit
 from tests.deploy.reviews import deploy_reviews
 from tests.errors import codes, raises, run_cli
@@ -54,12 +54,14 @@ def test_student_equals_that_of_a_full_run_without_clients_or_data(task, changes
 
 @pytest.mark.slow
 def test_validated_run_with_subclasses_is_reproduced(tmp_path):
-    first = complete(tiny(tmp_path, LELP))
+    write_data(tmp_path / "data.csv", size=VALIDATED_SIZE)
+    first = complete(tiny(tmp_path, LELP, {"rounds.count": 1}))
     assert outcome(fedkd.redistill(first.root).seeds[0])["hashes"] == outcome(first)["hashes"]
 
 
 def test_client_cannot_be_excluded_from_a_run_without_independent_teachers(tmp_path):
-    first = complete(tiny(tmp_path, {"run.baselines": False}))
+    write_data(tmp_path / "data.csv", size=VALIDATED_SIZE)
+    first = complete(tiny(tmp_path, {"run.baselines": False, "teacher.max_steps": 2}))
     with raises(ScenarioError, key="rounds.count"):
         fedkd.redistill(first.root, exclude=["client-1"])
 
@@ -140,7 +142,8 @@ def test_request_needing_other_releases_is_refused(changes, exclude, fields, sou
 
 @pytest.mark.parametrize("task", [SECURE, {"rounds.count": 2}])
 def test_client_cannot_be_removed_after_secure_aggregation_or_several_rounds(task, tmp_path):
-    folder = complete(tiny(tmp_path, task))
+    write_data(tmp_path / "data.csv", size=VALIDATED_SIZE)
+    folder = complete(tiny(tmp_path, task, {"teacher.max_steps": 2}))
     with raises(ScenarioError, key=next(iter(task))):
         fedkd.redistill(folder.root, exclude=next(iter(folder.read_manifest().clients)))
 

@@ -20,7 +20,16 @@ from fedkd.app.experiment import results
 from fedkd.app.tasks.task_type import check_resumable
 from fedkd.errors import DataError, FedkdError
 from fedkd.models.training import trainer
-from tests.cache.tiny import PATE, TOPICS, complete, computed, outcome, tiny, write_data
+from tests.cache.tiny import (
+    PATE,
+    TOPICS,
+    VALIDATED_SIZE,
+    complete,
+    computed,
+    outcome,
+    tiny,
+    write_data,
+)
 from tests.errors import codes, raises, run_cli
 from tests.fake_endpoint import listing, serve
 from tests.system.small import write_scenario
@@ -121,7 +130,7 @@ def test_sweep_over_students_trains_each_teacher_and_sends_each_prompt_once(
         run_cli("sweep", file, "--grid", "student.hidden_size=[0,4,8]")
     fits = {key: count for key, count in titles.items() if key[0].startswith("teacher")}
     assert len({title for title, _ in fits}) == 4 and set(fits.values()) == {1}
-    assert computed(tmp_path)["students"] == 3 * 3  # students 0 and 1, and the final one
+    assert computed(tmp_path)["students"] == 3  # So few samples make each trial one-shot.
     assert "10/15 teachers" in "".join(capsys.readouterr())
     assert len(server.prompts) == len(set(server.prompts)) >= 60
 
@@ -174,12 +183,14 @@ def test_editing_a_module_imported_by_a_plugin_retrains_only_its_student(tmp_pat
     monkeypatch.syspath_prepend(tmp_path)
     (plugin := tmp_path / "plugin.py").write_text(PLUGIN)
     changes, folders = {"plugins": [str(plugin)], "method.0.name": "scaled"}, []
+    write_data(tmp_path / "data.csv", size=VALIDATED_SIZE)
+    changes["rounds.count"] = 1
     for scale in ("1", "10"):
         (tmp_path / "cache_test_helper.py").write_text(f"SCALE = {scale}")
         sys.modules.pop("cache_test_helper", None)
         monkeypatch.setattr(registry, "_plugins", {})  # as in a new process
         folders.append(complete(tiny(tmp_path, changes, {"name": scale})))
-    assert computed(folders[1].root) == {"students": 2}  # student 0 and the final one
+    assert computed(folders[1].root) == {"students": 3}  # students 0 and 1, and the final one
     with raises(DataError, code="inputs_changed"):
         check_resumable(tiny(tmp_path, changes, {"name": "1"}))
 

@@ -19,6 +19,7 @@ from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, comp
 from fedkd.federation.run_directory import RunDirectory
 from tests.system.small import run
 
+VALIDATED_SIZE = 300  # rows of data; with the default size, runs are one-shot
 MODEL = {"model": "bow", "epochs": 2, "num_features": 256}
 TOPIC_MODEL = {"num_topics": 3, "hidden_sizes": [4], "epochs": 1}
 TOPICS = {

@@ -24,17 +24,17 @@ transfer.max_samples = 400
 """
 
 
-def deploy(root, policy=CONSENT):
+def deploy(root, policy=CONSENT, size=200):
     file = root / "hospitals.toml"
     file.write_text(SCENARIO)
     root = root / "deployment"
     init_deployment(root, NAMES, "localhost", 8443, file)
     (root / "server/schema.json").write_text(json.dumps(PATIENT_SCHEMA))
-    data = {"path": "train.csv", "test": "test.csv", "input_type": "table", "num_samples": 200}
+    data = {"path": "train.csv", "test": "test.csv", "input_type": "table", "num_samples": size}
     data |= {"label_column": "outcome", "class_names": ["ill", "well"]}
     for index, name in enumerate(NAMES):
         client = root / "clients" / name
-        patients(200, index).to_csv(client / "train.csv", index=False)
+        patients(size, index).to_csv(client / "train.csv", index=False)
         patients(50, 10 + index).to_csv(client / "test.csv", index=False)
         configure(client, data=data)
         set_policy(client, policy)

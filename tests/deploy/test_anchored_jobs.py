@@ -7,6 +7,7 @@ import pytest
 from sklearn.metrics import roc_auc_score
 
 from clients.classification import probe
+from clients.client import load_client
 from fedkd.app.audit import trials
 from fedkd.app.audit.attacks.forgery import crafted_student_scores
 from fedkd.app.deploy.approval.decisions import receive_job
@@ -15,15 +16,15 @@ from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.app.scenario.load import read_scenario
 from fedkd.data.samples import Samples
 from fedkd.data.types.text import Texts
-from fedkd.errors import PolicyError
+from fedkd.errors import PolicyError, QuorumError
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.training.anchored import AnchoredTask
-from tests.deploy import hospitals
+from tests.deploy import federation, hospitals
 from tests.deploy.coordinator import ask
 from tests.deploy.jobs import approve, details, review, run_job, submit
 from tests.deploy.reviews import configure
-from tests.errors import assert_refused, codes, events
-from tests.system.anchored import anchoring_clients, held_out_losses
+from tests.errors import assert_refused, codes, events, raises
+from tests.system.anchored import anchoring_clients, held_out_losses, warned
 
 FOREST = {"model": "sklearn", "estimator": "RandomForestClassifier", "params": {"n_estimators": 5}}
 CONSENT = f"{hospitals.CONSENT}allow_anchored_rounds = true\n"
@@ -48,6 +49,26 @@ def test_consenting_clients_run_rounds_that_are_bounded_unless_they_are_masked(t
     assert None not in held_out_losses(run)
     assert not events(run, event="unusable reply")
     assert bool(read_scenario(run.scenario).plan.anchored.bounded) != secure
+
+
+@pytest.mark.parametrize("agreed_size", [40, 5000])
+def test_small_deployment_trains_one_shot_teachers(tmp_path, monkeypatch, agreed_size):
+    monkeypatch.setattr(federation, "AGREED_SIZE", agreed_size)
+    root = hospitals.deploy(tmp_path, CONSENT, size=40)
+    job = submit(root)
+    run = run_job(root, job)
+    assert warned(run, "too_little_validation") and not held_out_losses(run)
+    assert len(list(run.transfer_predictions.glob("*/probs.npy"))) == 4
+    client = load_client(root / "clients/a/state" / job.id / "0")
+    uses_all = len(client.load_private_data("private")["label"]) == 40
+    assert uses_all == (agreed_size == 40) != bool(warned(run, "unused_validation_samples"))
+
+
+def test_small_deployment_that_forbids_independent_teachers_gives_no_student(tmp_path):
+    allowed = "allowed_requests = ['describe', 'statistic', 'anchor', 'predict_transfer']\n"
+    root = hospitals.deploy(tmp_path, CONSENT + allowed, size=40)
+    with raises(QuorumError, key="clients.quorum", value=0):
+        run_job(root, submit(root))
 
 
 @pytest.mark.parametrize("consent", [CONSENT, f"{hospitals.CONSENT}allow_validation = true\n"])

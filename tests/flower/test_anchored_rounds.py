@@ -27,6 +27,7 @@ from fedkd.distillation.rounds import ModuleSetup, save_round_student
 from fedkd.distillation.students import ModuleConfig
 from fedkd.errors import ArgumentError, PolicyError, ReleaseError
 from fedkd.flower import AnchoredNode, DistillationStrategy, reply_with_predictions
+from fedkd.flower.local_models import LocalModels
 from fedkd.generators import Perturbation, TableKind, load_generator
 from tests.callbacks import History
 from tests.errors import assert_error, raises
@@ -162,9 +163,22 @@ def test_estimators_learn_corrections():
     assert result.strategy.distilled.score(*TEST) > result.student_0(NODES[0]).score(*TEST) + 0.1
 
 
-def test_too_little_validation_data_keeps_student_0():
+@pytest.mark.parametrize("is_public", [False, True])
+def test_too_little_validation_data_gives_one_shot_teachers_on_all_rows(is_public, monkeypatch):
+    sizes = []
+    predict = LocalModels.predict_independently
+
+    def record(models, data, seed):
+        sizes.append(len(data.training_labels))
+        return predict(models, data, seed)
+
+    monkeypatch.setattr(LocalModels, "predict_independently", record)
     nodes = [replace(n, inputs=n.inputs[:40], labels=n.labels[:40]) for n in NODES]
-    assert run(nodes).steps() == ["query.statistics", ("validate", 0)]
+    if is_public:
+        nodes = [replace(n, transfer=PUBLIC, inputs=n.inputs[["a", "b"]].to_numpy()) for n in nodes]
+    result = run(nodes, PUBLIC if is_public else KIND, num_rounds=3, class_names=CLASSES)
+    assert result.steps() == ["train" if is_public else "query.statistics", "train"]
+    assert sizes[-3:] == [40, 40, 40] and not result.strategy.failures
 
 
 @pytest.mark.slow

@@ -127,7 +127,7 @@ def test_folds_do_not_reach_callbacks(tmp_path):
     write_data(tmp_path / "data.csv", size=81)
     scenario = tiny(tmp_path, THREE_FOLDS, {"data.test_size": 0.5})
     result = read_result(run_scenario(scenario, callbacks=[Recorder()]).seeds[0])
-    assert result.sites["num_folds"] == 2 and len(rounds) == len(result.rounds)
+    assert result.sites["num_folds"] == 2 and len(rounds) == result.num_rounds == 1
 
 
 def test_fold_that_cannot_run_leaves_the_results_of_the_test_set(tmp_path, monkeypatch):

@@ -15,6 +15,7 @@ from fedkd.app.tasks.task_type import make_plan
 from fedkd.federation._flower.serde import decode_content
 from fedkd.federation.protocol.messages import ROUND
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.methods.kd import KD
 from tests.errors import codes, events
 from tests.system.anchored import (
     CLIENTS,
@@ -87,13 +88,35 @@ def test_harmful_useless_or_diverged_teachers_leave_student_0_in_place(
         assert ">discarded<" in write_report(folder.root.parent).read_text()
 
 
-@pytest.mark.slow
-def test_too_little_validation_data_gives_no_anchored_round(tmp_path):
-    folder = run(skewed(tmp_path, data=DATA | {"max_samples": 120}, clients={"count": 2}))
+@pytest.mark.parametrize("privacy", [{}, pytest.param(SECURE, marks=pytest.mark.slow)], ids=str)
+def test_too_little_validation_data_gives_the_one_shot_student(tmp_path, privacy):
+    tables = {"data": DATA | {"max_samples": 120}, "clients": {"count": 3}, "privacy": privacy}
+    scenario = skewed(tmp_path, **tables)
+    one_shot = skewed(tmp_path, rounds={"protocol": "one-shot"}, **tables)
+    forecast = make_plan(scenario)
+    assert [c.value for c in forecast.choices if c.key.startswith("rounds.")] == ["one-shot"]
+    assert forecast.releases == make_plan(one_shot).releases
+    folder = run(scenario)
     assert warned(folder, "too_little_validation")
-    assert not anchoring_clients(folder)
-    (first,) = round_accuracies(folder)
-    assert accuracy(folder) > first - 0.03
+    assert str(forecast.choices[0]) in read_result(folder).choices
+    assert same_result(folder, run(one_shot))
+
+
+def test_method_without_a_loss_gains_nothing_from_the_first_methods_student(
+    plain, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(KD, "loss", lambda self, logits, targets, indices: 0 * logits.sum())
+    nothing = {"name": "kd", "temperature": 2.0, "calibration": "none"}
+    scenario = skewed(tmp_path, method=[{"name": "cross-entropy"}, nothing])
+    assert "shared_soft_labels" in codes(make_plan(scenario).warnings)
+    folder = run(scenario)
+    assert warned(folder, "shared_soft_labels")
+    first, second = read_result(folder).methods.values()
+    assert second["accuracy"] < 0.56 < first["accuracy"]
+    assert first["nll"] == read_result(plain).methods["cross-entropy"]["nll"]
+    (again,) = fedkd.redistill(plain.root.parent, {"method": [nothing]}).seeds
+    assert accuracy(again) == second["accuracy"]
+    assert warned(again, "shared_soft_labels")
 
 
 @pytest.mark.slow

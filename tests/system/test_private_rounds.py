@@ -20,9 +20,10 @@ from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.dp_teacher import UNITS
 from fedkd.federation.progress import read_rounds
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.methods.kd import KD
 from tests.classification.scenarios import build, hospitals, shops
 from tests.deploy.reviews import write_csv
-from tests.errors import raises
+from tests.errors import codes, raises
 from tests.patients import patients
 from tests.system.dropouts import DropoutClients
 from tests.system.small import PowerCutError, run
@@ -218,3 +219,12 @@ def test_no_baseline_is_named_after_independent_teachers_that_do_not_exist(tmp_p
     changes = {"privacy.epsilon": 1, "privacy.statistics_only": True, "run.baselines": True}
     baselines = read_result(run(hospitals(tmp_path, **QUICK | changes))).baselines
     assert "generator-classifier" in baselines and "teachers-mean" not in baselines
+
+
+def test_method_without_a_loss_does_not_inherit_the_student_of_the_rounds(tmp_path, monkeypatch):
+    monkeypatch.setattr(KD, "loss", lambda self, logits, targets, indices: 0 * logits.sum())
+    methods = [{"name": "knot"}, {"name": "kd", "temperature": 2.0}]
+    folder = run(hospitals(tmp_path, **FORCED | {"method": methods, "privacy.epsilon": 8}))
+    first, second = read_result(folder).methods.values()
+    assert second["nll"] > 1.5 * first["nll"]
+    assert {"shared_soft_labels", "student_untrained"} <= set(codes(folder.warnings()))

@@ -47,6 +47,7 @@ from fedkd.federation.run_directory import PRIVATE_LOG, Manifest, RunDirectory
 from fedkd.models import is_pretrained
 from fedkd.models.runtime import describe_device, num_threads
 from fedkd.models.spec import ModelSpec, TeacherSpec
+from fedkd.pipeline.rounds import can_validate
 
 _PACKAGES = ("fedkd", "flwr", "torch", "numpy", "scipy", "scikit-learn", "transformers", "datasets")
 _package_version = cache(metadata.version)  # It parses a file on every call.
@@ -92,6 +93,7 @@ def write_federation(
     attacks = attacks_by_client(scenario.adversary, names) if isinstance(scenario, Scenario) else {}
     people = count_people(scenario, federation) if isinstance(scenario, Scenario) else {}
     label_sets = resolve_label_sets(labels, federation, names)
+    total_samples = sum(len(client.train) for client in federation.clients)
     for index, client in enumerate(federation.clients):
         client_dir = folder.client(index)
         client_dir.mkdir(parents=True, exist_ok=True)
@@ -107,6 +109,7 @@ def write_federation(
             num_augmented=federation.num_augmented,
             public_dir=SHARED_TEXTS_DIR,
             plugins=scenario.plugins,
+            total_samples=total_samples,
         )
         config = replace(
             config, label_set=label_sets.get(client.name), declared_samples=people.get(client.name)
@@ -214,6 +217,7 @@ def build_client_config(
     teacher: ModelSpec,
     public_dir: str,
     plugins: tuple[str, ...],
+    total_samples: int | None,
     num_augmented: int = 0,
     deployed: bool = False,
 ) -> ClientConfig:
@@ -227,6 +231,8 @@ def build_client_config(
         teacher: The client's teacher model.
         public_dir: Directory of the public datasets, relative to the client's directory.
         plugins: Plugin files that the client imports.
+        total_samples: The size of all clients together, if known. If it is too small to validate,
+            the client holds nothing out and accepts no anchored round.
         num_augmented: Number of augmented samples at the end of the transfer set.
         deployed: Whether the client is deployed. It then draws unpredictable noise and ignores the
             scenario's hardware settings.
@@ -259,7 +265,8 @@ def build_client_config(
     if isinstance(scenario, TopicScenario):
         return config
     secure_plan = scenario.plan.secure_sum
-    anchored = scenario.plan.anchored
+    is_small = total_samples is not None and not can_validate(total_samples)
+    anchored = None if is_small else scenario.plan.anchored
     private_rounds = None
     if rounds := scenario.plan.private_rounds:
         private_rounds = PrivateRoundsConfig(rounds.count, scenario.student, scenario.clients.count)

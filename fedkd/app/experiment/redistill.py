@@ -120,14 +120,16 @@ def _changes_aggregation(old: AnyScenario, new: AnyScenario) -> bool:
 
 
 def _has_same_student(old: AnyScenario, new: AnyScenario) -> bool:
-    """Return whether the new students can start from the best student of the old rounds."""
+    """Return whether the new main method trained the old rounds' student, and can continue it."""
     if not (isinstance(old, Scenario) and isinstance(new, Scenario)):
+        return False
+    if parse_methods(old.method)[0] != parse_methods(new.method)[0]:
         return False
     return has_same_architecture(*(parse_model(s.student, "student") for s in (old, new)))
 
 
 def _copy_kept_student(source: RunDirectory, folder: RunDirectory, scenario: AnyScenario) -> None:
-    """Copy the student that the final students of ``source`` started from, if there is one."""
+    """Copy the student that the main student of ``source`` started from, if there is one."""
     start = source.kept_student  # if that run was redistilled itself
     if records := read_result(source).rounds:
         start = source.at_round(kept_round(records)).student(parse_methods(scenario.method)[0].key)

@@ -75,6 +75,7 @@ from fedkd.federation.protocol.client_config import (
     check_transfer_size,
 )
 from fedkd.federation.protocol.job import Job
+from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.protocol.signatures import PEERS_DIR
 from fedkd.federation.rounds import RoundsConfig
@@ -358,6 +359,14 @@ class JobPlan:
             link.with_suffix(part.suffix).unlink(missing_ok=True)
             link.with_suffix(part.suffix).symlink_to(os.path.relpath(part, link.parent))
 
+    def _agreed_total(self) -> int | None:
+        """Return the roster's total size of the job's clients, or None if it lacks any of them."""
+        members = read_roster(self.folder).members if (self.folder / ROSTER_FILE).is_file() else ()
+        sizes = {member.name: member.num_samples for member in members}
+        if set(self.job.clients) - set(sizes):
+            return None
+        return sum(sizes[name] for name in self.job.clients)
+
     def _plan_seed(self, seed: int, setup: ClientSetup[AnyScenario]) -> SeedPlan:
         settings = self.settings
         public = self.job.public[seed]
@@ -369,6 +378,7 @@ class JobPlan:
             teacher=settings.teacher,
             public_dir=TEXTS_DIR,
             plugins=settings.plugins,
+            total_samples=self._agreed_total(),
             deployed=True,
         )
         config = replace(

@@ -13,7 +13,7 @@ from fedkd.app.report.formatting import format_bytes, shorten
 from fedkd.app.report.terminal.table import format_table
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.data.federation import ClientDataset
-from fedkd.federation.plan import Choice
+from fedkd.federation.plan import Choice, revise_choices
 from fedkd.federation.privacy.description import describe_disclosure
 from fedkd.federation.rounds import RoundsConfig
 
@@ -92,7 +92,7 @@ class DryRun:
     @property
     def choices(self) -> tuple[Choice, ...]:
         """The automatic choices of the scenario's plan, with their reasons."""
-        return self.scenario.plan.choices
+        return revise_choices(self.scenario.plan.choices, self.warnings)
 
     @property
     def num_disclosed(self) -> int:

@@ -22,7 +22,7 @@ from fedkd.federation.releases.statistic import Query
 from fedkd.federation.releases.validation import StudentValidation
 from fedkd.models import parse_model, parse_teacher
 from fedkd.models.training.anchored import has_same_architecture
-from fedkd.pipeline.rounds import Roster, check_roster, choose_first_round
+from fedkd.pipeline.rounds import Roster, check_roster, check_shared_labels, choose_first_round
 from fedkd.pipeline.settings import query_range
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -62,7 +62,9 @@ class RoundsForecast:
         plan = scenario.plan
         if plan.anchored is None:
             split = forecast_split(scenario, federation)
-            return cls(plan.has_teachers, split.num_rounds, 0, tuple(split.warnings()))
+            shared = check_shared_labels(plan.methods) if split.num_rounds else ()
+            warnings = (*split.warnings(), *shared)
+            return cls(plan.has_teachers, split.num_rounds, 0, warnings)
         sizes = {}
         roles = {}
         for index, client in enumerate(federation.clients):
@@ -76,6 +78,7 @@ class RoundsForecast:
         warnings = tuple(check_roster(roster, wanted))
         if chosen.rounds is None:
             return cls(chosen.has_teachers, warnings=warnings)
+        warnings += tuple(check_shared_labels(plan.methods))
         num_first = (plan.generator is not None) + chosen.has_teachers
         count = chosen.rounds.count
         return cls(chosen.has_teachers, count, num_first + count, warnings)

@@ -20,6 +20,7 @@ from fedkd.app.report.metrics import Metric
 from fedkd.app.report.results import read_result
 from fedkd.app.report.summary import AGREEMENT_SPECS, METRIC_SPECS, REGRESSION_SPECS, RISK_SPECS
 from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.classification.prepare import build_federation
 from fedkd.app.tasks.classification.transfer import student_samples
 from fedkd.calibration import Calibration
 from fedkd.data.server_config import SERVER
@@ -32,6 +33,7 @@ from fedkd.metrics.scores import METRIC_NAMES, compute_scores
 from fedkd.models import TrainableModel, classifier, parse_model
 from fedkd.models.determinism import single_thread
 from fedkd.models.training import trainer
+from fedkd.pipeline.rounds import can_validate
 from fedkd.pipeline.student import student_seed
 
 HELD_OUT_LOSS = "clients/loss"
@@ -55,11 +57,12 @@ def selection_metrics(scenario: Scenario) -> dict[str, Metric]:
     metrics: dict[str, Metric] = {}
     if scenario.server is not None:
         metrics |= {f"server/{name}": METRIC_SPECS[name] for name in METRIC_NAMES}
-    if scenario.plan.anchored:
+    validates = _clients_validate(scenario)
+    if validates:
         metrics[HELD_OUT_LOSS] = Metric("Held-out loss", False, "loss", "held-out loss")
     student = parse_model(scenario.student, "student")
     selects_on_server = scenario.server is not None and scenario.server.select_on_validation
-    one_shot = scenario.plan.rounds.count == 1 and not scenario.plan.anchored
+    one_shot = scenario.plan.rounds.count == 1 and not validates
     if student.max_steps is None and not selects_on_server and one_shot:
         metrics |= _TRANSFER_METRICS  # otherwise no transfer sample is held out from all training
     specs = METRIC_SPECS | RISK_SPECS | (REGRESSION_SPECS if scenario.labels.bins else {})
@@ -67,6 +70,14 @@ def selection_metrics(scenario: Scenario) -> dict[str, Metric]:
         specs = AGREEMENT_SPECS
     specs = {name: metric for name, metric in specs.items() if metric.higher_is_better is not None}
     return metrics | {f"test/{name}": metric for name, metric in specs.items()}
+
+
+def _clients_validate(scenario: Scenario) -> bool:
+    """Return whether the plan has validation, and the clients have enough samples for it."""
+    if scenario.plan.anchored is None:
+        return False
+    clients = build_federation(scenario, scenario.seeds[0]).clients
+    return can_validate(sum(len(client.train) for client in clients))
 
 
 def evaluate_students(

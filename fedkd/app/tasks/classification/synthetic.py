@@ -51,6 +51,7 @@ from fedkd.generators import (
     WordSketch,
 )
 from fedkd.generators.checks import NUM_TRIAL_SAMPLES, check_kind
+from fedkd.pipeline.rounds import can_validate
 
 ASSUMED_CLIENT_SIZE = 1000  # for forecasts, where only the deployed clients know their data
 
@@ -283,10 +284,12 @@ def describe_sampling(
         if declining:
             note = f"{format_truncated(declining)}: predictions, but no statistics"
             yield "declined", Notice(note, code="statistics_declined", clients=declining)
-    if scenario.plan.anchored:
+    is_small = not can_validate(sum(len(client.train) for client in data.clients))
+    if scenario.plan.anchored and not is_small:
         text += "; the student's weights in each round"
     is_simulated = scenario.run.backend != "remote" and scenario.run.has_baselines
-    is_independent = scenario.plan.has_teachers and not scenario.plan.starts_from_statistics
+    skips_teachers = scenario.plan.starts_from_statistics and not is_small
+    is_independent = scenario.plan.has_teachers and not skips_teachers
     if is_simulated and scenario.data.has_test_set and is_independent:
         text += "; only in a simulation, teachers also read the test set, for the baselines"
     yield "receives", Notice(text, code="download", bytes=size)
