@@ -14,7 +14,6 @@ from typer.testing import CliRunner
 import fedkd
 from fedkd.app.audit.run import audit_run
 from fedkd.app.cli.app import app
-from fedkd.app.experiment.comparison import load_runs
 from fedkd.app.report.results import read_result
 from fedkd.errors import DataError, FedkdError
 from tests.deploy.federation import init_deployment
@@ -67,8 +66,6 @@ def test_held_out_teacher_predictions_change_agreement_but_not_student_weights(r
     assert before.hashes["student"] == after.hashes["student"]
     assert (before.num_held_out, after.num_held_out) == (20, 19)
     assert flipped.metrics["agreement"].iloc[0] < 0.5 < run.metrics["agreement"].iloc[0]
-    with raises(DataError, code="teacher_mismatch"):
-        load_runs([run.folder, flipped.folder])
 
 
 def test_unlabeled_run_reports_neither_accuracy_nor_a_training_set_size(run):
@@ -82,7 +79,7 @@ def test_unlabeled_run_reports_neither_accuracy_nor_a_training_set_size(run):
     "command",
     [
         *("check texts.toml", "run texts.toml", "list", "show {0}", "report {0}", "ledger {0}"),
-        *("predict {0} soup", "export {0} --to csv", "export {0} --to svg", "compare {0} {0}"),
+        *("predict {0} soup", "export {0} --to csv", "export {0} --to svg"),
         "sweep texts.toml --grid student.epochs=[1,2]",
     ],
 )

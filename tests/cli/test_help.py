@@ -26,6 +26,12 @@ def test_former_distill_command_names_its_replacements(arguments: list[str]) -> 
     assert "redistill" in result.output and "fedkd.distill" in result.output
 
 
+def test_former_compare_command_names_its_replacement() -> None:
+    result = CliRunner().invoke(app, ["compare", "runs/first", "runs/second"])
+    assert result.exit_code == 2
+    assert "seed_metrics" in typer.unstyle(result.output)
+
+
 def test_former_push_command_names_its_replacement() -> None:
     result = CliRunner().invoke(app, ["push", "runs/quickstart", "hub:owner/name"])
     assert result.exit_code == 2

@@ -9,9 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from fedkd.app.experiment.comparison import load_runs
-from fedkd.app.report.comparison import compare_runs
-from fedkd.app.report.comparison_page import comparison_page
 from fedkd.app.report.page import write_report
 from fedkd.app.tasks.topics.report.page import write_topic_report
 from tests.report.fake_audit import write_fake_audit, write_fake_subclasses
@@ -71,19 +68,6 @@ def topic_page(folder: Path) -> Path:
     return write_topic_report(write_topic_run(folder, clients=4))
 
 
-def compared_page(folder: Path) -> Path:
-    folders = [
-        write_fake_run(folder / name, seeds=(0, 1), methods=METHODS[:3], rows=90 + 9 * index)
-        for index, name in enumerate(("one", "two", "three"))
-    ]
-    runs = load_runs(folders)
-    settings = [("method.0.weights", '"size"', '"uniform"', '"size"')]
-    names = {run.name: f"runs/amazon-stars/{run.name}" for run in runs}
-    page = folder / "comparison.html"
-    page.write_text(comparison_page(runs, compare_runs(runs), settings, names), encoding="utf-8")
-    return page
-
-
 def privacy_sweep_page(folder: Path) -> Path:
     return write_fake_privacy_page(folder, CLIENTS)
 
@@ -100,7 +84,6 @@ def grid_sweep_page(folder: Path) -> Path:
         audit_page,
         topic_page,
         privacy_sweep_page,
-        compared_page,
         grid_sweep_page,
     ],
 )

@@ -16,7 +16,6 @@ import fedkd
 from clients.classification.client import ClassifierClient
 from clients.refusals import refusal_message
 from fedkd._utils.format_version import check_version
-from fedkd.app.cli.compare import compare
 from fedkd.app.cli.export import ExportFormat, export
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.page import write_report
@@ -49,7 +48,6 @@ CANARY = "quill"
 # As listed in docs/serving.md.
 SHAREABLE = [
     "report.html",
-    "comparison.html",
     "summary.json",
     "result.json",
     "sweep.json",
@@ -123,9 +121,8 @@ def test_table_runs_share_no_cell_rare_category_or_path(tmp_path):
     linear = {"student": {"model": "sklearn", "estimator": "LogisticRegression"}}
     exact = run_scenario(tables(root, **linear))
     private = run_scenario(tables(root, **{"privacy.epsilon": 8.0}))
-    compare([exact.folder, private.folder])
     export(private.folder, to=ExportFormat.PARQUET)
-    expected = ["report.html", "comparison.html", "README.md", "metrics.parquet", "result.json"]
+    expected = ["report.html", "README.md", "metrics.parquet", "result.json"]
     assert not leaks(tmp_path, expected)
 
     for results, scope in ((exact, "simulation_without_dp"), (private, "report_outside_epsilon")):

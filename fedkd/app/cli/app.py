@@ -26,7 +26,6 @@ from fedkd.app.cli.arguments import MethodName, Overrides, Quiet, RunPath, Scena
 from fedkd.app.cli.cache import cache
 from fedkd.app.cli.calibrate import calibrate
 from fedkd.app.cli.catalog import datasets, scenarios
-from fedkd.app.cli.compare import compare
 from fedkd.app.cli.deploy import app as deploy_app
 from fedkd.app.cli.export import export
 from fedkd.app.cli.groups import MainCommands
@@ -332,7 +331,6 @@ app.command()(scenarios)
 app.command()(datasets)
 app.command("list")(list_results)
 app.command()(show)
-app.command()(compare)
 app.command()(calibrate)
 app.command()(personalize)
 app.command()(export)

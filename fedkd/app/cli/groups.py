@@ -7,6 +7,9 @@ from typing import Any, ClassVar
 from typer.core import TyperGroup
 
 _FORMER_COMMANDS = {
+    "compare": "`fedkd compare` was removed. `fedkd show RUN` prints a run's metrics, and "
+    "`fedkd sweep` compares settings. In Python, `fedkd.run(SCENARIO).seed_metrics` is a "
+    "DataFrame with one row per model and seed.",
     "distill": "`fedkd distill` is now `fedkd redistill`, which trains new students from a "
     "finished run. To run a scenario, use `fedkd run`. To distill your own teachers in Python, "
     "call `fedkd.distill`.",
@@ -38,7 +41,7 @@ class MainCommands(_GroupedCommands):
     PANELS: ClassVar = {
         "Set up an experiment": ("init", "check", "schema", "scenarios", "datasets"),
         "Train": ("run", "sweep", "redistill", "cache"),
-        "Read the results": ("list", "show", "report", "compare"),
+        "Read the results": ("list", "show", "report"),
         "Use a student": ("predict", "calibrate", "personalize", "export"),
         "Verify privacy": ("ledger", "audit"),
         "Run across organizations": ("deploy",),
