@@ -91,7 +91,7 @@ def read_commands(run: str) -> tuple[tuple[str, ...], ...]:
     """Return the commands that read results."""
     return (
         *(("predict", run, "hello"), ("ledger", run), ("report", run)),
-        *(("list", "runs"), ("show", run), ("export", run, "--to", "csv")),
+        *(("list", "runs"), ("show", run), ("export", run, "--to", "svg")),
     )
 
 

@@ -22,7 +22,7 @@ from tests.system.small import small
 
 STUDENT_COMMANDS = ["predict {} text", "export {} --onnx", "calibrate {} a.csv"]
 RUN_COMMANDS = [
-    *("report {}", "show {}", "ledger {}", "audit {}", "export {} --to csv"),
+    *("report {}", "show {}", "ledger {}", "audit {}", "export {} --to svg"),
     *STUDENT_COMMANDS,
 ]
 

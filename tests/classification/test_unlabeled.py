@@ -79,7 +79,7 @@ def test_unlabeled_run_reports_neither_accuracy_nor_a_training_set_size(run):
     "command",
     [
         *("check texts.toml", "run texts.toml", "list", "show {0}", "report {0}", "ledger {0}"),
-        *("predict {0} soup", "export {0} --to csv", "export {0} --to svg"),
+        *("predict {0} soup", "export {0} --to svg"),
         "sweep texts.toml --grid student.epochs=[1,2]",
     ],
 )

@@ -1,13 +1,11 @@
-"""``fedkd export``: tables, plots and ONNX."""
+"""``fedkd export``: plots and ONNX."""
 
 from __future__ import annotations
 
-import csv
 import json
 import re
 from pathlib import Path
 
-import pyarrow.parquet as pq
 import pytest
 
 from fedkd._utils.files import hash_files, list_files
@@ -27,38 +25,10 @@ def run(tmp_path_factory) -> Path:
     return folder
 
 
-def test_csv_and_parquet_exports_match_the_summary(run, tmp_path):
-    export(run, tmp_path / "metrics.csv", to=ExportFormat.CSV)
-    export(run, tmp_path / "metrics.parquet", to=ExportFormat.PARQUET)
-    with (tmp_path / "metrics.csv").open() as file:
-        lines = list(csv.DictReader(file))
-    columns = pq.read_table(tmp_path / "metrics.parquet").to_pylist()
-    numbers = [
-        {name: value if name in ("model", "kind", "client", "metric") else parse_float(value)}
-        for line in lines
-        for name, value in line.items()
-    ]
-    assert numbers == [{name: value} for line in columns for name, value in line.items()]
-    summary = json.loads((run / "summary.json").read_text())
-    rows = summary["methods"] | summary["baselines"]
-    expected = {
-        (model, client, metric): (estimate["mean"], *estimate["interval"], *estimate["values"])
-        for model, row in rows.items()
-        for client, metrics in {"": row, **row["clients"]}.items()
-        for metric, estimate in metrics.items()
-        if metric != "clients" and estimate is not None
-    }
-    seeds = [f"seed {seed}" for seed in summary["seeds"]]
-    assert expected == {
-        (line["model"], line["client"], line["metric"]): tuple(
-            line[name] for name in ("mean", "low", "high", *seeds)
-        )
-        for line in columns
-    }
-
-
-def parse_float(text: str) -> float | None:
-    return float(text) if text else None
+@pytest.mark.parametrize("to", ["csv", "parquet"])
+def test_table_formats_are_refused(run, to):
+    with raises(FedkdError, key="--to", value=to):
+        export(run, to=to)
 
 
 @pytest.mark.parametrize("to", [ExportFormat.SVG, ExportFormat.PDF])
@@ -72,10 +42,10 @@ def test_plot_export_is_deterministic(run, tmp_path, to):
 
 def test_export_rejects_a_run_in_progress(run, tmp_path):
     with lock_run_directory(run), raises(DataError, key="run", value=str(run)):
-        export(run, tmp_path / "metrics.csv", to=ExportFormat.CSV)
+        export(run, tmp_path / "metrics.svg", to=ExportFormat.SVG)
 
 
-@pytest.mark.parametrize("to", [ExportFormat.CSV, ExportFormat.PDF])
+@pytest.mark.parametrize("to", [ExportFormat.SVG, ExportFormat.PDF])
 def test_export_rejects_unwritable_paths(run, tmp_path, to):
     (tmp_path / "taken").touch()
     for file in (tmp_path, tmp_path / "taken" / "below"):
@@ -86,11 +56,11 @@ def test_export_rejects_unwritable_paths(run, tmp_path, to):
 def test_metrics_export_requires_a_run_and_exactly_one_format(run, tmp_path):
     (tmp_path / "fedkd.json").write_text("{}")
     with raises(DataError, key="folder", value=str(tmp_path)):
-        export(tmp_path, to=ExportFormat.CSV)
+        export(tmp_path, to=ExportFormat.SVG)
     with raises(FedkdError, key="--to", value=None):
         export(run)
-    with raises(FedkdError, key="--to", value="csv"):
-        export(run, to=ExportFormat.CSV, onnx=True)
+    with raises(FedkdError, key="--to", value="svg"):
+        export(run, to=ExportFormat.SVG, onnx=True)
 
 
 def test_onnx_export_does_not_modify_the_student_directory(tmp_path, monkeypatch):

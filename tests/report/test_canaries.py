@@ -121,8 +121,8 @@ def test_table_runs_share_no_cell_rare_category_or_path(tmp_path):
     linear = {"student": {"model": "sklearn", "estimator": "LogisticRegression"}}
     exact = run_scenario(tables(root, **linear))
     private = run_scenario(tables(root, **{"privacy.epsilon": 8.0}))
-    export(private.folder, to=ExportFormat.PARQUET)
-    expected = ["report.html", "README.md", "metrics.parquet", "result.json"]
+    export(private.folder, to=ExportFormat.SVG)
+    expected = ["report.html", "README.md", "metrics.svg", "result.json"]
     assert not leaks(tmp_path, expected)
 
     for results, scope in ((exact, "simulation_without_dp"), (private, "report_outside_epsilon")):

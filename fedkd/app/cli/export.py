@@ -4,22 +4,17 @@ from __future__ import annotations
 
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from fedkd.app.cli.arguments import MethodName, StudentPath
 from fedkd.errors import DataError, ScenarioError
 
-if TYPE_CHECKING:
-    from fedkd.app.report.summary import Summary
-
 
 class ExportFormat(StrEnum):
-    """Output formats for the metrics of a run."""
+    """Output formats for the plot of a run."""
 
-    CSV = "csv"
-    PARQUET = "parquet"
     SVG = "svg"
     PDF = "pdf"
 
@@ -30,20 +25,33 @@ def export(
         Path | None, typer.Argument(help="Output path. Defaults to a path in or next to RUN.")
     ] = None,
     *,
-    to: Annotated[ExportFormat | None, typer.Option(help="Export metrics in this format.")] = None,
+    to: Annotated[str | None, typer.Option(help="Plot the metrics as svg or pdf.")] = None,
     onnx: Annotated[bool, typer.Option("--onnx", help="Export the student to ONNX.")] = False,
     method: MethodName = None,
 ) -> None:
-    """Export metrics to a table or plot, or export a student to ONNX."""
+    """Export metrics as a plot, or export a student to ONNX."""
     if onnx and to is not None:
         raise ScenarioError("$key cannot be combined with --onnx.", key="--to", value=str(to))
     if to is not None:
-        typer.echo(_export_metrics(folder, file, to))
+        typer.echo(_export_metrics(folder, file, _parse_format(to)))
     elif onnx:
         typer.echo(_export_student(folder, file, method))
     else:
         hint = f"Available formats: {', '.join(ExportFormat)}."
         raise ScenarioError("Either $key FORMAT or --onnx is required.", key="--to", hint=hint)
+
+
+def _parse_format(name: str) -> ExportFormat:
+    try:
+        return ExportFormat(name)
+    except ValueError:
+        raise ScenarioError(
+            f"$key must be {' or '.join(ExportFormat)}, but it is $value.",
+            key="--to",
+            value=name,
+            hint="For a table, read the run's summary.json, or call "
+            "`fedkd.run(SCENARIO).seed_metrics.to_csv(FILE)`, which reuses a finished run.",
+        ) from None
 
 
 def _export_student(folder: Path, file: Path | None, method: str | None) -> str:
@@ -62,6 +70,7 @@ def _export_metrics(run_folder: Path, file: Path | None, to: ExportFormat) -> st
     from fedkd._utils.files import check_writable
     from fedkd.app.experiment.listing import is_running
     from fedkd.app.experiment.results import open_results
+    from fedkd.app.report.export.figures import write_figure
 
     if (run_folder / "fedkd.json").is_file():
         message = "$value is a student directory, which has no metrics to export."
@@ -75,18 +84,5 @@ def _export_metrics(run_folder: Path, file: Path | None, to: ExportFormat) -> st
         metrics = task.load_metrics(folder)
     target = file or folder / f"metrics.{to}"
     check_writable(target)
-    _write_metrics(metrics, target, to)
+    write_figure(metrics, target, to)
     return f"metrics  {target}"
-
-
-def _write_metrics(metrics: Summary, target: Path, to: ExportFormat) -> None:
-    from fedkd.app.report.export.tables import write_csv, write_parquet
-
-    if to is ExportFormat.CSV:
-        write_csv(metrics, target)
-    elif to is ExportFormat.PARQUET:
-        write_parquet(metrics, target)
-    else:
-        from fedkd.app.report.export.figures import write_figure
-
-        write_figure(metrics, target, to)

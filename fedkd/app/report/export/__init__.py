@@ -1,1 +1,1 @@
-"""Export of results as tables, figures and model cards."""
+"""Export of results as figures and model cards."""
