@@ -51,7 +51,6 @@ TESTS_OF_CHARTS = (
     "tests/cli/test_export.py",
     "tests/cli/test_inspection.py",
     "tests/data/test_bins.py",
-    "tests/server/test_subclass_view.py",
     "tests/sites/",
     "tests/sweep/test_results.py",
     "tests/system/test_rounds.py",

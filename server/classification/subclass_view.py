@@ -1,9 +1,8 @@
-"""Summarize LELP pseudo-subclasses for the report: frequencies, a 2-D projection and examples."""
+"""Summarize LELP pseudo-subclasses for the report: frequencies and examples."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
 
@@ -14,9 +13,7 @@ from fedkd.methods.base import Targets
 from fedkd.methods.subclass.decoupled import SubclassTargets
 
 NUM_EXAMPLES = 3
-MAX_POINTS = 400
 MAX_CHARS = 160
-MIN_FRACTION = 1e-4  # the logarithm of smaller probabilities is dominated by rounding error
 
 
 def write_subclasses(
@@ -45,7 +42,6 @@ def write_subclasses(
     mass = joint.sum(axis=3, keepdims=True)
     conditionals = np.where(mass > 0, joint / np.where(mass > 0, mass, 1), 1 / joint.shape[3])
     heads = list(clients) if joint.shape[1] == len(clients) else ["all teachers"]
-    label = int(probs.sum(axis=0).argmax())
     write_json(
         folder.root / "subclasses" / f"{slugify(key)}.json",
         {
@@ -53,8 +49,6 @@ def write_subclasses(
             "heads": heads,
             "class_names": list(class_names),
             "usage": subclass_distribution(conditionals, probs).round(4).tolist(),
-            "map": {"head": 0, "label": label}
-            | project_samples(conditionals[:, 0, label], probs[:, label]),
             "examples": [
                 choose_examples(conditionals[:, 0, i], probs[:, i], texts) if texts else []
                 for i in range(probs.shape[1])
@@ -72,37 +66,6 @@ def subclass_distribution(conditionals: Float64Array, probs: Float64Array) -> Fl
     """
     total = np.einsum("nhcs,nc->hcs", conditionals, probs)
     return np.asarray(total / np.maximum(probs.sum(axis=0)[:, None], np.finfo(float).tiny))
-
-
-def project_samples(conditionals: Float64Array, probs: Float64Array) -> dict[str, Any]:
-    """Project a class's samples to 2-D by weighted PCA of LELP pseudo-subclass log-probs.
-
-    Args:
-        conditionals: P(subclass | class), shape (num_samples, num_subclasses).
-        probs: Probability of the class, shape (num_samples,).
-
-    Returns:
-        ``points``, the (x, y, top subclass) of up to 400 samples of the class, and ``arrows``,
-        the projected direction of each subclass, shape (num_subclasses, 2).
-    """
-    scores = np.log(np.maximum(conditionals, MIN_FRACTION))
-    scores -= scores.mean(axis=1, keepdims=True)
-    mean = np.average(scores, axis=0, weights=probs + np.finfo(float).tiny)
-    centered = scores - mean
-    _, _, axes = np.linalg.svd((centered * probs[:, None]).T @ centered)
-    axes = axes[:2]
-    members = _class_members(probs)
-    positions = np.linspace(0, len(members) - 1, min(MAX_POINTS, len(members))).round().astype(int)
-    sample = members[positions]
-    points = centered[sample] @ axes.T
-    arrows = (np.eye(conditionals.shape[1]) - 1 / conditionals.shape[1]) @ axes.T
-    best = conditionals[sample].argmax(axis=1)
-    return {
-        "points": [
-            [round(x, 3), round(y, 3), int(s)] for (x, y), s in zip(points, best, strict=True)
-        ],
-        "arrows": arrows.round(4).tolist(),
-    }
 
 
 def choose_examples(

@@ -40,13 +40,11 @@ def write_fake_audit(seed: Path, clients: Sequence[str], auc: float) -> None:
 
 def write_fake_subclasses(seed: Path, method: str, heads: Sequence[str]) -> None:
     """Write subclass statistics for two classes with three subclasses per teacher."""
-    points = [[x / 10, x % 3 - 1, x % 3] for x in range(-9, 10)]
     values = {
         "method": method,
         "class_names": ["no", "yes"],
         "heads": heads,
         "usage": [[[0.6, 0.3, 0.1], [0.2, 0.4, 0.4]]] * len(heads),
-        "map": {"points": points, "arrows": [[1, 0], [0, 1], [-1, 0]], "label": 1, "head": 0},
         "examples": [[["a public text"], [], []], [["another one"] * 3, [], ["a last one"]]],
     }
     write_json(seed / "subclasses" / "one.json", values)

@@ -11,14 +11,13 @@ import torch
 
 from fedkd._utils.files import read_json, write_json
 from fedkd.app.report.results import load_results
-from fedkd.app.report.sections.subclasses import draw_projection, subclass_section
+from fedkd.app.report.sections.subclasses import subclass_section
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.base import Targets, concat_chunks
 from fedkd.methods.subclass.decoupled import SubclassTargets
 from fedkd.models.output_layout import OutputLayout
 from server.classification.subclass_view import (
     choose_examples,
-    project_samples,
     subclass_distribution,
     write_subclasses,
 )
@@ -80,21 +79,12 @@ def test_pseudo_subclass_example_texts_are_top_scoring_samples_of_the_class():
     assert TEXTS[70] not in result[1]
 
 
-def test_2d_projection_aligns_samples_with_their_lelp_pseudo_subclass_direction():
-    conditional = np.full((NUM_SAMPLES, NUM_SUBCLASSES), 0.01)
-    conditional[np.arange(NUM_SAMPLES), np.arange(NUM_SAMPLES) % NUM_SUBCLASSES] = 0.98
-    result = project_samples(conditional, np.ones(NUM_SAMPLES))
-    for x, y, subclass in result["points"]:
-        scores = np.asarray(result["arrows"]) @ [x, y]
-        assert scores.argmax() == subclass
-
-
 def test_report_shows_html_escaped_lelp_pseudo_subclass_summary(run):
     folder, method = run
     summary = read_json(next((folder / "0" / "subclasses").glob("*.json")))
     assert summary["heads"] == ["one", "two"] and summary["class_names"] == ["no", "yes"]
     section = subclass_section(load_results(folder))
-    assert method in section and "<svg" in section
+    assert method in section
     assert "public text &lt;0&gt;" in section and "public text <0>" not in section
     assert 'title="one: ' in section
 
@@ -114,11 +104,3 @@ def test_lelp_pseudo_subclass_summary_has_no_examples_for_non_text_inputs(tmp_pa
     summary = read_json(tmp_path / "subclasses" / "lelp.json")
     assert len(summary["heads"]) == 1 and summary["heads"][0] not in ("one", "two")
     assert summary["examples"] == [[], []]
-
-
-@pytest.mark.filterwarnings("error")
-@pytest.mark.parametrize("spread", [1.0, 1e-9, 0.0])
-def test_projection_plot_handles_coincident_points(spread):
-    points = np.column_stack([spread * np.eye(2)[[0, 1, 0]], [0, 1, 2]])
-    projection = {"points": points, "arrows": np.eye(3)[:, :2], "label": 0, "head": 0}
-    assert "<svg" in str(draw_projection(projection, ["one"], ["no"]).svg)

@@ -1,4 +1,4 @@
-"""Report section on LELP pseudo-subclasses: their usage, a 2-D projection and example texts."""
+"""Report section on LELP pseudo-subclasses: their usage and example texts."""
 
 from __future__ import annotations
 
@@ -9,14 +9,11 @@ from typing import Any
 import numpy as np
 from matplotlib import colormaps
 from matplotlib.colors import to_hex
-from matplotlib.figure import Figure
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_json_or_none
 from fedkd.app.report.charts.html import BarChart, Segment
-from fedkd.app.report.charts.svg import PANEL_SIZE, TEXT_COLOR, draw_svg
 from fedkd.app.report.formatting import shorten
-from fedkd.app.report.layout import SvgFigure
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import SeedResult
 
@@ -47,7 +44,6 @@ def _render(data: Mapping[str, Any], seed: int) -> str:
         title=f"{data['method']}, seed {seed}",
         usage=compare_usage(np.asarray(data["usage"], np.float64), data["heads"], class_names),
         limits=[("teachers", data["heads"], MAX_HEADS), ("classes", class_names, MAX_CLASSES)],
-        projection=draw_projection(data["map"], data["heads"], class_names),
         examples=[
             (label, number, shorten(text, 150))
             for label, subclasses in zip(class_names, data["examples"], strict=True)
@@ -72,33 +68,3 @@ def compare_usage(
             rows.append((head, segments, f"{100 * fractions.max():.0f} %"))
         charts.append((name, BarChart(tuple(rows))))
     return charts
-
-
-def draw_projection(
-    plane: Mapping[str, Any], heads: Sequence[str], class_names: Sequence[str]
-) -> SvgFigure:
-    """Plot one class's 2D embeddings by LELP pseudo-subclass, with an arrow for each of these."""
-    points, arrows = np.asarray(plane["points"]), np.asarray(plane["arrows"])
-    radius = float(np.abs(points[:, :2]).max()) or 1.0
-
-    def draw(figure: Figure) -> None:
-        panel = figure.subplots()
-        for index, arrow in enumerate(arrows):
-            members = points[points[:, 2] == index]
-            color = _COLORS[index % len(_COLORS)]
-            panel.scatter(members[:, 0], members[:, 1], s=10, color=color, alpha=0.6, lw=0)
-            x, y = 0.8 * radius * arrow
-            panel.annotate(
-                "", (x, y), (0, 0), arrowprops={"arrowstyle": "->", "color": color, "lw": 1.6}
-            )
-            panel.text(1.1 * x, 1.1 * y, str(index + 1), color=TEXT_COLOR, ha="center", va="center")
-        limits = (-1.15 * radius, 1.15 * radius)
-        panel.set(xticks=[], yticks=[], xlim=limits, ylim=limits, aspect="equal")
-        panel.set(xlabel="first component", ylabel="second component")
-
-    return SvgFigure(
-        f"Transfer samples predicted as “{class_names[plane['label']]}”, projected onto the first "
-        f"two principal components of the subclass outputs of {heads[plane['head']]}. Color shows "
-        "the most probable subclass, and arrows show the subclass directions.",
-        draw_svg("subclass-plane", "Samples of one class by subclass", (PANEL_SIZE, 3.4), draw),
-    )
