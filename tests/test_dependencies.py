@@ -24,6 +24,7 @@ FLOWER_API = (
     "flwr.serverapp.strategy",
     "flwr.simulation",
 )
+INDIRECT = {"accelerate"}  # Transformers imports it for `device_map`, but does not require it.
 DYNAMIC_IMPORTS = ("import_module", "import_optional")
 
 
@@ -63,7 +64,7 @@ def test_imports_match_declared_dependencies():
     optional = chain(*(EXTRAS[extra] for extra in EXTRAS.keys() - {"test", "docs"}))
     declared = required | set(map(distribution_name, optional))
     undeclared = {module for module, names in imported.items() if not names & declared}
-    unused = required.difference(*imported.values())
+    unused = required.difference(INDIRECT, *imported.values())
     assert (undeclared, unused) == (set(), set())
 
 

@@ -103,8 +103,6 @@ def verify(device: str) -> None:
     """Compare training on a device with the CPU, and exit if a difference is too large."""
     variants: list[Metrics] = [{"dtype": name} for name in ("float32", "bfloat16", "float16")]
     variants.append({"gradient_checkpointing": True})
-    if device == "cpu" or torch.cuda.device_count() > 1:
-        variants.append({"num_devices": 2})
     expected = train_and_predict("cpu")
     checks = {str(v): (train_and_predict(device, **v) - expected, 0.05) for v in variants}
     if device != "mps":

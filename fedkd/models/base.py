@@ -206,7 +206,6 @@ class StepConfig:
         max_grad_norm: Maximum L2 norm of the gradient, or None to disable clipping.
         warmup_ratio: Fraction of steps with linear warmup, followed by linear decay to 0. None
             keeps the learning rate constant.
-        num_devices: Number of data-parallel processes that share each batch.
         min_steps: Number of steps before which neither ``epochs`` nor ``patience`` ends training.
         head_learning_rate: Separate learning rate of the output layer, if any.
     """
@@ -214,7 +213,6 @@ class StepConfig:
     num_microbatches: int = 1
     max_grad_norm: float | None = None
     warmup_ratio: float | None = None
-    num_devices: int = 1
     min_steps: int = 0
     head_learning_rate: float | None = None
 

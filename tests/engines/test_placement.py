@@ -29,7 +29,6 @@ TABLES = {"num_cpus": 2, "teacher": {"num_gpus": 0.5}, "models": {"bow": {"num_g
         ({}, TRANSFORMER, True, [1, 1, 0]),
         ({}, TRANSFORMER, False, [1, 0, 0]),
         ({}, {"model": "bow"}, True, [1, 0, 0]),
-        ({}, TRANSFORMER | {"num_devices": 2}, True, [2, 2, 0]),
         ({"device": "cuda"}, TRANSFORMER, False, [1, 1, 0]),
         ({"device": "cpu", "threads": 4}, TRANSFORMER, True, [4, 0, 0]),
         ({"resources": TABLES}, TRANSFORMER, True, [2, 0.5, 0]),

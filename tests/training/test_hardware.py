@@ -157,18 +157,3 @@ def test_topic_distillation_matches_across_devices(monkeypatch):
     with SecondDevice():
         assert perplexity() == pytest.approx(expected, rel=1e-3)
     assert devices == {SECOND}
-
-
-@pytest.mark.slow
-def test_two_gloo_workers_match_one(tiny_bert):
-    sizes, label_loss = [], LOSS
-
-    def loss(logits, indices):
-        sizes.append(len(indices))
-        return label_loss(logits, indices)
-
-    (one, losses), (two, _) = train(tiny_bert), train(tiny_bert, loss, num_devices=2)
-    assert min(losses) < losses[0] - 0.01 and max(sizes[-14:]) == 4  # two epochs, after the probe
-    probs = [trainer.predict_proba(student, TEXTS) for student in (one, two)]
-    np.testing.assert_allclose(*probs, atol=1e-4)
-    assert not torch.distributed.is_initialized()

@@ -111,9 +111,7 @@ def _configured(
     run: ExecutionConfig, role: Role, model: Mapping[str, Any], *, uses_gpu: bool
 ) -> dict[str, Demand]:
     kind = model.get("model", "bow")
-    devices = model.get("num_devices", 1)
-    num_gpus = devices if uses_gpu else 0
-    defaults = {"CPU": max(devices, run.threads or 1), "GPU": num_gpus, "memory": 0}
+    defaults = {"CPU": run.threads or 1, "GPU": int(uses_gpu), "memory": 0}
     by_role = run.resources.teacher if role == "teacher" else run.resources.student
     tables = {
         "run.resources": run.resources,

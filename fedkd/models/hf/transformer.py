@@ -5,12 +5,12 @@ from __future__ import annotations
 import copy
 import math
 import warnings
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 import torch
 from pydantic import Field, model_validator
@@ -73,6 +73,11 @@ class Transformer(TrainableModel):
     relative_cost = 2
     is_portable = True  # if all weights of a checkpoint are fine-tuned
 
+    removed: ClassVar[Mapping[str, str]] = {
+        "num_devices": "A model trains on one device. Use `num_microbatches` for large batches, "
+        "and `run.backend = 'ray'` to spread the clients over several GPUs.",
+    }
+
     model: Literal["transformer"] = "transformer"
     epochs: Epochs = Field(30, description="Maximum training epochs (default 4 if fine-tuning).")
     # Wider than in the base class, so training code reads `peak_learning_rate` instead.
@@ -118,10 +123,7 @@ class Transformer(TrainableModel):
     )
     gradient_checkpointing: bool = Field(False, description="Recompute activations to save memory.")
     eval_batch_size: PositiveInt | None = Field(
-        None, description="Batch size of inference. Defaults to one device's training microbatch."
-    )
-    num_devices: PositiveInt = Field(
-        1, description="GPUs, or else CPU processes, of one machine that share each training batch."
+        None, description="Batch size of inference. Defaults to the training microbatch."
     )
     max_grad_norm: PositiveFloat | None = Field(
         None, description="Clip the gradient to this L2 norm. By default it is not clipped."
@@ -211,7 +213,7 @@ class Transformer(TrainableModel):
             **_: The other arguments of :meth:`TrainableModel.build`, which are not needed.
 
         Raises:
-            ModelError: If the checkpoint cannot be loaded, or ``num_devices`` exceeds the GPUs.
+            ModelError: If the checkpoint cannot be loaded.
         """
         seed = derive_seed(seed, "", 0, "initial weights")
         pairs = isinstance(fit_inputs, TextPairs)
@@ -248,14 +250,9 @@ class Transformer(TrainableModel):
             with fork_rng(seed):
                 module = import_transformers().BertForSequenceClassification(config)
         module = prepare_module(module, recompute=self.gradient_checkpointing)
-        kind = next(module.parameters()).device.type
-        count = self.num_devices
-        if kind in ("cuda", "mps") and count > getattr(torch, kind).device_count():
-            message = "$key is $value, but fewer GPUs are visible. Lower it."
-            raise ModelError(message, key="model.num_devices", value=count)
         if self.lora_rank is not None:
             module = add_lora_adapters(module, self.lora_rank, seed)
-        microbatch = math.ceil(self.batch_size / self.num_microbatches / self.num_devices)
+        microbatch = math.ceil(self.batch_size / self.num_microbatches)
         return TransformerClassifier(
             num_classes,
             tokenizer,

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any
 
 import numpy as np
 import torch
@@ -105,7 +103,7 @@ class MinibatchLoop:
         step, losses, best, weights, rng.bit_generator.state = checkpoint.restore(
             (0, losses, 0, copy_weights(module), rng.bit_generator.state)
         )
-        with Progress(title, self.steps) as bar, self._replicate() as take_step:
+        with Progress(title, self.steps) as bar:
             bar.advance(step)
             while step < self.steps:
                 last_allowed_epoch = max(last_gain(losses) + settings.patience, self.min_epochs)
@@ -116,7 +114,7 @@ class MinibatchLoop:
                 batches = training_batches(self.indices, lengths, settings.batch_size, rng)
                 num_steps = min(self.epoch_steps, self.steps - step)
                 for batch in prefetch(self.inputs, islice(batches, num_steps)):
-                    take_step(step, batch)
+                    self.step(step, batch)
                     step += 1
                     bar.advance(postfix="" if settings.max_steps else status)
                 if not settings.max_steps or step == self.steps:
@@ -131,21 +129,12 @@ class MinibatchLoop:
         torch.clear_autocast_cache()
         return losses, best
 
-    def _replicate(self) -> AbstractContextManager[Callable[..., None]]:
-        num_devices = self.settings.step_config.num_devices
-        if num_devices == 1:
-            return nullcontext(self.step)
-        from fedkd.models.training.distributed import replicate  # noqa: PLC0415  # imports Accelerate
-
-        return replicate(self.step, self.classifier.module, num_devices)
-
-    def step(self, index: int, batch: Int64Array, accelerator: Any = None) -> None:
+    def step(self, index: int, batch: Int64Array) -> None:
         """Take the optimizer step ``index`` at its scheduled learning rate.
 
         Args:
             index: Zero-based number of the step.
             batch: Sample indices, shape (batch_size,).
-            accelerator: The ``Accelerator`` of data-parallel training, if any.
         """
         settings = self.settings
         config = settings.step_config
@@ -158,7 +147,6 @@ class MinibatchLoop:
             batch,
             self.optimizer,
             step_config=config,
-            accelerator=accelerator,
         )
         if settings.cosine_decay or settings.max_steps:
             self.optimizer.cosine_anneal(index + 1, self.steps)
@@ -184,7 +172,6 @@ def training_step(
     optimizer: Optimizer,
     *,
     step_config: StepConfig = DEFAULT_STEP_CONFIG,
-    accelerator: Any = None,
 ) -> None:
     """Take one optimizer step on a batch.
 
@@ -194,22 +181,17 @@ def training_step(
         loss: Maps logits and sample indices to the mean batch loss.
         indices: The batch, as indices into ``inputs``, shape (batch_size,).
         optimizer: The optimizer of the classifier's parameters.
-        step_config: Gradient accumulation, gradient clipping and the number of devices.
-        accelerator: An ``accelerate.Accelerator`` whose processes split the batch and sum their
-            gradients, or None for a single process.
+        step_config: Gradient accumulation and clipping.
     """
     optimizer.zero_grad()
-    own = indices[accelerator.process_index :: step_config.num_devices] if accelerator else indices
     num_parts = step_config.num_microbatches
-    for micro in filter(len, np.array_split(own, num_parts) if num_parts > 1 else [own]):
+    for micro in filter(len, np.array_split(indices, num_parts) if num_parts > 1 else [indices]):
         with autocast(classifier):
             logits = classifier.logits(inputs, micro)
         value = loss(logits.float(), torch.from_numpy(micro))
         if len(micro) < len(indices):
             value = value * (len(micro) / len(indices))
         torch.autograd.backward(optimizer.scaler.scale(value))
-    if accelerator is not None:
-        optimizer.sum_gradients(accelerator)
     if step_config.max_grad_norm is not None:
         optimizer.clip_grad_norm(step_config.max_grad_norm)
     optimizer.step()

@@ -137,14 +137,6 @@ class Optimizer:
             self.scaler.step(self._adamw)
             self.scaler.update()
 
-    def sum_gradients(self, accelerator: Any) -> None:
-        """Sum the gradients of all processes, some of which may have had no samples."""
-        used = torch.tensor([float(p.grad is not None) for p in self._parameters])
-        used = self.scaler.scale(used.to(accelerator.device))  # initializes an idle rank's scaler
-        for p, count in zip(self._parameters, accelerator.reduce(used).tolist(), strict=True):
-            if count:
-                p.grad = accelerator.reduce(torch.zeros_like(p) if p.grad is None else p.grad)
-
     def cosine_anneal(self, step: int, steps: int) -> None:
         """Advance the cosine learning rate schedule after ``step`` out of ``steps`` steps."""
         now, before = (1 + math.cos(math.pi * done / steps) for done in (step, step - 1))
