@@ -45,12 +45,15 @@ MODELS = Registry(
         "endpoint": "fedkd.models.teachers.endpoint:EndpointTeacher",
         "frozen": "fedkd.models.teachers.frozen:FrozenTeacher",
         "mlp": "fedkd.models.tabular.mlp:MLP",
-        "nli": "fedkd.models.teachers.nli:NLITeacher",
         "prompt": "fedkd.models.teachers.prompt:CausalLMTeacher",
         "sklearn": "fedkd.models.tabular.estimator:SklearnModel",
         "transformer": "fedkd.models.hf.transformer:Transformer",
     },
     key="model",
+    hints={
+        "nli": "The NLI teacher was removed. Use 'prompt', or 'callable' with a function that runs "
+        "the zero-shot-classification pipeline of Transformers."
+    },
 )
 
 

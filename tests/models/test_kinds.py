@@ -24,7 +24,6 @@ from fedkd.models.tabular.mlp import MLP
 from fedkd.models.teachers.callable import CallableTeacher
 from fedkd.models.teachers.endpoint import EndpointTeacher
 from fedkd.models.teachers.frozen import FrozenTeacher
-from fedkd.models.teachers.nli import NLITeacher
 from fedkd.models.teachers.predictions_file import PredictionsFileTeacher
 from fedkd.models.teachers.prompt import CausalLMTeacher
 from fedkd.models.training import trainer
@@ -47,7 +46,6 @@ def test_registry_lists_built_in_models_and_defaults_to_bow() -> None:
         "frozen": FrozenTeacher,
         "mlp": MLP,
         "sklearn": SklearnModel,
-        "nli": NLITeacher,
         "prompt": CausalLMTeacher,
         "transformer": Transformer,
     }

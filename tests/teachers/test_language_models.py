@@ -1,4 +1,4 @@
-"""Parity of language model and NLI teachers with plain Transformers."""
+"""Parity of language model teachers with plain Transformers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, processor
 from fedkd.errors import ModelError
 from fedkd.models.determinism import fork_rng
 from fedkd.models.teachers.base import TeacherContext
-from fedkd.models.teachers.nli import NLITeacher
 from fedkd.models.teachers.prompt import CausalLMTeacher
 from tests.errors import raises
 from tests.teachers.likelihood import probability
@@ -84,26 +83,3 @@ def test_chat_template_and_nested_labels(tmp_path):
     np.testing.assert_allclose(teacher.score(["day"], context)[0], [[one - ten, ten]], rtol=1e-4)
     with raises(ModelError, key="teacher.verbalizer", value="joy"):
         teacher.score(["day"], TeacherContext(("bad", "joy")))
-
-
-@pytest.mark.parametrize("kind", ["bert", "bart"])
-def test_nli_teacher_matches_pipeline(kind, tmp_path):
-    names = {0: "neutral", 1: "ENTAILMENT", 2: "contradiction"}
-    settings = {"id2label": names, "label2id": {name: i for i, name in names.items()}}
-    settings |= ARCHITECTURES.get(kind, {}) | {"max_position_embeddings": 32}
-    model, tokenizer = save(tmp_path, kind, hf.AutoModelForSequenceClassification, **settings)
-    tokenizer.model_max_length = 32
-    texts, labels = [*TEXTS, "good day " * 40], ["good", "very bad", "bad"]
-    pipeline = hf.pipeline("zero-shot-classification", model, tokenizer=tokenizer, device="cpu")
-    results = pipeline(texts, labels, hypothesis_template="{} day")
-    expected = [[r["scores"][r["labels"].index(label)] for label in labels] for r in results]
-    teacher = NLITeacher(name=str(tmp_path), hypothesis_template="{} day", verbalizer={"+": "good"})
-    probs = teacher.predict_proba(texts, TeacherContext(("+", "very bad", "bad")))
-    np.testing.assert_allclose(probs, expected, atol=1e-5)
-    assert np.ptp(probs, axis=0).min() > 1e-3
-
-
-def test_nli_teacher_requires_entailment_class(tmp_path):
-    save(tmp_path, "bert", hf.AutoModelForSequenceClassification)
-    with raises(ModelError, key="teacher.name", mentions="entailment"):
-        NLITeacher(name=str(tmp_path)).check(TEXTS, TeacherContext(("bad", "good")))

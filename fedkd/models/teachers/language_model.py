@@ -28,29 +28,12 @@ PROB_FLOOR = 1e-4
 LOW_LABEL_MASS = 0.01  # below this, the model is evidently not replying with a label
 
 
-class VerbalizedTeacher(PretrainedTeacher):
-    """Base class for teachers that read the class names as natural language."""
+class PromptedTeacher(PretrainedTeacher):
+    """Base class for language models that classify by completing a prompt."""
 
     verbalizer: dict[str, str] = Field(
         {}, description="Maps class names to words used in the prompt, as in { pos = 'positive' }."
     )
-
-    def verbalize(self, class_names: Sequence[str]) -> list[str]:
-        """Return a distinct label for each class, or raise :class:`ModelError`."""
-        key = "teacher.verbalizer"
-        for name in sorted(self.verbalizer.keys() - set(class_names)):
-            message = f"$key contains $value, but the classes are {', '.join(class_names)}."
-            raise ModelError(message, key=key, value=name, suggestion=closest(name, class_names))
-        labels = [self.verbalizer.get(name, name).strip() for name in class_names]
-        if len(set(labels) - {""}) < len(labels):
-            message = "$key must give each class its own nonempty label, but the labels are $value."
-            raise ModelError(message, key=key, value=labels)
-        return labels
-
-
-class PromptedTeacher(VerbalizedTeacher):
-    """Base class for language models that classify by completing a prompt."""
-
     instruction: str = Field(
         "Choose the label of each text: {labels}.\n\n",
         description="Instruction that starts the prompt. {labels} expands to the possible labels.",
@@ -77,6 +60,18 @@ class PromptedTeacher(VerbalizedTeacher):
             message = "$key must contain the placeholder {text} exactly once, but it is $value."
             raise ScenarioError(message, key="template", value=template)
         return template
+
+    def verbalize(self, class_names: Sequence[str]) -> list[str]:
+        """Return a distinct label for each class, or raise :class:`ModelError`."""
+        key = "teacher.verbalizer"
+        for name in sorted(self.verbalizer.keys() - set(class_names)):
+            message = f"$key contains $value, but the classes are {', '.join(class_names)}."
+            raise ModelError(message, key=key, value=name, suggestion=closest(name, class_names))
+        labels = [self.verbalizer.get(name, name).strip() for name in class_names]
+        if len(set(labels) - {""}) < len(labels):
+            message = "$key must give each class its own nonempty label, but the labels are $value."
+            raise ModelError(message, key=key, value=labels)
+        return labels
 
     @abstractmethod
     def score(
