@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import unicodedata
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from onnxruntime import InferenceSession
 
-from fedkd._utils import text as text_module
 from fedkd._utils.text import TOKEN, alphabetic_words, normalize, normalize_text, tokenize
-from fedkd.app.report.parts import render_template
 from fedkd.data.domain_shift import domain_auc
 from fedkd.data.types.text import Texts
 from fedkd.models.bow.model import BagOfWords
@@ -62,16 +58,6 @@ def test_onnx_graph_and_snippet_reproduce_the_features():
     (actual,) = InferenceSession(spec.preprocessor().SerializeToString()).run(None, names["inputs"])
     expected = model.as_dense().features(model.featurize(MIXED), np.arange(len(MIXED)))
     np.testing.assert_allclose(actual[:, :-1], expected.to_dense(), atol=1e-6)
-
-
-def test_topic_snippet_reproduces_the_words():
-    expected = list(map(alphabetic_words, MIXED))
-    metadata = {"vocabulary": json.dumps(sorted(set().union(*expected)))}
-    session = SimpleNamespace(get_modelmeta=lambda: SimpleNamespace(custom_metadata_map=metadata))
-    names = {"np": np, "json": json, "session": session}
-    snippet = render_template("topic_inputs.py.jinja", text=text_module, encoder=None)
-    exec(snippet.replace('["a text"]', repr(MIXED)), names)
-    assert names["documents"] == expected
 
 
 def test_topics_keep_words_as_written_except_custom_stop_words(tmp_path):

@@ -122,7 +122,7 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
         with single_thread():
             original = trainer.predict_proba(model, texts)
         _, exported = FrozenTeacher(name=str(staged)).predict_raw(texts)
-        difference = check_outputs(exported, original, TOLERANCE)
+        difference = check_outputs(exported, original)
         file.parent.mkdir(parents=True, exist_ok=True)
         for source in Path(folder).iterdir():
             shutil.copyfile(source, file.with_name(source.name))
@@ -201,21 +201,20 @@ def probe_texts() -> list[str]:
     return [*SAMPLE_TEXTS, *synthetic]
 
 
-def check_outputs(exported: FloatArray, original: FloatArray, tolerance: float) -> float:
+def check_outputs(exported: FloatArray, original: FloatArray) -> float:
     """Return the maximum absolute error of an exported model.
 
     Args:
         exported: The ONNX model's probabilities, shape (num_samples, num_outputs).
         original: The student's probabilities, shape (num_samples, num_outputs).
-        tolerance: The largest acceptable error.
 
     Raises:
         ModelError: If the error exceeds the tolerance or is NaN.
     """
     difference = float(np.abs(exported - original).max())
-    if not difference <= tolerance:
+    if not difference <= TOLERANCE:
         raise ModelError(
-            f"The ONNX probabilities differ from the student's by $value (limit {tolerance:g}).",
+            f"The ONNX probabilities differ from the student's by $value (limit {TOLERANCE:g}).",
             value=difference,
             code="export_mismatch",
             hint="Install the versions of torch, onnxscript and onnxruntime that fedkd requires.",

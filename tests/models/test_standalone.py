@@ -21,12 +21,8 @@ from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.output_layout import OutputLayout
-from fedkd.topics.model.files import save_topic_model
-from fedkd.topics.model.network import build_network
-from fedkd.topics.model.text_encoder import fit_text_encoder
 from tests.models.random_student import TEXTS, Y_TRUE, save_random
 from tests.models.tiny_model2vec import save_model2vec
-from tests.topics.synthetic import make_architecture
 
 from .conftest import LABELS
 
@@ -73,18 +69,11 @@ def test_model_card_examples_reproduce_student_predictions_without_fedkd(tiny_be
     calibrate_student(folders[1], str(tmp_path / "rows.csv"), folders[-1], "text", "label")
     assert not any("onnxruntime" in example(folder) for folder in folders)
     folders.append(save_random(tmp_path / "bow", BagOfWords()))
-    words = ["the", "Box", "box", "lovely", "unseen"]
-    for inputs, encoder, dim in (("combined", "lsa:4", 4), ("zero-shot", tiny_bert, 32)):
-        network = build_network(make_architecture(inputs, vocab_size=5, embedding_dim=dim), 0)
-        save_topic_model(network, tmp_path / inputs, words, fit_text_encoder(encoder, TEXTS))
-        folders.append(tmp_path / inputs)
     codes = json.dumps([example(folder) for folder in folders])
     output = subprocess.check_output([sys.executable, "-c", RUNNER], input=codes, text=True)
     for folder, actual in zip(folders, json.loads(output.splitlines()[-1]), strict=True):
         student = fedkd.load_student(folder)
-        is_topic_model = folder.name in ("combined", "zero-shot")
-        predict = student.predict_proba if is_topic_model else student.output_probabilities
-        expected = predict(PROBES)
+        expected = student.output_probabilities(PROBES)
         np.testing.assert_allclose(actual, expected, atol=1e-4, err_msg=folder.name)
 
 

@@ -8,6 +8,7 @@ from scipy.sparse import csr_array
 
 import fedkd
 from fedkd._utils.files import read_arrays, read_json, read_jsonl, read_rows, write_rows
+from fedkd.app.cli.export import export
 from fedkd.app.experiment.prepare import prepare_run
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.scenario.load import load_scenario
@@ -128,15 +129,9 @@ def test_saved_student_predicts_by_folding_in(run):
     assert np.isnan(probabilities[1]).all()
 
 
-@pytest.mark.slow
-def test_lda_student_exports_to_onnx(run, tmp_path, monkeypatch):
-    pytest.importorskip("onnxscript")
-    from fedkd.app.tasks.topics.export import export_topic_model
-
-    for module in ("fedkd.topics.model.lda", "fedkd.app.tasks.topics.export"):
-        monkeypatch.setattr(f"{module}.FOLD_IN_STEPS", 3)  # Tracing all steps takes ten seconds.
-    # The export itself compares the graph's outputs with the student's.
-    assert export_topic_model(run.seeds[0].root / "student", tmp_path / "m.onnx").file.is_file()
+def test_onnx_export_of_a_topic_model_is_refused(run):
+    with raises(FedkdError, key="student", code="removed"):
+        export(run.folder, onnx=True)
 
 
 def test_redistilling_contacts_no_client_and_cannot_exclude_one(run):

@@ -8,12 +8,11 @@ from fedkd.models.base import CLASS_NAMES_KEY
 from fedkd.models.onnx_export import OPSET, ExportResult
 
 
-def write_onnx_readme(export: ExportResult, *, topics: bool = False) -> None:
+def write_onnx_readme(export: ExportResult) -> None:
     """Write a Markdown file with a runnable example next to the exported graph."""
     text = render_template(
         "onnx_readme.md.jinja",
         export=export,
-        topics=topics,
         opset=OPSET,
         metadata_key=CLASS_NAMES_KEY,
     )

@@ -16,7 +16,6 @@ from fedkd.errors import ModelError
 from fedkd.models.allocation import restore_module
 from fedkd.models.serialization import (
     METADATA_FILE,
-    ONNX_USAGE,
     check_model_format,
     read_weights,
     write_readme,
@@ -77,7 +76,7 @@ def save_topic_model(
     write_weights(folder, weights)
     write_text(folder / VOCABULARY_FILE, "".join(f"{word}\n" for word in vocabulary))
     title = f"Topic model ({num_topics} topics, {len(vocabulary)} words)"
-    text = f"{about}\n{_CARD_TEXT}\n\n{ONNX_USAGE}"
+    text = f"{about}\n{_CARD_TEXT}"
     write_readme(folder, title, text, _CARD_EXAMPLE, task="feature-extraction")
     write_text(folder / METADATA_FILE, json.dumps(metadata, indent=2) + "\n")
 

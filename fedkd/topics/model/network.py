@@ -96,13 +96,11 @@ class TopicNetwork(nn.Module):
         self.support.copy_(support)
         self.masked = not bool(support.all())
 
-    def encode(
-        self, bags: SparseBowBatch | Tensor | None, vectors: Tensor | None
-    ) -> tuple[Tensor, Tensor]:
+    def encode(self, bags: SparseBowBatch | None, vectors: Tensor | None) -> tuple[Tensor, Tensor]:
         """Map word counts and text embeddings to the posterior mean and log variance.
 
         Args:
-            bags: Sparse or dense word counts, shape (batch_size, vocab_size), or None if unused.
+            bags: Word counts, shape (batch_size, vocab_size), or None if unused.
             vectors: Text embeddings, shape (batch_size, embedding_dim), or None if unused.
 
         Returns:
@@ -209,18 +207,16 @@ def check_documents(network: TopicNetwork, documents: DocumentInputs) -> None:
             )
 
 
-def sparse_matmul(bags: SparseBowBatch | Tensor, matrix: Tensor) -> Tensor:
+def sparse_matmul(bags: SparseBowBatch, matrix: Tensor) -> Tensor:
     """Compute ``bags @ matrix`` in time proportional to the number of nonzero counts.
 
     Args:
-        bags: Sparse or dense word counts, shape (batch_size, vocab_size).
+        bags: Word counts, shape (batch_size, vocab_size).
         matrix: Weights, shape (vocab_size, dim).
 
     Returns:
         The product, shape (batch_size, dim).
     """
-    if isinstance(bags, Tensor):  # dense counts, for ONNX export
-        return bags @ matrix
     products = matrix.index_select(0, bags.word) * bags.count[:, None]
     return matrix.new_zeros(len(bags.length), matrix.shape[1]).index_add(0, bags.row, products)
 

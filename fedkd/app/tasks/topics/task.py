@@ -19,6 +19,7 @@ from fedkd.app.tasks.topics.report.summary import (
     print_topic_table,
     summarize_topics,
 )
+from fedkd.errors import ModelError
 from fedkd.topics.method import parse_topic_methods
 from fedkd.topics.model import predict
 
@@ -79,10 +80,11 @@ class TopicTask:
         return {"prediction": model.predict(texts)} | {f"topic_{n}": p for n, p in proportions}, ()
 
     def export_student(self, student: Path, file: Path) -> str:
-        """Export a topic model as an ONNX graph that outputs topic proportions."""
-        from fedkd.app.report.onnx_readme import write_onnx_readme  # noqa: PLC0415  # only for exports
-        from fedkd.app.tasks.topics.export import export_topic_model  # noqa: PLC0415
-
-        export = export_topic_model(student, file)
-        write_onnx_readme(export, topics=True)
-        return str(export)
+        """Raise :class:`ModelError`, since only classifiers can be exported to ONNX."""
+        raise ModelError(
+            "$value is a topic model, whose ONNX export was removed.",
+            key="student",
+            value=str(student),
+            code="removed",
+            hint="Use `fedkd predict`, or `fedkd.load_student` in Python.",
+        )
