@@ -110,7 +110,7 @@ SCENARIOS: dict[str, dict[str, Any]] = {
         "topics": {
             "queries": "documents",
             "encoder": "lsa:16",
-            "baselines": ["lda", "prodlda", "centralized"],
+            "baselines": ["lda", "centralized"],
             "teacher": {"num_topics": 6, "hidden_sizes": [20], "epochs": 6, "batch_size": 32},
             "student": {"num_topics": 6, "hidden_sizes": [20], "epochs": 10, "batch_size": 16},
             "upload": {"top_k": 48},

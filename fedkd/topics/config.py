@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import Field, field_validator, model_validator
 
 from fedkd.config import (
     BaseConfig,
@@ -16,7 +16,7 @@ from fedkd.config import (
 )
 from fedkd.errors import ScenarioError
 
-TopicBaseline = Literal["lda", "prodlda", "neural-lda", "etm", "centralized-teacher", "centralized"]
+TopicBaseline = Literal["lda", "centralized-teacher", "centralized"]
 # Strict types, because 1 means one document and 1.0 means all documents.
 _DocCount = Annotated[int, Field(ge=1, strict=True)]
 _VocabSize = Annotated[int, Field(ge=10)]  # each topic is displayed as its top 10 words
@@ -234,6 +234,16 @@ class TopicsConfig(BaseConfig):
         description="Baseline topic models to train on the pooled documents of a simulation. "
         "Defaults to ['lda'] with word queries, and to none otherwise.",
     )
+
+    @field_validator("baselines", mode="before")
+    @classmethod
+    def _reject_removed_baselines(cls, names: object) -> object:
+        for name in names if isinstance(names, list | tuple) else ():
+            if name in ("prodlda", "neural-lda", "etm"):
+                message = "The baseline $value in $key was removed."
+                hint = "Use 'lda', or 'centralized-teacher' for a neural model on pooled documents."
+                raise ScenarioError(message, key="baselines", value=name, code="removed", hint=hint)
+        return names
 
     @property
     def queries_words(self) -> bool:

@@ -118,7 +118,7 @@ VALUES: dict[str, Any] = {
     "clients.partition.by": "quantity",
     "*.domain": "x",
     "topics*.encoder": "lsa:5",
-    "topics.baselines": ["prodlda"],
+    "topics.baselines": ["centralized-teacher"],
     "topics.queries": "words",
     "topics.*.max_[fs]*": 30,
     "topics.vocabulary.epsilon": 1000.0,

@@ -44,6 +44,6 @@ def recorded(tmp_path_factory: pytest.TempPathFactory) -> RecordedRun:
         {"name": "topics", "control": "uniform"},
         {"name": "topics", "control": "shuffled"},
     ]
-    topics = {"baselines": ["prodlda", "neural-lda", "etm", "centralized"]}
+    topics = {"baselines": ["lda", "centralized"]}
     scenario = small_topics(tmp_path_factory.mktemp("runs"), method=methods, topics=topics)
     return RecordedRun(run_scenario(scenario, on_message=record), messages)

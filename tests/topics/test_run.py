@@ -82,9 +82,7 @@ def test_result_has_metrics_for_every_model(folder):
         "topics/size/uniform",
         "topics/size/shuffled",
     }
-    assert {"prodlda", "neural-lda", "etm", "centralized", "teacher/client-0"} <= set(
-        result["baselines"]
-    )
+    assert {"lda", "centralized", "teacher/client-0"} <= set(result["baselines"])
     for name, model in (result["methods"] | result["baselines"]).items():
         assert -1 <= model["npmi"] <= 1 and model["perplexity"] > 1, name
         assert len(model["topics"]) == len(model["npmi_by_topic"])
@@ -101,8 +99,8 @@ def test_parameter_count_includes_text_encoder(recorded, folder):
     # LSA stores an IDF weight and 16 components for each word in the public documents.
     encoder = 17 * len({word for text in public for word in text.split()})
     assert counts["with_encoder"] == counts["built"] + encoder
-    prodlda = result["baselines"]["prodlda"]["parameters"]
-    assert prodlda["with_encoder"] == prodlda["built"]
+    lda = result["baselines"]["lda"]["parameters"]
+    assert lda["with_encoder"] == lda["built"]
     assert f"{counts['with_encoder']:,}" in recorded.run.report.read_text("utf-8")
 
 

@@ -110,7 +110,6 @@ def train_model(
     seed: int,
     support: BoolArray | None = None,
     beta: FloatArray | None = None,
-    network_class: type[TopicNetwork] = TopicNetwork,
     objective: Objective = negative_elbo,
     progress: str | None = None,
 ) -> tuple[TopicNetwork, TrainingHistory]:
@@ -122,7 +121,6 @@ def train_model(
         seed: Random seed for initialization and training.
         support: Mask of the words that the model may predict, shape (vocab_size,). Defaults to all.
         beta: Initial topic-word weights, shape (num_topics, vocab_size).
-        network_class: Network class to instantiate.
         objective: Loss function. With the default, empty documents are skipped.
         progress: Title of the progress bar.
 
@@ -141,7 +139,7 @@ def train_model(
     if objective is negative_elbo:
         documents = documents.select(non_empty)
     dim = 0 if vectors is None else int(vectors.shape[1])
-    network = build_network(settings.architecture(int(bags.shape[1]), dim), seed, network_class)
+    network = build_network(settings.architecture(int(bags.shape[1]), dim), seed)
     if support is not None:
         network.restrict_vocabulary(torch.from_numpy(support))
     if beta is not None:

@@ -167,12 +167,10 @@ class TopicNetwork(nn.Module):
         return F.batch_norm(values, center, scale, training=self.training)
 
 
-def build_network(
-    config: TopicArchitecture, seed: int, network_class: type[TopicNetwork] = TopicNetwork
-) -> TopicNetwork:
+def build_network(config: TopicArchitecture, seed: int) -> TopicNetwork:
     """Initialize a network from ``seed`` without changing the global random state."""
     with fork_rng(seed):
-        return network_class(config)
+        return TopicNetwork(config)
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""Topic model baselines: the teachers, LDA, ProdLDA, NeuralLDA, ETM and centralized training.
+"""Topic model baselines: the teachers, LDA and centralized training.
 
 They need the clients' models or the pooled private documents, so only simulations have them.
 """
@@ -40,7 +40,6 @@ from fedkd.topics.model.inference import (
 )
 from fedkd.topics.model.inputs import DocumentInputs
 from fedkd.topics.model.lda import fit_lda
-from fedkd.topics.model.mixtures import ETM, NeuralLDA
 from fedkd.topics.model.network import TopicNetwork
 from fedkd.topics.model.settings import (
     TopicModelSettings,
@@ -51,11 +50,6 @@ from fedkd.topics.model.settings import (
 )
 from fedkd.topics.model.training import Objective, negative_elbo
 
-BOW_MODELS: Mapping[str, type[TopicNetwork]] = {
-    "prodlda": TopicNetwork,
-    "neural-lda": NeuralLDA,
-    "etm": ETM,
-}
 _HAS_TEACHERS = "teachers_evaluated"
 _FROM_TEACHER_FILES = ("npmi_raw", "accuracy", "parameters", "num_parameters")
 
@@ -165,14 +159,6 @@ class BaselineTrainer:
                 private, settings.num_topics, seed=derive_seed(self.seed, "server", 0, name)
             )
             return self.scorer.score(lda, settings)
-        if name in BOW_MODELS:
-            changes = {"model": "neural", "inputs": "bow", "hidden_sizes": None}
-            if resolve_student(self.topics).is_lda:  # Its epochs are Gibbs sweeps.
-                changes["epochs"] = None
-            model = self.topics.student.model_copy(update=changes)
-            settings = student_settings(model, self.topics.encoder)
-            network = self._train(settings, "private", name, network_class=BOW_MODELS[name])
-            return self.scorer.score(network, settings)
         settings = teacher_settings(self.topics.teacher, self.topics.encoder)
         teacher = self._train(settings, "private", "pooled")
         if name == "centralized-teacher":
@@ -200,7 +186,6 @@ class BaselineTrainer:
         split: str,
         purpose: str,
         objective: Objective = negative_elbo,
-        network_class: type[TopicNetwork] = TopicNetwork,
     ) -> TopicNetwork:
         """Train a baseline topic model on a data split, with a seed derived from ``purpose``."""
         documents = self._documents(settings, split)
@@ -208,7 +193,6 @@ class BaselineTrainer:
             settings,
             documents,
             seed=derive_seed(self.seed, "server", 0, purpose),
-            network_class=network_class,
             objective=objective,
             progress=purpose,
         )
