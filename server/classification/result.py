@@ -38,7 +38,7 @@ from fedkd.transport.ground_cost import LabelSpace
 from ..requests import parse_round_index
 from ..result import student_hash
 from ..task import RunContext
-from .advice import advise
+from .chance import check_against_constant
 from .client_evaluation import ClientEvaluation
 from .distill import ROUND_OUTPUTS_FILE
 from .round import RoundOutcome
@@ -106,8 +106,7 @@ def evaluate_classifiers(
     )
     for key, errors in compute_bootstrap_errors(predictions, list(students), bootstrap).items():
         metrics[key] |= errors
-    has_teachers = context.plan.has_teachers
-    advice = advise(outcome.students, baselines, metrics, bootstrap, has_teachers=has_teachers)
+    notices = check_against_constant(outcome.students, baselines, metrics, bootstrap)
     write_labels(folder, space)
     plotted = predictions if len(names) <= MAX_PAIRWISE_CLIENTS else {**students, **baselines}
     saved = {f"probs/{key}": probs.astype(np.float16) for key, probs in plotted.items()}
@@ -126,7 +125,7 @@ def evaluate_classifiers(
         clients=client_metrics(history, client_evaluation),
         hashes=result_hashes(outcome),
         calibration=describe_calibration(outcome),
-        warnings=(*space.warnings, *advice),
+        warnings=(*space.warnings, *notices),
         positive=positive,
         rounds=describe_rounds(history, folder, space),
         client_evaluation=(

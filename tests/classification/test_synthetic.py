@@ -13,7 +13,6 @@ from clients.public_sets import accept_generator
 from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_arrays
 from fedkd.app.experiment.redistill import redistill_run
-from fedkd.app.experiment.results import run_warnings
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.results import read_result
 from fedkd.app.scenario.load import dump_scenario, load_scenario
@@ -204,13 +203,6 @@ def test_one_message_is_enough_without_teachers(tmp_path):
     result = run(hospitals(tmp_path, **{"privacy.statistics_only": True}))
     assert {e["kind"] for e in result.folder.records("ledger")} == {"describe", "table_statistics"}
     assert accuracy(result) > 0.83
-
-
-def test_run_says_when_teachers_add_nothing(tmp_path):
-    flipped = {"adversary": [{"kind": "flip", "clients": [0, 1, 2]}], "run.baselines": False}
-    result = run(hospitals(tmp_path, **flipped, **{"rounds.protocol": "one-shot"}))
-    assert any("statistics_only" in warning for warning in result.warnings)
-    assert set(run_warnings([result.folder])) >= set(result.warnings)  # `fedkd run` prints them
 
 
 def test_constant_synthetic_columns_are_named():

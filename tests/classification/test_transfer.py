@@ -19,7 +19,6 @@ from fedkd.data.samples import Samples
 from fedkd.data.types.text import Texts
 from fedkd.errors import ScenarioError
 from fedkd.pipeline import fitting as training
-from server.classification.advice import check_against_local
 from tests.errors import codes, raises
 from tests.system.small import run, small, write_server_csv
 
@@ -107,18 +106,3 @@ def test_only_an_unrelated_transfer_set_is_off_domain(tmp_path):
     for file in (related, other):
         warnings = build_federation(scenario(transfer={"source": str(file)}), 0).warnings
         assert ("off_domain_transfer_set" in codes(warnings)) == (file == other)
-
-
-@pytest.mark.parametrize(("accuracy", "f1", "count"), [(0.55, 0.55, 1), (0.7, 0.7, 0), (0, 0.7, 0)])
-def test_student_is_compared_with_the_median_teacher(accuracy, f1, count):
-    metrics = {f"teacher/{v}": {"accuracy": v, "macro_f1": v} for v in (0.0, 0.6, 0.9)}
-    metrics["knot"] = {"accuracy": accuracy, "macro_f1": f1}
-    assert codes(check_against_local(metrics, "knot")) == ["worse_than_local"] * count
-
-
-@pytest.mark.parametrize(("error", "accuracy", "count"), [(450, 0.1, 0), (550, 0.9, 1)])
-def test_continuous_target_is_compared_with_the_teachers_by_its_errors(error, accuracy, count):
-    teacher = {"mae": 500, "rmse": 500, "accuracy": 0.5, "macro_f1": 0.5}
-    student = {"mae": error, "rmse": error, "accuracy": accuracy, "macro_f1": accuracy}
-    metrics = {"teacher/a": teacher, "teacher/b": teacher, "knot": student}
-    assert codes(check_against_local(metrics, "knot")) == ["worse_than_local"] * count

@@ -1,4 +1,4 @@
-"""Advice after a run: a student is compared with a constant, and nothing worse is recommended."""
+"""After a run, the student is compared with a constant prediction."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from scipy.special import expit, logit
 import fedkd
 from fedkd.metrics.bootstrap import compute_bootstrap_errors, gain_over_constant, make_bootstrap
 from fedkd.metrics.scores import score_by_client
-from server.classification.advice import advise, check_teacher_gain
+from server.classification.chance import check_against_constant
 
 RNG = np.random.default_rng(0)
 COST = 1 - np.eye(2)
@@ -24,7 +24,7 @@ def as_probs(risk):
     return np.column_stack([1 - risk, risk])
 
 
-def advice(student, generator=None, *, has_teachers=True):
+def warnings_for(student, generator=None):
     students = {"knot": as_probs(student)}
     baselines = {} if generator is None else {"generator-classifier": as_probs(generator)}
     models = students | baselines
@@ -32,7 +32,7 @@ def advice(student, generator=None, *, has_teachers=True):
     metrics = compute_bootstrap_errors(models, ["knot"], bootstrap)
     for name, probs in models.items():
         metrics[name] |= score_by_client(probs, Y, Y, (), cost=COST, coordinates=None)
-    notices = advise(students, baselines, metrics, bootstrap, has_teachers=has_teachers)
+    notices = check_against_constant(students, baselines, metrics, bootstrap)
     return {notice.code: notice.details for notice in notices}
 
 
@@ -55,37 +55,20 @@ def test_continuous_target_is_compared_with_its_mean(is_informed):
 
 
 def test_good_model_of_a_rare_outcome_gets_no_warning():
-    assert advice(RISK, BLURRED) == {}
+    assert warnings_for(RISK, BLURRED) == {}
 
 
 @pytest.mark.parametrize("student", [CONSTANT, RISK[::-1]], ids=["constant", "unrelated"])
-def test_models_at_chance_get_one_warning_and_no_recommendation(student):
+def test_models_at_chance_get_one_warning(student):
     details = {"method": "knot", "better": [], "is_miscalibrated": False}
-    assert advice(student, CONSTANT) == {"no_better_than_constant": details}
+    assert warnings_for(student, CONSTANT) == {"no_better_than_constant": details}
 
 
 def test_failed_student_is_told_apart_from_data_without_signal():
-    assert advice(CONSTANT, RISK)["no_better_than_constant"]["better"] == ["generator-classifier"]
-    assert advice(expit(logit(RISK) + 4))["no_better_than_constant"]["is_miscalibrated"]
-
-
-def test_statistics_alone_are_recommended_if_they_are_better_and_not_yet_used():
-    assert "teachers_add_nothing" in advice(BLURRED / 2 + RISK[::-1] / 10, RISK)
-    assert "teachers_add_nothing" not in advice(CONSTANT, RISK, has_teachers=False)
-
-
-@pytest.mark.parametrize("change", [{"accuracy": 0.901}, {"nll": 0.299}, {"auroc": 0.801}])
-def test_statistics_alone_are_not_recommended_if_any_student_is_better(change):
-    generator = {"accuracy": 0.9, "nll": 0.3, "auroc": 0.8}
-    assert list(check_teacher_gain(generator, [generator]))
-    assert not list(check_teacher_gain(generator, [generator, generator | change]))
-
-
-@pytest.mark.parametrize(("mae", "accuracy", "expected"), [(0.9, 0.3, 0), (1.1, 0.7, 1)])
-def test_teachers_of_a_continuous_target_are_judged_by_its_errors(mae, accuracy, expected):
-    student = {"mae": mae, "rmse": mae, "accuracy": accuracy}
-    generator = {"mae": 1.0, "rmse": 1.0, "accuracy": 0.5}
-    assert len(list(check_teacher_gain(generator, [student]))) == expected
+    assert warnings_for(CONSTANT, RISK)["no_better_than_constant"]["better"] == [
+        "generator-classifier"
+    ]
+    assert warnings_for(expit(logit(RISK) + 4))["no_better_than_constant"]["is_miscalibrated"]
 
 
 def test_run_on_random_labels_says_so_without_baselines(tmp_path):
@@ -102,8 +85,7 @@ def test_run_on_random_labels_says_so_without_baselines(tmp_path):
         }
     )
     assert sum("constant prediction" in warning for warning in result.warnings) == 1
-    assert not any("statistics_only" in warning for warning in result.warnings)
 
 
 def test_good_ranking_with_an_uncertain_nll_blames_the_test_set():
-    assert advice(expit(logit(RISK) * 2.1 + 1.5)).keys() <= {"inconclusive_test_set"}
+    assert warnings_for(expit(logit(RISK) * 2.1 + 1.5)).keys() <= {"inconclusive_test_set"}
