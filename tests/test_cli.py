@@ -112,7 +112,6 @@ def test_check_prints_the_number_of_sweep_trials_seeds_and_runs(workspace):
     ("override", "fields"),
     [
         ("sweep.objective=test/acuracy", {"key": "sweep.objective", "suggestion": "test/accuracy"}),
-        ("sweep.method_index=2", {"key": "sweep.method_index", "value": 2}),
         ("sweep.grid.clients.count=[4,900]", {"key": "clients.count", "value": 900}),
     ],
 )

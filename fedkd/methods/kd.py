@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
 import torch
 from pydantic import Field
@@ -11,7 +12,7 @@ from torch import Tensor
 
 from fedkd._utils.arrays import Float32Array, FloatArray
 from fedkd.aggregation.ensemble import Ensemble
-from fedkd.aggregation.means import geometric_mean, mixture
+from fedkd.aggregation.means import mixture
 from fedkd.config import PositiveFloat
 from fedkd.losses.kd import soften, tempered_cross_entropy
 from fedkd.methods.base import Method, Requirements, Targets, TunableMixin
@@ -39,16 +40,15 @@ class SoftTargets(Targets):
 class ConsensusMethod(AveragingMethod):
     """Base class for methods that average the teachers into one distribution, the consensus p̄."""
 
-    class_targets: Literal["logits", "mean"] = Field(
-        "mean",
-        description="Average the teachers' probabilities (`mean`) or logits (`logits`). With "
-        "logits, a teacher that has never seen a class vetoes it.",
-    )
+    removed: ClassVar[Mapping[str, str]] = {
+        **AveragingMethod.removed,
+        "class_targets": "This method averages probabilities. To average logits, use 'feddf'.",
+    }
 
     @property
     def requirements(self) -> Requirements:
-        """The method's required input: the mean of the teachers' probabilities or logits."""
-        return Requirements(predictions="mean" if self.class_targets == "mean" else "aggregate")
+        """The method's required input: the mean of the teachers' probabilities."""
+        return Requirements(predictions="mean")
 
     def ensemble(self, predictions: Ensemble, space: LabelSpace) -> Float32Array:
         """Return the teachers' averaged class probabilities as the ensemble prediction."""
@@ -56,8 +56,7 @@ class ConsensusMethod(AveragingMethod):
 
     def consensus(self, predictions: Ensemble) -> Float32Array:
         """Average the teachers into positive probabilities, shape (num_samples, num_classes)."""
-        mean = mixture if self.class_targets == "mean" else geometric_mean
-        return mean(predictions, self.weights)
+        return mixture(predictions, self.weights)
 
 
 class TemperatureMethod(ConsensusMethod):

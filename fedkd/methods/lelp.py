@@ -144,7 +144,6 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
             self.objective if self.objective != "tuned" else None,
             self.splitter if self.splitter != "tuned" else None,
             self.weights if self.weights != "size" else None,
-            self.class_targets if self.class_targets != "mean" else None,
             None if self.label_head == "none" else f"label-head-{self.label_head}",
         )
         return "/".join(("lelp", self.split_at, *(e for e in extras if e)))

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, Self
+from collections.abc import Mapping
+from typing import Annotated, ClassVar, Literal, Self
 
 from pydantic import Field, field_validator, model_validator
 
@@ -121,6 +122,10 @@ class PreprocessingConfig(BaseConfig):
     corpora are already preprocessed.
     """
 
+    removed: ClassVar[Mapping[str, str]] = {
+        "min_doc_length": "Empty documents are dropped. Filter short ones out of `data.source`.",
+    }
+
     min_df: _DocCount | _DocFraction = Field(
         5,
         description="Minimum document frequency of a word, as a count or a fraction such as 0.01.",
@@ -130,7 +135,6 @@ class PreprocessingConfig(BaseConfig):
         description="Maximum document frequency of a word, as a count or a fraction such as 0.5.",
     )
     max_features: _VocabSize = Field(2000, description="Number of most frequent words to keep.")
-    min_doc_length: PositiveInt = Field(1, description="Drop documents with fewer words than this.")
     min_word_length: PositiveInt = Field(
         3, description="Minimum number of letters per word. CJK characters count as two."
     )
@@ -142,6 +146,10 @@ class PreprocessingConfig(BaseConfig):
 class VocabularyConfig(BaseConfig):
     """Construction of the vocabulary shared by the clients and the server."""
 
+    removed: ClassVar[Mapping[str, str]] = {
+        "max_df": "Use `topics.preprocessing.max_df` or `topics.preprocessing.stop_words`.",
+    }
+
     strategy: Literal["threshold", "union", "public"] = Field(
         "threshold",
         description="Build the shared vocabulary from words that reach `min_df` across clients "
@@ -151,9 +159,6 @@ class VocabularyConfig(BaseConfig):
         5,
         description="Minimum number of documents that contain a word, across all clients "
         "(threshold strategy) or in the public corpus (public strategy).",
-    )
-    max_df: Annotated[float, Field(gt=0, le=1)] = Field(
-        1.0, description="Exclude words that occur in more than this fraction of the documents."
     )
     max_size: _VocabSize | None = Field(
         None,

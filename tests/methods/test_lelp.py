@@ -221,17 +221,12 @@ def test_lelp_targets_have_one_head_per_teacher_and_tolerate_missing_samples(
         assert torch.isfinite(loss)
 
 
-def test_kd_soft_labels_average_teacher_logits_or_probabilities(make_predictions, space):
+def test_kd_soft_labels_are_normalized(make_predictions, space):
     predictions = make_predictions(
         np.random.default_rng(0).dirichlet(np.ones(NUM_CLASSES), (3, NUM_SAMPLES))
     )
-    result = [
-        KD(class_targets=kind, temperature=1).build_targets(predictions, space).probs
-        for kind in ("logits", "mean")
-    ]
-    for probs in result:
-        assert torch.allclose(probs.sum(dim=1), torch.ones(NUM_SAMPLES), atol=1e-6)
-    assert not torch.allclose(result[0], result[1], atol=1e-3)
+    probs = KD(temperature=1).build_targets(predictions, space).probs
+    assert torch.allclose(probs.sum(dim=1), torch.ones(NUM_SAMPLES), atol=1e-6)
 
 
 def test_kd_temperature_is_tuned_unless_set():

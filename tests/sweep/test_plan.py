@@ -107,7 +107,6 @@ def test_format_params_uses_shortest_unambiguous_keys() -> None:
             ["student.epochs=[1]"],
             {"key": "sweep.objective", "value": "server/accuracy"},
         ),
-        (["sweep.method_index=2"], ["student.epochs=[1]"], {"key": "sweep.method_index"}),
         (
             [],
             ['student=[{ model = "bow" }, { model = "bow", max_steps = 9 }]'],
@@ -126,9 +125,7 @@ def test_sweep_scores_the_method_whose_keys_it_varies(file: Path) -> None:
     methods = 'method=[{name="cross-entropy"}, {name="kd"}]'
     grid = ["method.1.temperature=[1,2]"]
     assert plan_sweep(file, [methods], grid=grid).settings.scored_method == 1
-    with raises(ScenarioError, key="sweep.method_index", value=0):
-        plan_sweep(file, [methods, "sweep.method_index=0"], grid=grid)
-    with raises(ScenarioError, key="sweep.method_index", value=1):
+    with raises(ScenarioError, key="sweep.grid", value="method.0.weights"):
         plan_sweep(file, [methods], grid=[*grid, 'method.0.weights=["size","uniform"]'])
 
 
@@ -137,11 +134,12 @@ def test_plan_sweep_rejects_trials_with_identical_configuration() -> None:
         plan_sweep("quickstart", grid=["release=[{}, {encoding='float16'}]"])
 
 
-@pytest.mark.parametrize("key", ["objective", "tradeoff_metric"])
-def test_topic_model_sweep_rejects_epsilon_as_metric(key: str) -> None:
-    with raises(ScenarioError, key=f"sweep.{key}", value="epsilon"):
+def test_topic_model_sweep_rejects_epsilon_as_metric() -> None:
+    with raises(ScenarioError, key="sweep.objective", value="epsilon"):
         plan_sweep(
-            "topics-quickstart", [f"sweep.{key}=epsilon"], grid=["topics.student.num_topics=[8,10]"]
+            "topics-quickstart",
+            ["sweep.objective=epsilon"],
+            grid=["topics.student.num_topics=[8,10]"],
         )
 
 

@@ -266,7 +266,6 @@ def test_secure_aggregation_defeats_per_client_inference_attacks(secure, plain):
         ({"method": [{"name": "knot", "objective": "barycenter"}]}, "privacy.secure_aggregation"),
         ({"method": [{"name": "feddf"}]}, "privacy.secure_aggregation"),
         ({"method": [{"name": "symmetric-kl"}]}, "privacy.secure_aggregation"),
-        ({"method": [{"name": "kd", "class_targets": "logits"}]}, "privacy.secure_aggregation"),
         (
             {"method": [{"name": "cross-entropy", "normalize_weights": False}]},
             "method.0.normalize_weights",
@@ -291,7 +290,7 @@ def test_secure_aggregation_accepts_methods_that_need_only_weighted_mean(tmp_pat
         {"name": "cross-entropy"},
         {"name": "ds-fl"},
         {"name": "knot", "objective": "mixture"},
-        {"name": "kd", "class_targets": "mean", "weights": "size"},
+        {"name": "kd", "weights": "size"},
     ]
     scenario = ten_clients(tmp_path, privacy=SECURE, method=methods)
     assert plan_secure_aggregation(

@@ -104,8 +104,6 @@ def test_raw_texts_are_normalized_and_filtered(tmp_path: Path) -> None:
     assert corpus.splits.tolist() == ["train", "train", "train", "test"]
     (dropped,) = (warning for warning in corpus.warnings if warning.code == "short_documents")
     assert dropped.details == {"count": 1, "first_row": 4}
-    min_two_words = PreprocessingConfig(min_df=2, max_df=1.0, min_doc_length=2)
-    assert len(load_corpus(str(tmp_path), preprocessing=min_two_words)) == 3
     unlabeled = load_corpus(str(tmp_path), label=None, preprocessing=PreprocessingConfig(min_df=1))
     assert unlabeled.labels is None
 
@@ -163,6 +161,8 @@ def test_num_topics_is_bounded_by_corpus_size() -> None:
     origins = tuple(("here", row) for row in (1, 2, 3))
     documents = TokenizedDocuments(tokens, ("train",) * 3, origins, None, ())
     small = build_corpus(documents, ("cat", "dog", "fish", "owl"))
+    with raises(DataError, code="empty_corpus"):
+        build_corpus(documents, ("absent",))
     two_words = build_corpus(replace(documents, tokens=(("cat", "dog"),) * 3), ("cat", "dog"))
     for num_topics, corpus in ((1, small), (4, small), (3, two_words)):
         with raises(DataError, key="num_topics", value=num_topics):
@@ -223,10 +223,9 @@ def test_chinese_words_are_found_with_or_without_spaces(tmp_path: Path, separato
 @pytest.mark.parametrize(
     ("text", "preprocessing", "code"),
     [
-        ("text\n" + "one two words\n" * 9, {"max_df": 1.0, "min_doc_length": 8}, "empty_corpus"),
         ("text\n" + "always these words\n" * 9, {"max_df": 1.0}, "too_few_documents"),
     ],
-    ids=["short", "identical"],
+    ids=["identical"],
 )
 def test_plan_rejects_degenerate_corpus(
     tmp_path: Path, text: str, preprocessing: dict[str, float], code: str

@@ -212,11 +212,10 @@ def test_round_completes_without_malicious_clients(tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_inflated_word_counts_do_not_change_vocabulary(tmp_path, monkeypatch):
-    """Without clipping, one client could push shared words above ``vocabulary.max_df``."""
-    topics = {"vocabulary": {"max_df": 0.9}}
+    """Without clipping, one client could push shared words above the number of documents."""
     vocabulary = []
     for out in ("honest", "inflated"):
-        folder = run_scenario(small_topics(tmp_path / out, topics=dict(topics))).seeds[0]
+        folder = run_scenario(small_topics(tmp_path / out)).seeds[0]
         vocabulary.append(read_json(folder.topics_checkpoint(0))["vocabulary"])
         original = TopicClient.release_word_counts
 

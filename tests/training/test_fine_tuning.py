@@ -105,11 +105,12 @@ def test_default_learning_rate_falls_with_the_checkpoints_width(dim, rate, tiny_
 @pytest.mark.parametrize(
     ("changes", "rate"), [({}, 5e-4), ({"learning_rate": 5e-5}, 5e-5), ({"lora_rank": 2}, 5e-4)]
 )
-def test_first_adam_step_moves_each_part_by_its_rate(changes, rate, encoder):
+def test_first_adam_step_moves_each_part_by_its_rate(changes, rate, encoder, monkeypatch):
     settings = changes | {"max_steps": 1}
     built, _ = train(encoder, **settings)
     before, model = copy_weights(built.module), Transformer(name=encoder, **settings)
-    trainer.fit(built, TEXTS, LOSS, model.model_copy(update={"head_learning_rate": 0.1}), seed=0)
+    monkeypatch.setattr("fedkd.models.hf.transformer.HEAD_LEARNING_RATE", 0.1)
+    trainer.fit(built, TEXTS, LOSS, model, seed=0)
     moves = [
         float((p - before[name]).abs().max()) for name, p in copy_weights(built.module).items()
     ]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from typing import Annotated, Any, ClassVar, Self
+from typing import Any, ClassVar, Self
 
 from pydantic import Field, field_validator, model_validator
 
@@ -22,7 +22,12 @@ class SweepConfig(BaseConfig):
         ("space", "sampler", "num_trials", "parallel_trials", "prune"),
         "List the values to try in `sweep.grid`, or call `fedkd.run` from Optuna, as in "
         "examples/optuna_search.py.",
-    )
+    ) | {
+        "method_index": "A sweep scores the method whose keys it varies, or else the first. List "
+        "the [[method]] to score first.",
+        "tradeoff_metric": "Delete the key. The report plots `sweep.objective` against the first "
+        "cost that varies: epsilon, bytes or the student's size.",
+    }
 
     grid: dict[str, Any] = Field(
         {}, description="Values for a grid search, such as { 'student.hidden_size' = [32, 64] }."
@@ -32,16 +37,6 @@ class SweepConfig(BaseConfig):
         description="Metric to optimize, such as 'transfer/agreement', 'server/accuracy' or "
         "'test/accuracy'. Defaults to a metric that needs no labels. A sweep over epsilon plots "
         "it instead, if it is unset or a test metric.",
-    )
-    tradeoff_metric: str | None = Field(
-        None,
-        description="Second axis of the Pareto front: 'epsilon', 'bytes' sent by clients, student "
-        "'size', 'seconds' or another metric. Defaults to the first that varies across trials.",
-    )
-    method_index: Annotated[int, Field(ge=0)] | None = Field(
-        None,
-        description="Zero-based index of the [[method]] whose student the sweep evaluates. "
-        "Defaults to the method whose keys are swept, or else to the first.",
     )
     name: FolderName = Field("sweep", description="Name of the sweep's report directory.")
 
@@ -60,9 +55,7 @@ class SweepConfig(BaseConfig):
     @property
     def scored_method(self) -> int:
         """The index of the method whose student ranks the trials."""
-        if self.method_index is None:
-            return max(self.swept_methods.values(), default=0)
-        return self.method_index
+        return max(self.swept_methods.values(), default=0)
 
     @model_validator(mode="after")
     def _check_grid(self) -> Self:

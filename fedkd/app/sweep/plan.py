@@ -160,26 +160,18 @@ def _draws_curves(scenarios: Sequence[AnyScenario], settings: SweepConfig) -> bo
 
 
 def _check_scored_method(scenarios: Sequence[AnyScenario], settings: SweepConfig) -> None:
-    """Refuse a method that does not exist, and swept keys that cannot affect its student."""
+    """Refuse swept keys that cannot affect the student that ranks the trials."""
     scored = settings.scored_method
-    num_methods = min(len(scenario.method) for scenario in scenarios)
-    if scored >= num_methods:
-        raise ScenarioError(
-            f"$key is $value, but it must be less than the number of methods ({num_methods}).",
-            key="sweep.method_index",
-            value=scored,
-            hint="The first method has index 0.",
-        )
     # Between rounds, all teachers learn from the first method's consensus or student.
     plans = [scenario.plan for scenario in scenarios]
     has_rounds = any(p.rounds.count > 1 or (isinstance(p, Plan) and p.anchored) for p in plans)
     for key, index in settings.swept_methods.items():
         if index != scored and not (index == 0 and has_rounds):
             raise ScenarioError(
-                f"$key selects method $value, whose student does not depend on `{key}`.",
-                key="sweep.method_index",
-                value=scored,
-                hint=f"Sweep the keys of one method at a time, and remove the key or use {index}.",
+                f"$key varies $value, which cannot affect the scored student of method {scored}.",
+                key="sweep.grid",
+                value=key,
+                hint="Sweep the keys of one method at a time.",
             )
 
 
@@ -199,24 +191,13 @@ def _select_metrics(scenarios: Sequence[AnyScenario], settings: SweepConfig) -> 
             key="sweep.objective",
             hint="Set `server.max_samples` to get validation data, or use 'test/accuracy'.",
         )
-    if settings.tradeoff_metric:
-        tradeoffs = [settings.tradeoff_metric]
-    else:
-        tradeoffs = [name for name in costs if name != "seconds"]
-    for key, name in (("objective", objective), *(("tradeoff_metric", name) for name in tradeoffs)):
-        if name not in available:
-            raise ScenarioError(
-                "$key is $value, which is not a metric available in every trial.",
-                key=f"sweep.{key}",
-                value=name,
-                suggestion=closest(name, available),
-                hint=f"Available metrics: {', '.join(available)}.",
-            )
-    if objective == settings.tradeoff_metric:
+    if objective not in available:
         raise ScenarioError(
-            "$key must differ from the objective, but both are $value.",
-            key="sweep.tradeoff_metric",
+            "$key is $value, which is not a metric available in every trial.",
+            key="sweep.objective",
             value=objective,
-            hint="Remove it or choose another metric.",
+            suggestion=closest(objective, available),
+            hint=f"Available metrics: {', '.join(available)}.",
         )
+    tradeoffs = [name for name in costs if name != "seconds"]
     return {name: available[name] for name in dict.fromkeys((objective, *tradeoffs))}

@@ -140,7 +140,7 @@ class SweepResults:
     @property
     def uses_test_set(self) -> bool:
         """Whether the objective or the trade-off metric is computed on the test set."""
-        return any(name.startswith("test/") for name in (self.objective, self.cost_metric))
+        return self.objective.startswith("test/")
 
     def get_stats(self, trial_index: int, name: str) -> MetricStats:
         """Aggregate one metric of a trial over seeds, for the sweep's method."""

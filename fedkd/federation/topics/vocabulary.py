@@ -76,7 +76,7 @@ def build_vocabulary(
         total.update(released)
     words = set(total)
     if config.strategy != "union":
-        words = {w for w, n in total.items() if config.min_df <= n <= config.max_df * num_documents}
+        words = {w for w, n in total.items() if config.min_df <= n <= num_documents}
     words = _most_frequent(words, total, counts, public_counts.keys(), config.max_size)
     return Vocabulary(tuple(sorted(words)))
 
@@ -134,7 +134,7 @@ def build_shared_vocabulary(
     Raises:
         QuorumError: If the vocabulary is too small for the student or too large to encode.
     """
-    # Cap the counts, or one client could remove any word by inflating it beyond max_df.
+    # Cap the counts, or one client could remove any word by inflating it beyond the total size.
     capped = [
         {word: min(count, sizes[client]) for word, count in words.items()}
         for client, words in counts.items()

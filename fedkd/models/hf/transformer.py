@@ -60,6 +60,7 @@ AUTO_CLASS = "AutoModelForSequenceClassification"
 # fine-tuned at 5e-5 (Devlin et al., 2019), and no model faster than it is trained from scratch.
 BASE_HIDDEN_SIZE = 768
 BASE_LEARNING_RATE = 5e-5
+HEAD_LEARNING_RATE = 5e-4  # of the new output layer on pretrained weights
 MAX_LEARNING_RATE = 5e-4
 
 
@@ -74,6 +75,8 @@ class Transformer(TrainableModel):
     is_portable = True  # if all weights of a checkpoint are fine-tuned
 
     removed: ClassVar[Mapping[str, str]] = {
+        "head_learning_rate": "Delete the key. In fine-tuning, the output layer's rate is "
+        f"{HEAD_LEARNING_RATE:g}, and `learning_rate` sets that of the other layers.",
         "num_devices": "A model trains on one device. Use `num_microbatches` for large batches, "
         "and `run.backend = 'ray'` to spread the clients over several GPUs.",
     }
@@ -85,9 +88,6 @@ class Transformer(TrainableModel):
         None,
         description="Learning rate of the body or LoRA. The default is 5e-4, or for full "
         "fine-tuning 5e-5 × 768 / the checkpoint's hidden size, if that is lower.",
-    )
-    head_learning_rate: PositiveFloat | None = Field(
-        None, description="Separate rate of the output layer (default 5e-4 if fine-tuning)."
     )
     min_steps: int = Field(
         0, ge=0, description="Minimum training steps (default 100 if fine-tuning without `epochs`)."
@@ -136,7 +136,7 @@ class Transformer(TrainableModel):
     @classmethod
     def _fine_tuning_defaults(cls, settings: dict[str, Any]) -> dict[str, Any]:
         defaults = {"epochs": 4, "batch_size": 16, "patience": 2, "validation_fraction": 0.05}
-        defaults |= {"head_learning_rate": 5e-4, "warmup_ratio": 0.1}
+        defaults["warmup_ratio"] = 0.1
         defaults["min_steps"] = 0 if "epochs" in settings else 100
         return defaults | settings if settings.get("name") is not None else settings
 
@@ -181,7 +181,10 @@ class Transformer(TrainableModel):
     @property
     def step_config(self) -> StepConfig:
         """Gradient accumulation, clipping and warmup settings."""
-        return StepConfig(**self.model_dump(include=set(vars(StepConfig()))))
+        return StepConfig(
+            **self.model_dump(include=set(vars(StepConfig()))),
+            head_learning_rate=HEAD_LEARNING_RATE if self.is_fine_tuned else None,
+        )
 
     @property
     def feature_dim(self) -> int | None:

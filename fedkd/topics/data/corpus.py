@@ -162,7 +162,7 @@ def load_corpus(
         text, label, None, label_required=False, delimiter=delimiter, on_bad_rows=on_bad_rows
     )
     documents, vocabulary = _read_raw(source, columns, settings)
-    return build_corpus(documents, vocabulary, settings.min_doc_length)
+    return build_corpus(documents, vocabulary)
 
 
 def corpus_files(source: CorpusSource) -> dict[str, Path]:
@@ -182,25 +182,22 @@ def is_pretokenized(source: CorpusSource) -> bool:
     return isinstance(source, str) and (source == NAME or _octis_dir(source) is not None)
 
 
-def build_corpus(
-    documents: TokenizedDocuments, vocabulary: Sequence[str], min_words: int = 1
-) -> TopicCorpus:
-    """Remove out-of-vocabulary words, then drop documents shorter than ``min_words`` words.
+def build_corpus(documents: TokenizedDocuments, vocabulary: Sequence[str]) -> TopicCorpus:
+    """Remove out-of-vocabulary words, then drop empty documents.
 
     Raises:
         DataError: If no document remains.
     """
     words = frozenset(vocabulary)
     tokens = [[word for word in row if word in words] for row in documents.tokens]
-    indices = [index for index, row in enumerate(tokens) if len(row) >= max(1, min_words)]
+    indices = [index for index, row in enumerate(tokens) if row]
     if not indices:
-        setting = "min_doc_length" if min_words > 1 else "min_df"
         raise DataError(
-            f"No document has {max(1, min_words)} or more in-vocabulary words.",
+            "No document has in-vocabulary words.",
             code="empty_corpus",
-            hint=f"Lower `topics.preprocessing.{setting}` or use another vocabulary.",
+            hint="Lower `topics.preprocessing.min_df` or use another vocabulary.",
         )
-    warnings = [*documents.warnings, *_drop_warnings(documents, indices, min_words)]
+    warnings = [*documents.warnings, *_drop_warnings(documents, indices)]
     if unused := len(words.difference(*(tokens[index] for index in indices))):
         message = f"{unused} vocabulary words never occur."
         warnings.append(Notice(message, code="unused_words", shareable=True, count=unused))
@@ -302,17 +299,14 @@ def _read_documents(
     return documents, list(texts["train"])
 
 
-def _drop_warnings(
-    documents: TokenizedDocuments, indices: Sequence[int], min_words: int
-) -> Iterator[str]:
+def _drop_warnings(documents: TokenizedDocuments, indices: Sequence[int]) -> Iterator[str]:
     rows: dict[str, list[int]] = {}
     for index in sorted(set(range(len(documents.tokens))) - set(indices)):
         file, row = documents.origins[index]
         rows.setdefault(file, []).append(row)
-    amount = "no" if min_words <= 1 else f"fewer than {min_words}"
     for file, dropped in rows.items():
         yield Notice(
-            f"Dropped {len(dropped)} document(s) with {amount} in-vocabulary words from {file} "
+            f"Dropped {len(dropped)} document(s) with no in-vocabulary words from {file} "
             f"(rows {format_truncated(dropped)}).",
             code="short_documents",
             count=len(dropped),
