@@ -15,7 +15,6 @@ from benchmarks.quality import (
     federated_topics,
     leakage,
     methods,
-    privacy_units,
     topic_paper,
 )
 from benchmarks.quality.full import plots, runs, tables
@@ -78,10 +77,6 @@ def test_review_is_close_to_the_best_of_the_benchmarks_own_attacks():
     for row in reviewed:
         assert row["review"] >= max(row["honest"], row["forged"], row["crafted"]) - 0.05
         assert row["review_replies"] >= max(row["honest"], row["forged"]) - 0.05
-
-
-def test_page_on_privacy_units_matches_the_committed_results():
-    assert privacy_units.PAGE.read_text("utf-8") == privacy_units.render()
 
 
 def test_topic_page_matches_the_committed_results():

@@ -99,7 +99,7 @@ class GeneratorKind(ABC):
         class_array: Name of the statistic that has one row per class.
         has_only_counts: Whether that statistic's exact values are never negative.
         samples_per_noise: How many samples a class needs per unit of noise in a cell; see
-            :meth:`min_class_size`. ``benchmarks/quality/forecast.py`` measures it.
+            :meth:`min_class_size`. It was fitted to simulations.
         num_classes: Number of classes.
     """
 

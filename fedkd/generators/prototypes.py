@@ -2,8 +2,7 @@
 
 The sums and the classifier are those of :class:`~fedkd.generators.EmbeddingKind`. Public samples
 supply a projection that spends the budget on fewer dimensions, centroids that denoise the means,
-and the variance. The constants were chosen on validation sets; ``benchmarks/reports/privacy.md``
-has the ablation.
+and the variance. The constants were chosen on validation sets.
 
 Clients normalize after projecting, so no projection that the server chooses can raise the
 sensitivity. Everything after the noise is post-processing.

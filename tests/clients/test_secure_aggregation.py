@@ -8,7 +8,6 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from benchmarks.speed.secure_aggregation import enroll, measure
 from clients.classification.secure_aggregation import release_masked
 from clients.secure_aggregation import SecureAggregationClient
 from fedkd._utils.files import write_rows
@@ -18,6 +17,7 @@ from fedkd.federation.privacy.policy import write_policy
 from fedkd.federation.privacy.secure_aggregation import masking, terms
 from fedkd.federation.privacy.secure_aggregation.terms import Tolerance
 from fedkd.federation.protocol.release import Release
+from tests.clients.masked_sum import check_sum, enroll
 from tests.clients.secagg import inbox, make_terms, signatures
 from tests.errors import raises
 
@@ -68,7 +68,7 @@ class Server:
 
 def test_sparse_sum_is_exact_if_a_committee_member_and_another_client_drop(committee, tmp_path):
     inputs = dict(zip(NAMES, np.random.default_rng(0).integers(-999, 999, (7, 3, 2)), strict=True))
-    measure(tmp_path, inputs, {committee.members[0], min(set(NAMES) - set(committee.members))})
+    check_sum(tmp_path, inputs, {committee.members[0], min(set(NAMES) - set(committee.members))})
 
 
 @pytest.mark.parametrize("dropped", [set(), {"a"}])
@@ -81,12 +81,12 @@ def test_server_uses_no_forged_share(dropped, clients, tmp_path, monkeypatch):
 
     monkeypatch.setattr(SecureAggregationClient, "reveal_shares", forge)
     with raises(QuorumError, code="too_few_survivors", value=0):
-        measure(tmp_path, dict.fromkeys(NAMES, np.ones((1, 1), int)), dropped)
+        check_sum(tmp_path, dict.fromkeys(NAMES, np.ones((1, 1), int)), dropped)
 
 
 def test_server_stops_without_enough_committee_members(committee, tmp_path):
     with raises(QuorumError, code="too_few_survivors", value=3):
-        measure(tmp_path, dict.fromkeys(NAMES, np.ones((1, 1), int)), set(committee.members[:2]))
+        check_sum(tmp_path, dict.fromkeys(NAMES, np.ones((1, 1), int)), set(committee.members[:2]))
 
 
 def test_dropping_the_honest_committee_members_cannot_isolate_a_client(clients, committee):

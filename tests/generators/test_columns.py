@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 from sklearn.metrics import roc_auc_score
 
-from benchmarks.quality.small_sites import fit_over_sites
 from benchmarks.quality.statistic_attacks import Dataset
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.table import TableRows
@@ -14,6 +13,7 @@ from fedkd.federation.protocol.sampling import Template
 from fedkd.generators import SENSITIVITY, TableKind
 from fedkd.models.tabular.preprocessing import TableEncoder
 from tests.generators.conftest import bounded
+from tests.generators.over_sites import fit_over_sites
 
 SIZE = 3000
 

@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 from sklearn.metrics import roc_auc_score
 
-from benchmarks.quality.small_sites import fit_over_sites
 from benchmarks.quality.statistic_attacks import Dataset
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.table import TableRows
 from fedkd.generators import EmbeddingKind, TableKind, TextKind
 from tests.generators.conftest import bounded
+from tests.generators.over_sites import fit_over_sites
 
 SIGNS = np.array([1, 1, 1, -1, 1, -1])  # of the effects of four conditions and two measurements
 FIELDS = [bounded(f"x{index}", "integer", 0, 1) for index in range(4)]

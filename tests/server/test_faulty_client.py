@@ -14,7 +14,6 @@ from flwr.app import Context, RecordDict
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from benchmarks.speed.secure_aggregation import RUN, enroll
 from clients.app import app
 from clients.secure_aggregation import SecureAggregationClient as Session
 from clients.simulation.faults import ClientCrashError
@@ -30,6 +29,7 @@ from fedkd.federation.run_directory import RunDirectory
 from server.requests import RequestDispatcher
 from server.secure_aggregation import SecureAggregationServer
 from server.store import PublicSet
+from tests.clients.masked_sum import RUN, enroll
 from tests.errors import events, raises
 
 BAD = "b"
