@@ -19,6 +19,7 @@ from fedkd._utils.files import hash_directory, write_json
 from fedkd.models.hf.hub import model_files
 
 SOURCES = (  # all of fedkd's code that can change an embedding or a description
+    "models/hf/allow_list.py",
     "models/hf/encoder_info.py",
     "models/hf/loading.py",
     "models/hf/sentence_encoder.py",

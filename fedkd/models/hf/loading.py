@@ -14,7 +14,6 @@ import torch
 from pydantic import Field
 from safetensors import safe_open
 
-from fedkd._utils.files import read_json_or_none
 from fedkd._utils.imports import import_optional
 from fedkd._utils.memory_limit import memory_limit
 from fedkd._utils.runtime import default_device
@@ -22,6 +21,7 @@ from fedkd.config import BaseConfig, PositiveInt
 from fedkd.errors import ModelError
 from fedkd.models.allocation import AllocationLimit
 from fedkd.models.base import Precision
+from fedkd.models.hf.allow_list import check_model_dir
 from fedkd.models.hf.hub import (
     CONFIG_FILES,
     SAFETENSORS_FILES,
@@ -35,7 +35,6 @@ from fedkd.models.runtime import explain_out_of_memory
 
 NO_TOKEN_LIMIT = 2**30
 GGUF_SUFFIX = ".gguf"
-MAX_COUNTS = {"layers?": 10**4, "labels|classes": 10**6}  # by the end of a key in config.json
 MAX_VALUES_PER_WEIGHT = 16  # in a network, per saved one. Weights can be tied or packed.
 _UNWRAP = "Remove wrappers (Opacus, torch.compile, DDP) before `save_pretrained`."
 # An adapter does not save its model's configuration, so these sizes are read from its weights.
@@ -52,7 +51,7 @@ def import_transformers() -> Any:
 
 def load_tokenizer(folder: Path, name: str) -> Any:
     """Load a tokenizer. If it has no padding token, use its EOS or unknown token instead."""
-    check_config(folder, name)  # which names the tokenizer's class
+    check_model_dir(folder, name)
     path = _path_kwargs(folder, TOKENIZER_FILES)
     with quiet_transformers(), wrap_load_errors(name, TOKENIZER_FILES[0]):
         tokenizer = import_transformers().AutoTokenizer.from_pretrained(**path)
@@ -63,7 +62,7 @@ def load_tokenizer(folder: Path, name: str) -> Any:
 
 def load_config(folder: Path, name: str, **values: Any) -> Any:
     """Load the configuration of a model or PEFT adapter, with ``values`` as overrides."""
-    check_config(folder, name)
+    check_model_dir(folder, name)
     sizes: dict[str, Any] = {}
     for key, weight in _adapter_weights(folder, name).items():
         sizes |= {size: len(weight) for size, p in _ADAPTER_SIZES.items() if re.fullmatch(p, key)}
@@ -216,20 +215,6 @@ def limit_memory(folder: Path, name: str, dtype: torch.dtype = torch.float32) ->
             code="insufficient_memory",
         )
     return AllocationLimit(MAX_VALUES_PER_WEIGHT * num_weights)
-
-
-def check_config(folder: Path, name: str) -> None:
-    """Raise :class:`ModelError` for absurd counts, since Transformers builds a list of each."""
-    file = (find_dir_with(folder, CONFIG_FILES[:1]) or folder) / CONFIG_FILES[0]
-    tables = [read_json_or_none(file) if file.is_file() else None]
-    while tables:
-        table = tables.pop()
-        for key, value in table.items() if isinstance(table, dict) else ():
-            tables.append(value)
-            for ending, limit in MAX_COUNTS.items():
-                if isinstance(value, int) and value > limit and re.search(f"_({ending})$", key):
-                    reason = f"its {CONFIG_FILES[0]} sets {key[:50]} to more than {limit:,}"
-                    raise model_load_error(name, reason, code="unreadable_file")
 
 
 def _count_weights(file: Path) -> int:

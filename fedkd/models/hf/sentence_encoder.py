@@ -22,6 +22,7 @@ from fedkd._utils.runtime import current_runtime, default_device
 from fedkd.models.base import Precision
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hf import loading
+from fedkd.models.hf.allow_list import check_model_dir
 from fedkd.models.hf.encoder_info import (
     SOURCES,
     EncoderInfo,
@@ -257,6 +258,7 @@ def open_sentence_encoder(name: str, max_tokens: int | None = None) -> SentenceE
 @lru_cache(maxsize=2)
 def _load_encoder(name: str, max_tokens: int | None, version: object) -> SentenceEncoder:
     folder = resolve_model_dir(name)
+    check_model_dir(folder, name, as_encoder=True)
     with loading.quiet_transformers(), fork_rng(0), loading.wrap_load_errors(name, "encoder"):
         network = _load_network(folder, name)
         first = network[0]
@@ -294,7 +296,6 @@ def _load_network(folder: Path, name: str) -> Any:
     build = import_module("sentence_transformers").SentenceTransformer
     stock = import_module("sentence_transformers.sentence_transformer.modules")
     limit = loading.limit_memory(folder, name)
-    loading.check_config(folder, name)
     if (read_json_or_none(folder / "config.json") or {}).get("model_type") == MODEL2VEC:
         table = stock.StaticEmbedding.load(str(folder)).float()
         unknown = static_tokenizer(table.tokenizer.to_str()).unk_token_id

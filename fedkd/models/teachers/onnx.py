@@ -26,6 +26,7 @@ from fedkd.models.base import (
     SPEC_KEY,
 )
 from fedkd.models.bow.ngrams import as_documents
+from fedkd.models.hf.allow_list import check_model_dir
 from fedkd.models.hf.hub import TOKENIZER_FILES, find_dir_with
 from fedkd.models.hf.loading import import_transformers, load_config, load_tokenizer, token_limit
 from fedkd.models.hf.tokenization import tokenize, unpadded_batches
@@ -63,6 +64,7 @@ class OnnxClassifier:
 
     def _load_tokenizer(self, folder: Path, max_tokens: int | None) -> None:
         if MAX_TOKENS_KEY in self.metadata:  # fedkd's exports use tokenizer.json as it is
+            check_model_dir(folder, str(folder))
             self.tokenizer = import_transformers().PreTrainedTokenizerFast.from_pretrained(folder)
             self.limit = int(self.metadata[MAX_TOKENS_KEY])
             return

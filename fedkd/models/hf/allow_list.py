@@ -1,0 +1,240 @@
+"""What a model directory may ask of the libraries that load it.
+
+``trust_remote_code=False`` is not enough. JSON files also select module classes, methods, Hub
+kernels, other files and the loaders' own arguments, such as whether pickles are restricted.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from fedkd._utils.files import read_json_or_none
+from fedkd.errors import ModelError
+from fedkd.models.hf.hub import find_base_model, locate, model_load_error
+from fedkd.models.serialization import METADATA_FILE
+
+Options = Mapping[str, "str | Options"]
+"""Maps a regular expression for keys to one for their values, or to the options of a table."""
+
+MAX_COUNTS = {"layers?": 10**4, "labels|classes": 10**6}  # by the end of a key in config.json
+_ADAPTER_FILE = "adapter_config.json"
+_ANY = r"(?s).*"
+_WORD = r"[\w.+-]*"  # or a number or a boolean, but no path or Hub ID
+_UNSET = ""
+_ACTIVATION = r"\w+|torch\.nn\.(modules\.(activation|linear)\.)?\w+"
+_STUDENT_SUFFIXES = (
+    *(".safetensors", ".json", ".txt", ".model", ".spm", ".codes", ".jinja"),
+    *(".md", ".npz", ".onnx", ".data", ".csv", ".jsonl", ".parquet", ".toml", ".html", ""),
+)
+
+_LAYERS: Mapping[str, Options] = {
+    "Pooling": {r"(word_)?embedding_dimension|pooling_mode\w*|include_prompt": _WORD},
+    "Dense": {
+        "(in|out)_features|bias|use_residual|module_(in|out)put_name": _WORD,
+        "activation_function": _ACTIVATION,
+    },
+    "LayerNorm": {"dimension": _WORD},
+    "Dropout": {"dropout": _WORD},
+    "Normalize": {"module_(in|out)put_name": _WORD},
+    "WeightedLayerPooling": {"(word_)?embedding_dimension|layer_start|num_hidden_layers": _WORD},
+}
+_MODULE: Options = {
+    "idx|name": _WORD,
+    "path": r"\.?|\w[\w.-]*(/\w[\w.-]*)*",
+    "type": r"sentence_transformers\.(models|(base|sentence_transformer)\.modules)\.(\w+\.)?"
+    f"(Transformer|StaticEmbedding|{'|'.join(_LAYERS)})",
+    "kwargs": _UNSET,
+}
+_TOKENIZATION: Options = {
+    "(model_)?max_length|(padding|truncation)(_side)?|do_lower_case": _WORD,
+    "add_(special_tokens|eos_token|generation_prompt)": _WORD,
+}
+_TRANSFORMER: Options = {
+    "(max_seq|query|document)_length|do_lower_case|unpad_inputs|module_output_name": _WORD,
+    "transformer_task": "feature-extraction|sequence-classification|fill-mask",
+    "modality_config": {
+        "text|message": {"method": "forward", "method_output_name|format": r"[a-z\d-]\w*"}
+    },
+    "processing_kwargs": {"text|common|chat_template": _TOKENIZATION},
+    "tokenizer_args|processor_kwargs": _TOKENIZATION,
+    "(model|config)_(kw)?args": {"add_pooling_layer|(torch_)?dtype|use_cache": _WORD},
+}
+_ENCODER: Options = {
+    "__version__|prompts": {_ANY: _ANY},
+    "default_prompt_name": _ANY,
+    "model_type|similarity_fn_name|truncate_dim|activation_fn": _WORD,
+    "requirements": {"python|(py)?torch|tokenizers|peft|(sentence.)?transformers": _ANY},
+}
+_ADAPTER: Options = {
+    "peft_type": "LORA|ADALORA|LOHA|LOKR|IA3|VERA|(PROMPT|PREFIX|P)_TUNING",
+    "base_model_name_or_path|revision|peft_version|layers_pattern|target_parameters": _ANY,
+    "(target|exclude|feedforward)_modules|modules_to_save": _ANY,
+    r"task_type|bias|init_\w*weights|encoder_reparameterization_type": _WORD,
+    "prompt_tuning_init": "RANDOM|SAMPLE_VOCAB",
+    "(rank|alpha)_pattern|trainable_token_indices": {_ANY: _WORD},
+    "auto_mapping|(loftq|eva)_config": {_ANY: _WORD},
+    "megatron_core": r"megatron\.core",
+    "megatron_config": _UNSET,
+    _ANY: r"True|False|[\d.e-]+",  # Every PEFT release adds hyperparameters.
+}
+# Each architecture has its own hyperparameters. These keys, at any depth, instead steer a loader.
+_LOADER: Options = {
+    r"_?(attn|experts)_implementation(_internal)?": "eager|sdpa|flex_attention|(group|batch)ed_mm"
+    r"|flash_attention_\d",
+    "quant_method": "bitsandbytes|gptq|awq|compressed-tensors|fp8|mxfp4",
+    "tokenizer_class": r"\w+(Tokenizer(Fast)?|Backend)",
+    "processor_class|(image_processor|feature_extractor)_type": r"\w+(Processor|Extractor)\w*",
+    "activation_function": _ACTIVATION,
+    "architecture|backbone": _WORD,  # timm would follow a prefix such as "hf-hub:".
+    "model_args|backbone_kwargs": {r"(?!pretrained|checkpoint|cache)\w+": _WORD},
+    "(configuration|fast_tokenizer)_files|transformers_weights|gguf_file|audio_tokenizer": _UNSET,
+    "weights_only|kernel_config|allow_all_kernels": _UNSET,
+}
+_CONFIG_FILE = re.compile(
+    r"((tokenizer|processor|(video_)?preprocessor)_)?config\.json|special_tokens_map\.json"
+)
+_FILES: Mapping[str, Options] = {
+    _ADAPTER_FILE: _ADAPTER,
+    "model.safetensors.index.json": {
+        "metadata": {_ANY: _ANY},
+        "weight_map": {_ANY: rf"{_WORD}\.safetensors"},
+    },
+    "pytorch_model.bin.index.json": {"metadata": {_ANY: _ANY}, "weight_map": {_ANY: _WORD}},
+}
+
+
+def check_model_dir(folder: Path, name: str, *, as_encoder: bool = False) -> None:
+    """Check every directory that loading a model reads, including an adapter's base model.
+
+    Args:
+        folder: The model's directory, or a GGUF file in it.
+        name: The model's configured name, for error messages.
+        as_encoder: Whether sentence-transformers will build the modules that it lists.
+
+    Raises:
+        ModelError: If a module type, an option or the type of a student's file is not listed.
+    """
+    folder = folder.parent if folder.is_file() else folder
+    is_student = any((place / METADATA_FILE).is_file() for place in (folder, *folder.parents))
+    modules = _check_modules(folder, name) if as_encoder or is_student else []
+    _check_directory(folder, name, is_student=is_student)
+
+    roots = [folder]
+    if base := find_base_model(folder):
+        roots.append(base)
+    if as_encoder and (folder / _ADAPTER_FILE).is_file():  # That library has its own lookup.
+        adapter = _read(folder / _ADAPTER_FILE, name)
+        roots.append(locate(str(adapter.get("base_model_name_or_path"))))
+    nested = [
+        part for root in roots for glob in ("[0-9]*_*/", "*_tokenizer/") for part in root.glob(glob)
+    ]
+    for part in sorted({*roots, *modules, *nested} - {folder}):
+        if (part / _ADAPTER_FILE).exists():  # It would lead on to yet another model.
+            raise _refusal(name, part / _ADAPTER_FILE, "is a nested adapter", "unlisted_file")
+        is_own = is_student and part.is_relative_to(folder)
+        _check_directory(part, name, is_student=is_own, is_nested=part not in roots)
+
+
+def _check_modules(folder: Path, name: str) -> list[Path]:
+    """Check the modules of a sentence-transformers model, and return their directories."""
+    file = folder / "modules.json"
+    if not file.is_file():
+        return []
+    _check_file(folder / "config_sentence_transformers.json", _ENCODER, name)
+    _check_file(file, _MODULE, name)
+    directories = []
+    for module in _read(file, name):
+        if not isinstance(module, dict):
+            raise model_load_error(name, f"its {file.name} is malformed", code="unreadable_file")
+        directory = folder / str(module.get("path"))
+        kind = str(module.get("type")).rpartition(".")[2]
+        if kind in _LAYERS:
+            _check_file(directory / "config.json", _LAYERS[kind], name)
+        for settings in directory.glob("*"):
+            if re.fullmatch(r"sentence_.*_config\.json", settings.name.casefold()):
+                _check_file(settings, _TRANSFORMER, name)
+        directories.append(directory)
+    return directories
+
+
+def _check_directory(folder: Path, name: str, *, is_student: bool, is_nested: bool = False) -> None:
+    """Check the files of one directory. Other models than students may have any unused files."""
+    # Composite tokenizers do not pass `trust_remote_code` on to their parts.
+    options = {**_LOADER, "auto_map": _UNSET} if is_nested else _LOADER
+    for file in filter(Path.is_file, folder.glob("*")):
+        file_name = file.name.casefold()  # Some file systems ignore case.
+        is_hidden = file_name.startswith(".")
+        if is_student and not is_hidden and file.suffix not in _STUDENT_SUFFIXES:
+            raise _refusal(name, file, "has a type that a student may not contain", "unlisted_file")
+        if file_name in _FILES:
+            _check_file(file, _FILES[file_name], name)
+        elif _CONFIG_FILE.fullmatch(file_name):
+            for key, value in _walk(_read(file, name)):
+                _check_count(file, key, value, name)
+                if any(re.fullmatch(pattern, key) for pattern in options):
+                    _check_value(file, "", {key: value}, options, name)
+
+
+def _check_file(file: Path, options: Options, name: str) -> None:
+    if file.is_file():
+        _check_value(file, "", _read(file, name), options, name)
+
+
+def _check_value(file: Path, key: str, value: Any, allowed: str | Options, name: str) -> None:
+    """Refuse a JSON value unless it is null or ``allowed`` describes it, or each of its items."""
+    if value is None or value == {}:
+        return
+    if isinstance(value, list):
+        for item in value:
+            _check_value(file, key, item, allowed, name)
+    elif isinstance(value, dict) and not isinstance(allowed, str):
+        for inner, item in value.items():
+            path = f"{key}.{inner}".lstrip(".")
+            rule = next((allowed[keys] for keys in allowed if re.fullmatch(keys, inner)), None)
+            if rule is None:  # Even null can turn a safeguard off.
+                raise _unlisted_option(name, file, path, item)
+            _check_value(file, path, item, rule, name)
+    elif not re.fullmatch(allowed if isinstance(allowed, str) else r"\d+", str(value)):
+        raise _unlisted_option(name, file, key, value)
+
+
+def _check_count(file: Path, key: str, value: object, name: str) -> None:
+    """Refuse an absurd count, since Transformers builds a list of that length."""
+    for ending, limit in MAX_COUNTS.items():
+        if isinstance(value, int) and value > limit and re.search(f"_({ending})$", key):
+            reason = f"its {file.name} sets {key[:50]} to more than {limit:,}"
+            raise model_load_error(name, reason, code="unreadable_file")
+
+
+def _walk(document: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the keys and values of a JSON document at any depth, except for class names."""
+    pending = [document]
+    while pending:
+        node = pending.pop()
+        if isinstance(node, list):
+            pending += node
+        elif isinstance(node, dict):
+            yield from node.items()
+            pending += (value for key, value in node.items() if key not in ("label2id", "id2label"))
+
+
+def _read(file: Path, name: str) -> Any:
+    """Read a JSON file. One that cannot be checked must not reach a more lenient parser."""
+    document = read_json_or_none(file)
+    if not isinstance(document, list if file.name == "modules.json" else dict):
+        raise model_load_error(name, f"its {file.name} is unreadable", code="unreadable_file")
+    return document
+
+
+def _unlisted_option(name: str, file: Path, key: str, value: object) -> ModelError:
+    reason = f"sets {key[:80]} to {value!r:.100}, which is not known to be safe"
+    return _refusal(name, file, reason, "unlisted_option")
+
+
+def _refusal(name: str, file: Path, reason: str, code: str) -> ModelError:
+    error = model_load_error(name, f"{file.parent.name}/{file.name} {reason}", code=code)
+    error.hint = "Remove it from a copy of the model, keep weights as safetensors, or use another."
+    return error

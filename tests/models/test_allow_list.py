@@ -1,0 +1,122 @@
+"""Unlisted module types, options and files are refused before a library reads them."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+
+import fedkd
+from fedkd._utils.files import read_json_or_none, write_json
+from fedkd.errors import ModelError
+from fedkd.models.hf.allow_list import check_model_dir
+from fedkd.models.hf.encoder import EncoderModel
+from fedkd.models.hf.transformer import Transformer
+from fedkd.models.teachers.frozen import FrozenTeacher
+from fedkd.models.vision.backbone import BackboneModel
+from fedkd.topics.model.text_encoder import TextEncoder
+from tests.errors import raises
+
+from .conftest import LABELS, make
+
+TEXTS = ["a good film", "a bad film"]
+STOCK = "sentence_transformers.models"
+SETTINGS = "deep/inside/sentence_bert_config.json"
+KERNEL = {"attn_implementation": "someone/kernel"}
+ROUTES = {
+    "encoder": lambda name: EncoderModel(name=name).check_files(),
+    "transformer": lambda name: make(Transformer(name=name), TEXTS),
+    "teacher": lambda name: FrozenTeacher(name=name).predict_raw(TEXTS),
+    "backbone": lambda name: BackboneModel(name=name).check_files(),
+    "topics": lambda name: TextEncoder(name).embed(TEXTS),
+}
+
+
+def edit(file, values):
+    write_json(file, (read_json_or_none(file) or {}) | values)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"type": f"{STOCK}.Router"},
+        {"type": f"{STOCK}.WordEmbeddings"},
+        {"type": "custom.Transformer"},
+        {"path": "a/../../b"},
+        {"path": "/b"},
+        {"kwargs": ["task"]},
+    ],
+    ids=str,
+)
+def test_unlisted_module_is_refused(tmp_path, change):
+    write_json(tmp_path / "modules.json", [{"path": "", "type": f"{STOCK}.Transformer"} | change])
+    with raises(ModelError, code="unlisted_option", value="model"):
+        check_model_dir(tmp_path, "model", as_encoder=True)
+
+
+@pytest.mark.parametrize(
+    ("file", "values"),
+    [
+        (SETTINGS, {"model_args": {"unlisted": False}}),
+        (SETTINGS, {"model_kwargs": {"unlisted": None}}),
+        (SETTINGS, {"config_args": {"num_labels": 10**9}}),
+        (SETTINGS, {"tokenizer_name_or_path": "other"}),
+        (SETTINGS, {"modality_config": {"text": {"method": "other"}}}),
+        ("deep/inside/sentence_xlnet_config.json", {"unlisted": 1}),
+        ("deep/inside/config.json", {"text_config": KERNEL}),
+        ("dense/config.json", {"activation_function": "torch.other.Class"}),
+        ("dense/config.json", {"unlisted": 1}),
+        ("config.json", {"_attn_implementation": {"": "someone/kernel"}}),
+        ("config.json", {"configuration_files": ["config.1.0.json"]}),
+        ("config.json", {"architecture": "hf-hub:someone/model"}),
+        ("config.json", {"model_args": {"checkpoint_path": "other"}}),
+        ("tokenizer_config.json", {"tokenizer_class": "AutoModel"}),
+        ("part_tokenizer/tokenizer_config.json", {"auto_map": {"AutoTokenizer": ["a.B"]}}),
+        ("model.safetensors.index.json", {"weight_map": {"bias": "other.txt"}}),
+        ("adapter_config.json", {"peft_type": "XLORA"}),
+        ("adapter_config.json", {"megatron_core": "other"}),
+    ],
+    ids=str,
+)
+def test_unlisted_option_is_refused_at_any_depth(tmp_path, file, values):
+    paths = {"Transformer": "deep/inside", "Dense": "dense"}
+    modules = [{"path": path, "type": f"{STOCK}.{kind}"} for kind, path in paths.items()]
+    write_json(tmp_path / "modules.json", modules)
+    check_model_dir(tmp_path, "model", as_encoder=True)
+    edit(tmp_path / file, values)
+    with raises(ModelError, code="unlisted_option"):
+        check_model_dir(tmp_path, "model", as_encoder=True)
+
+
+def test_base_model_of_an_adapter_is_checked(tmp_path):
+    edit(tmp_path / "adapter/adapter_config.json", {"base_model_name_or_path": "./base"})
+    edit(tmp_path / "base/config.json", KERNEL)
+    with raises(ModelError, code="unlisted_option"):
+        check_model_dir(tmp_path / "adapter", "model")
+
+
+def test_class_names_and_unused_files_of_a_checkpoint_are_accepted(tmp_path):
+    edit(tmp_path / "config.json", {"label2id": {"quant_method": 0}})
+    (tmp_path / "train_script.py").touch()
+    (tmp_path / "training_args.bin").touch()
+    check_model_dir(tmp_path, "model", as_encoder=True)
+
+
+@pytest.mark.parametrize("route", ROUTES)
+def test_every_kind_of_model_is_checked(tmp_path, tiny_bert, route):
+    folder = shutil.copytree(tiny_bert, tmp_path / "model")
+    edit(folder / "config.json", KERNEL)
+    with raises(ModelError, code="unlisted_option"):
+        ROUTES[route](str(folder))
+
+
+@pytest.mark.parametrize("file", ["pytorch_model.bin", "1_Pooling/custom.py"])
+@pytest.mark.parametrize(("kind", "part"), [(EncoderModel, "encoder"), (Transformer, "")])
+def test_student_with_a_pickle_or_code_is_refused(tmp_path, tiny_bert, kind, part, file):
+    make(kind(name=tiny_bert), TEXTS).save(tmp_path, LABELS)
+    if part:
+        shutil.copytree(tiny_bert, tmp_path / part)
+    (tmp_path / part / "1_Pooling").mkdir(exist_ok=True)
+    (tmp_path / part / file).touch()
+    with raises(ModelError, code="unlisted_file"):
+        fedkd.load_student(tmp_path)
