@@ -17,6 +17,7 @@ from fedkd._utils.cache.stages import StageCache
 from fedkd._utils.files import read_json, write_json
 from fedkd.models.determinism import fork_rng
 from fedkd.models.features import Head
+from fedkd.models.hf.allow_list import check_model_dir
 from fedkd.models.hf.encoder import MODULES_DIR, EncoderModel
 from fedkd.models.hf.loading import quiet_transformers
 from fedkd.models.hf.sentence_encoder import SentenceEncoder
@@ -146,6 +147,8 @@ def _save_sentence_transformer(folder: Path, has_copy: bool) -> bool:
         student = replace(student, encoder=replace(student.encoder, precision=None))
         entries = [e | {"path": f"{MODULES_DIR}/{e['path']}".rstrip("/")} for e in entries]
         write_json(folder / _MODULES_FILE, entries)
+        if has_copy:  # Someone else may have written it.
+            check_model_dir(folder, str(folder), as_encoder=True)
         model = import_module("sentence_transformers").SentenceTransformer(
             str(folder), device="cpu"
         )

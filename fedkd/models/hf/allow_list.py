@@ -27,7 +27,8 @@ _UNSET = ""
 _ACTIVATION = r"\w+|torch\.nn\.(modules\.(activation|linear)\.)?\w+"
 _STUDENT_SUFFIXES = (
     *(".safetensors", ".json", ".txt", ".model", ".spm", ".codes", ".jinja"),
-    *(".md", ".npz", ".onnx", ".data", ".csv", ".jsonl", ".parquet", ".toml", ".html", ""),
+    *(".md", ".npy", ".npz", ".onnx", ".data", ".csv", ".jsonl", ".parquet", ".toml"),
+    *(".html", ".png", ".svg", ".pdf", ".log", ""),
 )
 
 _LAYERS: Mapping[str, Options] = {
