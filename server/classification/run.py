@@ -264,6 +264,6 @@ def protocol_settings(context: RunContext, queries: Queries) -> ProtocolSettings
         num_bias_inputs=plan.release.num_bias_inputs if needs_bias(plan.methods) else None,
         evaluate=plan.requests.baselines and plan.data.has_test_set,
         generator=encode_generator(generator.to_bytes()) if generator else {},
-        shares_test_set=not (plan.sampling and context.folder.deployment.is_file()),
+        shares_test_set=not context.is_deployed,
         has_teachers=plan.has_teachers,
     )

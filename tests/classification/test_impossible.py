@@ -12,6 +12,7 @@ from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import FedkdError, Notice
 from tests.classification.scenarios import make_scenario, plan
 from tests.errors import codes, raises
+from tests.system.small import write_server_csv
 
 HIDDEN = {"hidden_size": 8}
 PATE = {"epsilon": 9, "mechanism": {"name": "pate", "num_teachers": 2}}
@@ -132,11 +133,11 @@ def test_missing_epsilon_error_points_to_the_clients_override() -> None:
     [("inline", 9, 13.9), ("remote", 5.9, 9)],
 )
 def test_privacy_forecast_splits_budget_across_seeds_only_in_deployment(
-    backend: str, per_seed: float, total: float
+    backend: str, per_seed: float, total: float, tmp_path
 ) -> None:
     data = {
         "source": "generated:moods",
-        "transfer": {"from": "train", "max_samples": 50},
+        "transfer": {"source": str(write_server_csv(tmp_path / "public.csv")), "max_samples": 50},
         "max_samples": 150,
     }
     scenario = make_scenario(privacy=PATE, seeds=[0, 1], run={"backend": backend}, data=data)

@@ -156,7 +156,7 @@ def test_job_delivers_pretraining_data_that_only_consenting_clients_use(root):
     client = deploy_reviews(root, "allow_codistillation = true", ["a", "b"])
     set_policy(client, "allow_pretraining = true")
     write_csv(root / "server/labeled.csv", reviews(200, "labeled"))
-    server = "server={max_samples=40, pretrain_teachers=true}"
+    server = "server={source='labeled.csv', max_samples=40, pretrain_teachers=true}"
     job = submit(
         root,
         "data={source='labeled.csv', transfer={from='train', max_samples=60}}",

@@ -109,8 +109,8 @@ def test_server_and_clients_share_public_sets_but_no_private_data(deployment: Pa
     for name in CLIENTS:
         client = deployment / "clients" / name
         approve(client)
-        for public, server_texts in texts.items():
-            assert read_rows(seed_dir(client) / "texts" / f"{public}.jsonl")["text"] == server_texts
+        assert read_rows(seed_dir(client) / "texts/transfer.jsonl")["text"] == texts["transfer"]
+        assert not load_client(seed_dir(client)).public_inputs("test")
         private |= set(read_rows(seed_dir(client) / "private.jsonl")["text"])
     server_content = "".join(p.read_text() for p in run.root.rglob("*.json*"))
     assert not [text for text in private - set(texts["test"]) if text in server_content]

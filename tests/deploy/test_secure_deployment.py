@@ -13,7 +13,7 @@ from tests.deploy.federation import init_deployment, set_policy, share_noise
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.topic_deployment import set_data
 from tests.errors import raises
-from tests.system.small import run, small, write_scenario
+from tests.system.small import run, small, write_scenario, write_server_csv
 
 
 @pytest.mark.slow
@@ -25,6 +25,15 @@ def test_deployed_secure_aggregation_matches_simulation_and_requires_peer_keys(
         tmp_path / "runs",
         public=True,
         seeds=[0, 1],
+        data={
+            "source": "generated:moods",
+            "domain_column": "domain",
+            "transfer": {
+                "source": str(write_server_csv(tmp_path / "public.csv")),
+                "max_samples": 150,
+            },
+            "max_samples": 800,
+        },
         privacy={"secure_aggregation": True},
         teacher=model,
         student=model,
@@ -41,7 +50,7 @@ def test_deployed_secure_aggregation_matches_simulation_and_requires_peer_keys(
     for seed in (0, 1):
         run_dir = run_job(folder, job, seed)
         result = read_json(run_dir.result)
-        assert "teachers-mean" in result["baselines"], "the test set sum must be unmasked too"
+        assert "teachers-mean" not in result["baselines"], "clients never see the test set"
         if seed == 0:
             assert result["hashes"] == read_json(inline.result)["hashes"]
     (folder / "clients" / "food" / "peers" / "work.pub").unlink()

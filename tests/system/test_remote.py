@@ -161,7 +161,8 @@ def test_rounds_pretraining_and_federated_evaluation_match_inline(deployment, tm
         method=[{"name": "cross-entropy"}],
         rounds={"count": 3},
         clients=CLIENTS | {"evaluate_student": True},
-        server=server | {"max_samples": 100},
+        server=server
+        | {"source": str(write_server_csv(tmp_path / "public.csv")), "max_samples": 100},
         privacy={"override": [{"clients": [NAMES[2]], "allow_codistillation": False}]},
         run={"output_dir": str(tmp_path)},
     )

@@ -183,11 +183,10 @@ def submit(folder: Server, file: ScenarioFile, *, overrides: Overrides = None) -
     """Queue a job and print its ID, without waiting for it."""
     from fedkd.app.scenario.load import read_scenario
 
-    typer.echo(
-        deploy.submit.JobClient.from_directory(folder)
-        .submit(read_scenario(file, overrides or ()))
-        .id
-    )
+    queue = deploy.submit.JobClient.from_directory(folder)
+    job = queue.submit(read_scenario(file, overrides or ()))
+    typer.echo(job.disclosure, err=True)  # Scripts capture the ID.
+    typer.echo(job.id)
 
 
 @app.command()

@@ -100,6 +100,23 @@ def create_job(folder: Path, scenario: AnyScenario) -> Job:
     return job
 
 
+def count_shared_samples(job: Job, scenario: AnyScenario) -> dict[str, int]:
+    """Count the distinct samples that a job sends to the clients, by the key of their dataset."""
+    transfer_key = labeled_key = "data.source"
+    if not isinstance(scenario, TopicScenario):
+        transfer = scenario.data.transfer
+        if transfer.pool or transfer.source:
+            transfer_key = "data.transfer.pool" if transfer.pool else "data.transfer.source"
+        if scenario.server and scenario.server.source:
+            labeled_key = "server.source"
+    shared: dict[str, set[str]] = {transfer_key: set(), labeled_key: set()}
+    for public in job.public.values():
+        original = public.transfer[: len(public.transfer) - public.num_augmented]
+        shared[transfer_key].update(original.content_keys())
+        shared[labeled_key].update(public.labeled.content_keys())
+    return {key: len(samples) for key, samples in shared.items() if samples}
+
+
 def _write_client_list(folder: Path, run_dir: RunDirectory, roster: Roster) -> None:
     """Record the clients, their public keys and sample limits, marking the run as deployed."""
     roster.write_keys(run_dir.root / "nodes")

@@ -296,7 +296,7 @@ def _readiness(job: str, heartbeat: Heartbeat | None) -> str:
 
 def prepare_job(folder: Path, text: str) -> JobStatus:
     """Validate a submitted scenario, given as TOML, and prepare its public data."""
-    from fedkd.app.deploy.layout import create_job  # noqa: PLC0415  # imports PyTorch
+    from fedkd.app.deploy import layout  # noqa: PLC0415  # imports PyTorch
 
     values = tomllib.loads(text)
     if not Path(values.get("run", {}).get("input_dir", "")).is_dir():
@@ -307,7 +307,7 @@ def prepare_job(folder: Path, text: str) -> JobStatus:
         hint = "Enroll them with `fedkd deploy invite`."
         raise DeployError("The roster has no clients.", code="no_clients", hint=hint)
     scenario = parse_scenario(values)
-    job = create_job(folder, scenario)
+    job = layout.create_job(folder, scenario)
     return JobStatus(
         id=job.id,
         name=scenario.name,
@@ -316,6 +316,7 @@ def prepare_job(folder: Path, text: str) -> JobStatus:
         clients=clients,
         quorum=scenario.clients.required_replies(len(clients), deployed=True),
         timeout=scenario.run.timeout,
+        shared=layout.count_shared_samples(job, scenario),
     )
 
 

@@ -62,6 +62,7 @@ class JobStatus(BaseModel):
         stopped: When the last attempt ended.
         finish: Whether the next attempt does without a quorum.
         rounds: The rounds that have ended, of all seeds in order.
+        shared: Number of distinct samples that every client receives, by the key of their dataset.
     """
 
     id: str
@@ -80,6 +81,14 @@ class JobStatus(BaseModel):
     stopped: datetime | None = None
     finish: bool = False
     rounds: list[RoundMetrics] = []
+    shared: dict[str, int] = {}
+
+    @property
+    def disclosure(self) -> str:
+        """A sentence that says what leaves the server with the job."""
+        parts = [f"{count:,} distinct rows of `{key}`" for key, count in self.shared.items()]
+        rows = " and ".join(parts) or "no rows"
+        return f"Every client receives the settings, class names, any schema, and {rows}."
 
     @property
     def is_open(self) -> bool:

@@ -140,8 +140,10 @@ def run_remote(
         DeployError: If the server is unreachable or refuses the job, or if the job fails.
     """
     client = JobClient(server, ca, token)
-    job = client.submit(scenario).id
+    status = client.submit(scenario)
+    job = status.id
     try:
+        log(status.disclosure)
         return tuple(map(PurePosixPath, client.wait(job, log).runs))
     except KeyboardInterrupt:
         client.cancel(job)

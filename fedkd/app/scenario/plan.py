@@ -475,7 +475,7 @@ def _choose_documents(draft: _Draft[TopicTables]) -> None:
         draft.release(*(TOPIC_STATISTICS if masks_words else (WORD_ANSWERS,)))
     if data.transfer.from_ is not None:
         return
-    # Only a deployment can lack a test set. Its source is then a public corpus.
+    # Only a deployment can lack a test set. Its source then serves no other purpose.
     takes_documents = (topics.public_fraction or not data.has_test_set) and data.has_source
     if takes_documents or not topics.queries_words:
         draft.choose("data.transfer.from_", "train", "these settings need public documents")

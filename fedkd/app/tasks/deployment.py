@@ -27,25 +27,25 @@ class ServerSetup(ABC, Generic[ScenarioT]):
 
     Attributes:
         scenario: The scenario to deploy.
-        public: The public datasets, with any labels.
+        public: The transfer set and the server's test set, with any labels.
     """
 
     scenario: ScenarioT
     public: PublicSets
 
     def public_data(self) -> PublicData:
-        """Return what the job delivers to the clients. Transfer and test labels stay here.
+        """Return what the job delivers to the clients: only samples that are declared public.
 
-        If the transfer set is sampled, the job has only its template or pool, and no test sample.
+        The test set stays here, since it may be held out from private data. So do the transfer
+        set's labels. If that set is sampled, the job has only its template or pool.
         """
         transfer = self.public.transfer.inputs
-        is_sampled = self.public.is_sampled
-        if is_sampled:
+        if self.public.is_sampled:
             transfer = self.public.pool or transfer[:0]
         return PublicData(
             class_names=self.public.class_names,
             transfer=transfer,
-            test=transfer[:0] if is_sampled else self.public.test.inputs,
+            test=transfer[:0],
             num_augmented=self.public.num_augmented,
             **self._task_data(),
         )

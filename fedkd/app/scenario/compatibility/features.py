@@ -461,6 +461,14 @@ DEPLOYMENT = Feature("a deployment", finders.deployment)
 SIMULATION = Feature("a simulation", lambda s: () if s.deployed else [Use("", True)])
 FAULTS = Feature("injected faults", lambda s: tables("faults")(s) if s.get("faults.rate") else ())
 PLUGINS = Feature("plugin files", keys("plugins"))
+DISCLOSING_SEEDS = Feature("several seeds with public training samples", finders.disclosing_seeds)
+PRIVATE_PRETRAINING = Feature(
+    "teacher pretraining on the training split",
+    keys(
+        "server.pretrain_teachers",
+        given=lambda s: s.get("server.from") == "train" and not s.get("server.source"),
+    ),
+)
 SWEPT_PRIVACY = Feature("a sweep over privacy settings", finders.swept_privacy)
 CLIENT_INDICES = Feature(
     "overrides by client index",

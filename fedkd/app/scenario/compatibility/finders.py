@@ -155,6 +155,16 @@ def deployment(settings: Settings) -> Iterator[Use]:
         yield Use("", True)
 
 
+def disclosing_seeds(settings: Settings) -> Iterator[Use]:
+    """Find several seeds, if each makes its own selection of training samples public."""
+    scenario = settings.scenario
+    transfer = scenario.data.transfer
+    is_split = scenario.data.labeled or settings.get("topics.public_fraction")
+    is_from_train = transfer.from_ == "train" and not settings.get("data.transfer.source")
+    if is_split and is_from_train and len(scenario.seeds) > 1:
+        yield Use("seeds", list(scenario.seeds))
+
+
 def missing_test_set(settings: Settings) -> Iterator[Use]:
     """Find the key that leaves a simulation without a test set."""
     data = settings.scenario.data

@@ -227,6 +227,18 @@ _DEPLOYMENT = (
         "Remove it, or simulate the attack with `fedkd run`.",
     ),
     Rule(
+        f.DISCLOSING_SEEDS,
+        f.DEPLOYMENT,
+        "each would send other training samples to the clients, more than were declared public",
+        "Use one seed, or a separate public dataset.",
+    ),
+    Rule(
+        f.PRIVATE_PRETRAINING,
+        f.DEPLOYMENT,
+        "it would send training samples of `data.source` to the clients, with their labels",
+        "Set `server.source` to a file that every client may see.",
+    ),
+    Rule(
         f.SWEPT_PRIVACY,
         f.DEPLOYMENT,
         "a job ignores the sweep, so these settings would not apply",

@@ -82,8 +82,8 @@ def dry_run(scenario: Scenario) -> DryRun:
     rounds = scenario.plan.rounds
     num_test = sum(len(client.test) for client in federation.clients)
     predicts_test = any("predict_test" in policy.effective_requests for policy in policies)
-    if federation.is_sampled and scenario.run.backend == "remote":
-        predicts_test = False  # Such a job has no samples at all.
+    if scenario.run.backend == "remote":
+        predicts_test = False  # The test set stays on the server.
     num_classes = len(federation.class_names)
     run = scenario.run
     masked = scenario.plan.privacy.secure_aggregation

@@ -48,6 +48,8 @@ def augment_transfer_set(data: _Data, test: Inputs, scenario: Scenario, seed: in
         data = _omit_test_inputs(data, test)
     inputs: Inputs = data.transfer.inputs
     data = replace(data, warnings=(*data.warnings, *_check_domain(scenario, inputs, test)))
+    if scenario.run.backend == "remote":  # Clients repeat the draw, and lack the test set.
+        test = test[:0]
     augmented = draw_augmented(inputs, test, scenario, seed)
     if augmented is None:
         return data
@@ -102,7 +104,7 @@ def _omit_test_inputs(data: _Data, test: Inputs) -> _Data:
 
 
 def _check_domain(scenario: Scenario, transfer: Inputs, test: Inputs) -> Iterator[str]:
-    """Warn if a separate transfer set is unlike the test texts. Both are public."""
+    """Warn if a separate transfer set is unlike the test texts."""
     if not scenario.plan.data.transfer.source:
         return
     from fedkd.data.domain_shift import domain_auc  # noqa: PLC0415  # imports scikit-learn

@@ -216,13 +216,6 @@ class TopicServerSetup(ServerSetup[TopicScenario]):
     pretokenized: bool
     reference: Sequence[str]
 
-    def public_data(self) -> PublicData:
-        """Return what the job delivers to the clients. Word queries need no test documents."""
-        data = super().public_data()
-        if self.scenario.plan.queries_transfer_set:
-            return data
-        return data.model_copy(update={"test": Texts()})
-
     def _task_data(self) -> Mapping[str, Any]:
         return {"pretokenized": self.pretokenized}
 

@@ -102,8 +102,9 @@ def split_corpus(scenario: TopicScenario, corpus: TopicCorpus, seed: int) -> Cor
     count = len(corpus.texts)
     generator = make_rng(seed, "", 0, "public documents")
     transfer = scenario.plan.data.transfer
-    if not scenario.data.has_test_set:  # Only in a deployment, whose whole corpus is public.
-        limit = 0 if transfer.is_sampled else transfer.max_samples
+    if not scenario.data.has_test_set:  # Only in a deployment.
+        is_all_public = not (scenario.data.labeled or topics.public_fraction or transfer.is_sampled)
+        limit = transfer.max_samples if is_all_public else _num_public(scenario, count)
         public = np.sort(generator.permutation(count)[:limit])
         return CorpusSplit(public, public[:0], public[:0])
     test = _test_indices(corpus, scenario.data.test_size, generator)
