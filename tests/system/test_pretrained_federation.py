@@ -62,7 +62,7 @@ def test_pretrained_teachers_give_identical_results_on_all_backends(
     remote, ledgers = clients.run_deployed(inline)
     assert read_json(remote.result)["hashes"] == result["hashes"]
     assert len(ledgers.sides) == 2 and not ledgers.differences
-    requests = [entry["request_id"] for entry in inline.records("ledger")]
+    requests = [entry["request"] for entry in inline.records("ledger")]
     assert len(ledgers.entries) == sum("predict/test/" not in request for request in requests)
 
 
