@@ -9,12 +9,19 @@ from fedkd.app.deploy.enrollment import admit, trust
 from fedkd.pipeline.local_data import LocalData
 from tests.deploy import hospitals
 from tests.deploy.jobs import run_job, submit
-from tests.deploy.outages import CONSENT, SMALL
+from tests.deploy.outages import CONSENT, JOBS, SMALL
 from tests.errors import events
 from tests.patients import patients
 from tests.system.anchored import held_out_losses
 
 AGREED = {"a": 10, "b": 160, "c": 200, "d": 200}  # Each hospital declares 200 samples.
+
+
+def agree_on(root, sizes):
+    for name, size in sizes.items():
+        roster = admit(root / "server", root / "clients" / name / "application.json", size)
+    for name in sizes:
+        trust(root / "clients" / name, root / "server/roster.json", roster.fingerprint)
 
 
 @pytest.mark.slow
@@ -23,10 +30,7 @@ def test_grown_clients_take_part_in_every_step_at_their_agreed_weight(
     tmp_path, monkeypatch, secure
 ):
     root = hospitals.deploy(tmp_path, CONSENT)
-    for name, size in AGREED.items():
-        roster = admit(root / "server", root / "clients" / name / "application.json", size)
-    for name in AGREED:
-        trust(root / "clients" / name, root / "server/roster.json", roster.fingerprint)
+    agree_on(root, AGREED)
     patients(300, 2).to_csv(root / "clients/c/train.csv", index=False)  # more than it declares
     shares = []
     teach = LocalData.teach
@@ -46,3 +50,27 @@ def test_grown_clients_take_part_in_every_step_at_their_agreed_weight(
     training_sizes = read_arrays(run.at_round(1).validation)["expected"][:, 0].sum(axis=1)
     assert training_sizes / 0.9 == pytest.approx([800] if secure else [*AGREED.values()], rel=0.1)
     assert read_json(run.result)["client_evaluation"]["scores"]["num_samples"] == 200
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "size"), [("dp-rounds", 570), ("secure-dp-rounds", 800)])
+def test_noisy_sums_of_grown_clients_stand_for_the_samples_in_them(tmp_path, kind, size):
+    policy, *settings = JOBS[kind]
+    root = hospitals.deploy(tmp_path, policy)
+    agree_on(root, AGREED)
+    run = run_job(root, submit(root, *SMALL, *settings))
+    assert not events(run, code="round_failed") and not events(run, code="clipped_statistic")
+    assert run.at_round(2).checkpoint.is_file()
+    (file,) = run.root.glob("statistics/*.npz")
+    assert read_arrays(file)["_num_samples"] == size
+
+
+@pytest.mark.slow
+def test_grown_topic_clients_keep_their_frequent_words(topic_deployment):
+    def vocabulary():
+        job = submit(topic_deployment, "topics.vocabulary.max_df=0.5")
+        return set(read_json(run_job(topic_deployment, job).topics_checkpoint(0))["vocabulary"])
+
+    before = vocabulary()
+    agree_on(topic_deployment, {f"client-{index}": 20 for index in range(3)})
+    assert len(before & vocabulary()) >= 0.95 * len(before)
