@@ -6,15 +6,17 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from benchmarks.evidence import grid, read_results
+from benchmarks.evidence import grid, read_results, write_results
 from benchmarks.suite import __main__ as command
-from benchmarks.suite.cases import CASES
-from benchmarks.suite.report import by_case, format_report, regresses
-from benchmarks.suite.scores import score
+from benchmarks.suite.cases import CASES, DEFAULT_CASES, OWN_MODEL_CASES
+from benchmarks.suite.report import by_case, format_report, regressions
+from benchmarks.suite.scores import PooledData, owners, score, score_alone
+
+SCORES = {"accuracy": 0.8, "auroc": 0.8, "nll": 0.5}
 
 
 def accuracies(*values):
-    return {seed: {"accuracy": value} for seed, value in enumerate(values)}
+    return {seed: SCORES | {"accuracy": value} for seed, value in enumerate(values)}
 
 
 def test_scores_match_a_calculation_by_hand():
@@ -38,25 +40,69 @@ def test_scores_match_a_calculation_by_hand():
     ],
 )
 def test_regression_must_be_large_and_beyond_chance(current, expected):
-    assert regresses(accuracies(*current), accuracies(0.8, 0.9, 0.7)) == expected
+    assert bool(regressions(accuracies(*current), accuracies(0.8, 0.9, 0.7))) == expected
 
 
-@pytest.mark.parametrize("name", ["0.3.0", "previous", "pooled"])
-def test_stored_runs_cover_every_case_and_seed(name):
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ({"auroc": 0.782, "nll": 0.518}, {"auroc": 0.018}),
+        ({"auroc": 0.79, "nll": 0.53}, {"nll": 0.03}),
+        ({"auroc": 0.9, "nll": 0.4}, {}),
+    ],
+)
+def test_each_metric_has_its_own_tolerance_and_direction(change, expected):
+    assert regressions({0: SCORES | change}, {0: SCORES}) == pytest.approx(expected)
+
+
+def test_small_losses_add_up_to_a_regression_against_the_release(tmp_path, monkeypatch):
+    monkeypatch.setattr(command, "STORED", tmp_path)
+    for name, accuracy in (("0.4.0", 0.82), ("previous", 0.81)):
+        record = {"case": "iris", "seed": 0, "student": SCORES | {"accuracy": accuracy}}
+        write_results(tmp_path / f"{name}.json", [record])
+    current = {"iris": accuracies(0.8)}
+    assert command.compare(current, ["previous"]) == set()
+    assert command.compare(current, command.parse_arguments([]).against) == {"iris"}
+
+
+def test_small_federation_trains_on_its_rows_and_tests_on_the_rest(tmp_path):
+    data = PooledData.of(CASES["iris"].scenario(0, tmp_path))
+    assert np.bincount(owners(data.train)).tolist() == [30, 30, 30]
+    assert len(data.test) == 60
+
+
+def test_site_alone_gives_an_unseen_class_its_add_one_rate(tmp_path, monkeypatch):
+    folder = tmp_path / "sites" / "hpc_jobs"
+    folder.mkdir(parents=True)
+    rows = pd.DataFrame({"x": np.arange(36) / 7, "site": ["a", "b"] * 18, "label": [0, 1] * 18})
+    rows.to_csv(folder / "train.csv", index=False)
+    rows.assign(label=1 - rows["label"]).to_csv(folder / "test.csv", index=False)
+    monkeypatch.setenv("FEDKD_DATA", str(tmp_path))
+    scores = score_alone(CASES["hpc_jobs"].scenario(0, tmp_path))["student"]
+    assert scores["nll"] == pytest.approx(np.log(18 + 2), abs=1e-4)
+
+
+@pytest.mark.parametrize(
+    ("name", "cases"),
+    [
+        ("0.3.0", CASES.keys() - OWN_MODEL_CASES),
+        ("0.4.0", DEFAULT_CASES),
+        ("previous", DEFAULT_CASES),
+        ("pooled", CASES),
+        ("alone", OWN_MODEL_CASES),
+    ],
+)
+def test_stored_runs_cover_every_case_and_seed(name, cases):
     records = read_results(command.STORED / f"{name}.json")
     keys = [{"seed": record["seed"], "case": record["case"]} for record in records]
-    assert all(key in keys for key in grid(seed=command.SEEDS, case=CASES))
+    assert all(key in keys for key in grid(seed=command.SEEDS, case=cases))
 
 
 def test_report_fits_80_columns():
     previous = by_case(read_results(command.STORED / "previous.json"), "student")
-    worse = {
-        case: {seed: scores | {"accuracy": 0.0} for seed, scores in seeds.items()}
-        for case, seeds in previous.items()
-    }
-    lines = format_report(worse, previous, {}).splitlines()
+    lines = format_report(previous, previous, {}, previous, DEFAULT_CASES).splitlines()
     assert max(map(len, lines)) <= 80
-    assert sum(line.endswith("!") for line in lines) == len(CASES)
+    assert sum(line.endswith("!") for line in lines) == len(DEFAULT_CASES)
 
 
 @pytest.mark.slow

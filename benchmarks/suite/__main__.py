@@ -1,4 +1,4 @@
-"""Run fedkd's defaults on tables, clinical sites and texts, and compare with a stored run.
+"""Run fedkd's defaults on tables, clinical sites and texts, and compare with stored runs.
 
 It resumes after an interruption, and several processes can share the work. The exit code is 1 if a
 case regresses. ``benchmarks/README.md`` describes the datasets and the table.
@@ -15,15 +15,17 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from benchmarks.evidence import Record, grid, measure_or_exit, read_results, write_results
-from benchmarks.suite.cases import CASES, data_dir
-from benchmarks.suite.report import by_case, format_report, regresses
-from benchmarks.suite.scores import score_fedkd, score_pooled
+from benchmarks.suite.cases import CASES, DEFAULT_CASES, OWN_MODEL_CASES, data_dir
+from benchmarks.suite.report import Scores, by_case, format_report, regressions
+from benchmarks.suite.scores import score_alone, score_fedkd, score_pooled
 from fedkd._utils.cache.keys import code_hash
 from fedkd.app.scenario.config import Scenario
 
 STORED = Path(__file__).parents[1] / "results" / "suite"
 OUTPUT = Path("runs/suite")
 SEEDS = (0, 1, 2)
+# Small losses against each previous run could add up, so a release is a fixed second reference.
+EARLIER_RUNS = ("previous", "0.4.0")
 
 
 def measure(
@@ -36,19 +38,17 @@ def measure(
 
 def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     """Read the command line, and replace the patterns of cases by their names."""
-    stored = sorted(file.stem for file in STORED.glob("*.json") if file.stem != "pooled")
+    stored = sorted({file.stem for file in STORED.glob("*.json")} - {"pooled", "alone"})
     parser = argparse.ArgumentParser(prog="python -m benchmarks.suite", description=__doc__)
-    parser.add_argument("--cases", nargs="+", default=["*"], help="patterns, such as 'gusto*'")
+    parser.add_argument("--cases", nargs="+", default=DEFAULT_CASES, help="such as 'gusto*'")
     parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
     parser.add_argument("--epsilon", type=float, help="add DP and secure aggregation")
-    parser.add_argument("--against", default="previous", help=f"one of {', '.join(stored)}")
+    parser.add_argument("--against", nargs="+", default=EARLIER_RUNS, choices=stored)
     parser.add_argument("--save", metavar="NAME", help="store this run, usually as 'previous'")
     options = parser.parse_args(arguments)
     options.cases = [c for c in CASES if any(fnmatch(c, pattern) for pattern in options.cases)]
     if not options.cases:
         parser.error(f"No case matches --cases. The cases are: {', '.join(CASES)}")
-    if stored and options.against not in stored:
-        parser.error(f"--against must be one of {', '.join(stored)}")
     return options
 
 
@@ -60,16 +60,35 @@ def main(arguments: Sequence[str] | None = None) -> int:
     file = OUTPUT / f"{code_hash()[:12]}-epsilon-{options.epsilon}.json"
     measure_or_exit(file, keys, partial(measure, score_fedkd, options.epsilon))
     measure_or_exit(STORED / "pooled.json", keys, partial(measure, score_pooled, None))
+    own_keys = [key for key in keys if key["case"] in OWN_MODEL_CASES]
+    measure_or_exit(STORED / "alone.json", own_keys, partial(measure, score_alone, None))
     records = [r for r in read_results(file) if {"seed": r["seed"], "case": r["case"]} in keys]
-    current = by_case(records, "student")
-    previous = by_case(read_results(STORED / f"{options.against}.json"), "student")
-    pooled = by_case(read_results(STORED / "pooled.json"), "logistic", "boosting")
-    print(format_report(current, previous, pooled))
-    worse = [case for case in current if regresses(current[case], previous.get(case, {}))]
-    print(f"\nRegressions (!) against {options.against}: {len(worse)}. Results: {file}")
+    worse = compare(by_case(records, "student"), options.against)
+    print(f"\nCases that regress (!): {len(worse)}. Results: {file}")
     if options.save:
         _store(records, STORED / f"{options.save}.json")
     return int(bool(worse))
+
+
+def compare(current: Scores, against: Sequence[str]) -> set[str]:
+    """Print a run beside the first of some stored runs, and return what regresses against any."""
+    earlier = {name: _read(name, "student") for name in against}
+    findings = [
+        (case, f"{metric} is {loss:.3f} worse than in {name}")
+        for case in sorted(current)
+        for name, run in earlier.items()
+        for metric, loss in regressions(current[case], run.get(case, {})).items()
+    ]
+    worse = {case for case, _ in findings}
+    pooled = _read("pooled", "logistic", "boosting")
+    print(format_report(current, earlier[against[0]], pooled, _read("alone", "student"), worse))
+    for case, finding in findings:
+        print(f"! {case}: {finding}")
+    return worse
+
+
+def _read(name: str, *models: str) -> Scores:
+    return by_case(read_results(STORED / f"{name}.json"), *models)
 
 
 def _store(records: Sequence[Record], file: Path) -> None:

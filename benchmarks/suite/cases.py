@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pandas as pd
+from sklearn.datasets import load_digits, load_iris, load_wine
+from sklearn.model_selection import train_test_split
 
 from benchmarks.quality.clinical_schemas import LABELS, SCHEMAS
 from benchmarks.quality.settings import BOW, MINILM, MLP, PARTITIONS, data_tables
@@ -34,7 +36,22 @@ TABLES = (
     "waveform",
     "wine_quality",
 )
+NATURAL_FEDERATIONS = (
+    "chile_vote",
+    "county_growth",
+    "covid_clinics",
+    "crash_deaths",
+    "developer_pay",
+    "hpc_jobs",
+)
+# Each one's loader, and the number of rows that its sites have together.
+SMALL_FEDERATIONS = {
+    "iris": (load_iris, 90),
+    "wine": (load_wine, 105),
+    "digits": (load_digits, 180),
+}
 NUM_CLIENTS = 10
+NUM_SMALL_FEDERATION_CLIENTS = 3
 SMALL_SITE_SIZE = 200
 SMALL_SITE_TEST_SIZE = 1000
 
@@ -124,10 +141,38 @@ def _small_gusto_sites(folder: Path, seed: int) -> Tables:
     return {"data": data, "clients": {"count": len(files), "partition": {"by": "domain"}}}
 
 
+def _natural_federation(name: str, folder: Path, seed: int) -> Tables:
+    source = data_dir() / "sites" / name
+    num_sites = pd.read_csv(source / "train.csv")["site"].nunique()
+    data = {"source": str(source), "input_type": "table", "domain_column": "site"}
+    return {"data": data, "clients": {"count": num_sites, "partition": {"by": "domain"}}}
+
+
+def _small_federation(name: str, folder: Path, seed: int) -> Tables:
+    """Draw the sites' rows from a dataset of scikit-learn, and test on all the others."""
+    load, size = SMALL_FEDERATIONS[name]
+    rows = load(as_frame=True).frame.rename(columns={"target": "label"})
+    train, test = train_test_split(rows, train_size=size, stratify=rows["label"], random_state=seed)
+    dataset = folder / name
+    dataset.mkdir(exist_ok=True)
+    train.to_csv(dataset / "train.csv", index=False)
+    test.to_csv(dataset / "test.csv", index=False)
+    clients = {"count": NUM_SMALL_FEDERATION_CLIENTS, "partition": PARTITIONS["iid"]}
+    return {"data": {"source": str(dataset), "input_type": "table"}, "clients": clients}
+
+
 CASES = {
     "heart": Case("Sites", MLP, partial(_benchmark_dataset, "heart_disease")),
     "gusto": Case("Sites", MLP, partial(_benchmark_dataset, "gusto")),
     "gusto/200": Case("Sites", MLP, _small_gusto_sites),
+    **{
+        name: Case("Natural federations", MLP, partial(_natural_federation, name))
+        for name in NATURAL_FEDERATIONS
+    },
+    **{
+        name: Case("Small federations", MLP, partial(_small_federation, name))
+        for name in SMALL_FEDERATIONS
+    },
     **{f"{n}/iid": Case("Tables, IID", MLP, partial(_table, n, "iid")) for n in TABLES},
     **{
         f"{n}/skew": Case("Tables, Dirichlet(0.1)", MLP, partial(_table, n, "non-iid"))
@@ -139,3 +184,7 @@ CASES = {
     "ag_news/bow": Case("Texts", BOW, partial(_benchmark_dataset, "ag_news")),
     "amazon/bow": Case("Texts", BOW, partial(_benchmark_dataset, "amazon_domains")),
 }
+# The IID tables say little that the skewed ones do not, so they only run on request.
+DEFAULT_CASES = tuple(name for name in CASES if not name.endswith("/iid"))
+# These are also compared with each site's own model.
+OWN_MODEL_CASES = (*NATURAL_FEDERATIONS, *SMALL_FEDERATIONS)

@@ -1,9 +1,9 @@
-"""Compare a run of the quality suite with an earlier one and with pooled training."""
+"""Compare a run of the quality suite with earlier ones, pooled training and the sites alone."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import groupby
 from statistics import fmean, stdev
 
@@ -11,8 +11,8 @@ from benchmarks.evidence import Record
 from benchmarks.suite.cases import CASES
 from benchmarks.suite.scores import METRICS
 
-# A case regresses if it loses more than both.
-MAX_ACCURACY_LOSS = 0.015
+# A case regresses if it gets worse in any metric by more than both of these.
+TOLERANCES = {"accuracy": 0.015, "auroc": 0.015, "nll": 0.02}
 MAX_STANDARD_ERRORS = 2
 
 Scores = Mapping[str, Mapping[int, Record]]  # the metrics by case and seed
@@ -34,21 +34,36 @@ def by_case(records: Sequence[Record], *models: str) -> dict[str, dict[int, Reco
     return scores
 
 
-def regresses(current: Mapping[int, Record], previous: Mapping[int, Record]) -> bool:
-    """Return whether one case lost accuracy beyond chance, with the seeds as pairs.
+def regressions(current: Mapping[int, Record], earlier: Mapping[int, Record]) -> dict[str, float]:
+    """Return by how much one case got worse in each metric that regressed, with the seeds as pairs.
 
-    One seed has no standard error, so any loss above :data:`MAX_ACCURACY_LOSS` then counts.
+    One seed has no standard error, so any loss above the metric's tolerance then counts.
     """
-    seeds = current.keys() & previous.keys()
-    losses = [previous[seed]["accuracy"] - current[seed]["accuracy"] for seed in seeds]
-    if not losses:
-        return False
-    standard_error = stdev(losses) / math.sqrt(len(losses)) if len(losses) > 1 else 0.0
-    return fmean(losses) > max(MAX_ACCURACY_LOSS, MAX_STANDARD_ERRORS * standard_error)
+    seeds = current.keys() & earlier.keys()
+    if not seeds:
+        return {}
+    found = {}
+    for metric, tolerance in TOLERANCES.items():
+        sign = -1 if metric == "nll" else 1
+        losses = [sign * (earlier[seed][metric] - current[seed][metric]) for seed in seeds]
+        standard_error = stdev(losses) / math.sqrt(len(losses)) if len(losses) > 1 else 0.0
+        if fmean(losses) > max(tolerance, MAX_STANDARD_ERRORS * standard_error):
+            found[metric] = fmean(losses)
+    return found
 
 
-def format_report(current: Scores, previous: Scores, pooled: Scores) -> str:
-    """Return a table of 80 columns, with the mean of each metric over the current run's seeds."""
+def format_report(
+    current: Scores, previous: Scores, pooled: Scores, alone: Scores, regressed: Collection[str]
+) -> str:
+    """Return a table of 80 columns, with the mean of each metric over the current run's seeds.
+
+    Args:
+        current: This run.
+        previous: A stored run.
+        pooled: Training on all sites' samples.
+        alone: Each site's own model. A case that has it gets a second line.
+        regressed: The cases to mark.
+    """
     runs = (current, previous, pooled)
     titles = ("accuracy", "NLL", "AUROC", "pred./observed")
     lines = [_line("", titles), _line("", ["now prev pool"] * len(titles))]
@@ -57,8 +72,11 @@ def format_report(current: Scores, previous: Scores, pooled: Scores) -> str:
         cases = list(members)
         lines.append(group)
         for case in cases:
-            is_worse = regresses(current[case], previous.get(case, {}))
-            lines.append(_line(case, list(_cells(runs, [case]))) + " !" * is_worse)
+            lines.append(_line(case, list(_cells(runs, [case]))) + " !" * (case in regressed))
+            if case in alone:
+                own = [_format(_mean(alone, current, [case], metric)) for metric in METRICS]
+                cells = [value.ljust(_COLUMN_WIDTH - 1) for value in own]
+                lines.append(_line("  sites alone", cells).rstrip())
         lines.append(_line("mean", list(_cells(runs, cases))))
     lines += ["", _line("Mean of all", list(_cells(runs, names)))]
     return "\n".join(lines)

@@ -38,6 +38,7 @@ from fedkd.pipeline.student import student_seed
 
 METRICS = ("accuracy", "nll", "auroc", "predicted_observed")
 INVERSE_PENALTIES = (0.03, 1.0, 30.0)  # scikit-learn's C, selected by cross-validation
+NUM_FOLDS = 3
 
 
 @dataclass(frozen=True)
@@ -155,23 +156,37 @@ def score_pooled(scenario: Scenario) -> Record:
 
 
 def score_alone(scenario: Scenario) -> Record:
-    """Score each site's own logistic regression on its own test samples, all taken together.
-
-    Every site needs samples of every class.
-    """
+    """Score each site's own logistic regression on its own test samples, all taken together."""
     data = PooledData.of(scenario)
     probs = np.empty((len(data.test), data.num_classes))
     for site in np.unique(owners(data.test)):
         train, test = (np.flatnonzero(owners(split) == site) for split in (data.train, data.test))
         own = replace(data, train=data.train.select(train), test=data.test.select(test))
-        x_train, x_test = _features(own)
-        model = _tuned_logistic_regression(StratifiedKFold).fit(x_train, own.train.label)
-        probs[test] = model.predict_proba(x_test)
+        probs[test] = _predict_alone(own)
     return {"student": data.score(probs)}
 
 
+def _predict_alone(site: PooledData) -> FloatArray:
+    """Return one site's test probabilities, shape (num_samples, num_classes).
+
+    A class that the site has never seen gets its add-one rate, which keeps the log loss finite.
+    """
+    labels = site.train.label
+    seen, counts = np.unique(labels, return_counts=True)
+    unseen_rate = 1 / (len(labels) + site.num_classes)
+    probs = np.full((len(site.test), site.num_classes), unseen_rate)
+    probs[:, seen] = 1 - unseen_rate * (site.num_classes - len(seen))
+    if len(seen) > 1:
+        model = _tuned_logistic_regression(StratifiedKFold)
+        if counts.min() < NUM_FOLDS:  # Some fold would lack a class.
+            model = model.estimator
+        x_train, x_test = _features(site)
+        probs[:, seen] *= model.fit(x_train, labels).predict_proba(x_test)
+    return probs
+
+
 def _tuned_logistic_regression(splitter: type = KFold) -> GridSearchCV:
-    folds = splitter(3, shuffle=True, random_state=0)
+    folds = splitter(NUM_FOLDS, shuffle=True, random_state=0)
     logistic = LogisticRegression(max_iter=300)
     return GridSearchCV(logistic, {"C": INVERSE_PENALTIES}, scoring="neg_log_loss", cv=folds)
 
