@@ -17,6 +17,8 @@ SPECIAL_DISCOVERY_RATE = 0.005  # for cells that are empty in most columns
 NUM_TILT_STEPS = 5
 MIN_PENALTY = 0.01  # keeps a tilt finite if no occupied cell lies beyond the mean
 MIN_STDDEVS = 2.0  # of a difference that is not taken for noise
+MIN_HIDDEN_SHARE = 0.1  # of the rows. Less is not worth samples in cells that may be empty.
+MIN_NOISE = 1e-3  # keeps the scores of exact counts finite
 
 
 @dataclass(frozen=True)
@@ -121,9 +123,14 @@ def estimate_marginals(
     marginals = []
     for cells, span in zip(columns, spans, strict=True):
         own = histograms[:, span]
+        known = own[:, resolved[span]]
         thin = ~(resolved[span] | is_special[span])
-        thin &= _lacks_rows(own[:, resolved[span]], counts, noise)
-        probs = _to_probabilities(shrunk[:, span], counts, resolved[span], thin)
+        lacks_rows = _lacks_rows(known, counts, noise)
+        probs = _to_probabilities(shrunk[:, span], counts, resolved[span], thin & lacks_rows)
+        if thin.any() and not lacks_rows:
+            share = _hidden_share(known, counts, noise)
+            empty = ~(probs.any(axis=0) | is_special[span])
+            probs = (1 - share) * probs + share * empty / empty.sum()
         marginals.append(Marginal(cells, own, noise, resolved[span], probs))
     return marginals
 
@@ -155,6 +162,25 @@ def _lacks_rows(histograms: Float64Array, counts: Float64Array, noise: float) ->
     """Return whether some cells, shape (num_classes, num_cells), clearly lack some of the rows."""
     error = noise * math.sqrt(histograms.size)
     return not histograms.size or counts.sum() - histograms.sum() > MIN_STDDEVS * error + 0.5
+
+
+def _hidden_share(histograms: Float64Array, counts: Float64Array, noise: float) -> float:
+    """Return the share of the rows to expect outside some cells that do not clearly lack any.
+
+    With few rows, not even most of them would be clearly missed, least of all from cells that were
+    chosen for their high counts. This is the share's posterior mean under a uniform prior, or 0
+    if that is negligible.
+
+    Args:
+        histograms: The cells' noisy counts, shape (num_classes, num_cells).
+        counts: Class sizes, shape (num_classes,).
+        noise: Standard deviation of the noise in each count.
+    """
+    shares = np.linspace(0, 1, 201)
+    error = max(noise, MIN_NOISE) * math.sqrt(histograms.size)
+    scores = (histograms.sum() - (1 - shares) * counts.sum()) / error
+    share = float(shares @ scipy.special.softmax(-(scores**2) / 2))
+    return share if share > MIN_HIDDEN_SHARE else 0.0
 
 
 def _to_probabilities(
@@ -203,7 +229,7 @@ def project_counts(counts: Float64Array, totals: Float64Array) -> Float64Array:
 def _p_values(histograms: Float64Array, noise: float) -> Float64Array:
     """Test each cell against being empty, by its sum over the classes and by its fullest class."""
     num_classes = len(histograms)
-    scores = histograms / max(noise, 1e-3)
+    scores = histograms / max(noise, MIN_NOISE)
     pooled = scipy.special.ndtr(-scores.sum(axis=0) / math.sqrt(num_classes))
     fullest = num_classes * scipy.special.ndtr(-scores.max(axis=0))
     return np.asarray((2 * np.minimum(pooled, fullest)).clip(max=1))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from sklearn.metrics import roc_auc_score
+from sklearn.metrics import log_loss, roc_auc_score
 
 from benchmarks.quality.statistic_attacks import Dataset
 from fedkd.data.schema import DataSchema
@@ -112,3 +112,30 @@ def test_more_columns_than_rows_score_like_the_class_means():
     direction = (2 * labels[:150] - 1) @ values[:150]
     oracle = roc_auc_score(labels[150:], values[150:] @ direction)
     assert roc_auc_score(labels[150:], risks) > oracle - 0.1
+
+
+@pytest.mark.parametrize(("num_columns", "noise_multiplier"), [(20, 0), (100, 0), (100, 1)])
+def test_few_rows_do_not_confine_a_column_to_the_bins_that_stand_out(num_columns, noise_multiplier):
+    rng = np.random.default_rng(0)
+    fields = [bounded(f"x{index}", "number", 1, 13) for index in range(num_columns)]
+    columns = {field["name"]: rng.normal(7, 2, 90).clip(2, 12) for field in fields}
+    rows, generator = fit(fields, columns, np.arange(90) % 2, noise_multiplier)
+    drawn = generator.sample(2000, seed=0).numbers
+    is_covered = (np.nanmin(drawn, 0) <= rows.numbers) & (rows.numbers <= np.nanmax(drawn, 0))
+    assert is_covered.mean(axis=0).min() > 0.8
+
+
+@pytest.mark.parametrize("is_one_hot", [False, True])
+@pytest.mark.parametrize("noise_multiplier", [0, 0.01, 0.3, 3])
+def test_rare_risky_category_is_not_exaggerated_at_any_noise(is_one_hot, noise_multiplier):
+    rng = np.random.default_rng(0)
+    codes = rng.choice(4, 10_000, p=[0.5, 0.33, 0.12, 0.05])
+    risks = np.array([0.01, 0.03, 0.1, 0.3])[codes]
+    labels = (rng.random(len(codes)) < risks).astype(int)
+    fields = [codes_field(4)]
+    columns = {"code": np.array([f"c{code}" for code in codes], object)}
+    if is_one_hot:
+        fields = [bounded(f"c{code}", "integer", 0, 1) for code in range(4)]
+        columns = {f"c{code}": (codes == code).astype(float) for code in range(4)}
+    rows, generator = fit(fields, columns, labels, noise_multiplier)
+    assert log_loss(labels, generator.predict_proba(rows)) < log_loss(labels, risks) + 0.005

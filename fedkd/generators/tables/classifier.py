@@ -28,7 +28,7 @@ def fit_classifier(moments: TableMoments) -> tuple[Float64Array, Float64Array]:
     correlations = moments.correlations
     values, vectors = clipped_eigh(correlations.matrix)
     ridge = MIN_RIDGE + 2 * moments.varies.sum() / moments.size + correlations.errors
-    covariance = (vectors * values) @ vectors.T + np.diag(ridge)
+    covariance = moments.balance((vectors * values) @ vectors.T + np.diag(ridge))
     weights = _posterior_weights(moments, covariance)
     separations = ((weights @ covariance) * weights).sum(axis=1)
     temperature = discriminant_temperature(separations, moments.counts)

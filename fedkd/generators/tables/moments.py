@@ -16,6 +16,7 @@ from fedkd.generators.histograms import Marginal
 TYPICAL_CORRELATION = 0.1  # prior standard deviation, for shrinking noisy correlations
 MIN_WITHIN_SHARE = 0.05  # of a feature's variance between the classes
 BALANCED_SIZE = 50  # Smaller classes have less say in the variances of the classifier.
+NUM_BALANCING_SWEEPS = 5
 
 
 class ClassSums(NamedTuple):
@@ -129,8 +130,38 @@ class TableMoments:
         Like logistic regression, this looks at the boundary between classes. The pooled variance
         would exaggerate a feature that is rare in a large class but common in a small one.
         """
-        weights = self.counts / (self.counts + BALANCED_SIZE + 10 * self.marginals[0].noise)
-        return self._average_stddevs(weights / max(weights.sum(), 1e-9))
+        return self._average_stddevs(self._balanced_weights)
+
+    def balance(self, pooled: Float64Array) -> Float64Array:
+        """Convert a covariance of the pooled classes to one with nearly equal weights for them.
+
+        Only the histograms are by class, so only each column's own block is known. Iterative
+        proportional fitting finds the nearest covariance with those blocks (Speed and Kiiveri,
+        1986). Unlike rescaling each feature, it keeps their linear dependencies, such as one-hot
+        features that sum to 1. Otherwise, the classes would seem to differ in a direction without
+        variance, and get huge weights there.
+
+        Args:
+            pooled: The :attr:`correlations`, regularized to be positive definite.
+
+        Returns:
+            The covariance in units of :attr:`balanced_stddevs`, with the same regularization,
+            shape (num_features, num_features).
+        """
+        stddevs = self.balanced_stddevs
+        inverse = self.varies / stddevs
+        targets = self._column_covariances(self._balanced_weights) * np.outer(inverse, inverse)
+        np.fill_diagonal(targets, 1)
+        targets += pooled - self.correlations.matrix
+        ratios = self.stddevs / stddevs
+        covariance = pooled * np.outer(ratios, ratios)
+        spans = [span for _, table, span in self.columns if table.size]
+        for _ in range(NUM_BALANCING_SWEEPS):
+            for span in spans:
+                block = covariance[span, span]
+                slopes = np.linalg.solve(block, covariance[span])
+                covariance += slopes.T @ (targets[span, span] - block) @ slopes
+        return covariance
 
     @cached_property
     def correlations(self) -> Correlations:
@@ -146,10 +177,9 @@ class TableMoments:
             # Subtracting the means brings in their noise too.
             from_means = np.outer(len(means) * self.class_sums.variances, self.center**2)
             noise = (self.gram_noise**2 + from_means + from_means.T) / (self.size * scales) ** 2
-        for marginal, table, span in self.columns:  # Within a column, its histogram says it all.
-            second = (table.T * (self.prior @ marginal.probs)) @ table
-            between = (self._means[:, span].T * self.prior) @ self._means[:, span]
-            observed[span, span] = (second - between) / scales[span, span]
+        within = self._column_covariances(self.prior) / scales
+        for _, _, span in self.columns:  # Within a column, its histogram says it all.
+            observed[span, span] = within[span, span]
             noise[span, span] = 0
         signal = np.maximum(observed.clip(-1, 1) ** 2 - 2 * noise, TYPICAL_CORRELATION**2)
         trust = np.outer(self.varies, self.varies) * signal / (signal + noise)
@@ -167,9 +197,23 @@ class TableMoments:
         values = (table[marginal.probs.any(axis=0)] for marginal, table, _ in self.columns)
         return np.concatenate([np.ptp(own, axis=0) for own in values])
 
+    @cached_property
+    def _balanced_weights(self) -> Float64Array:
+        weights = self.counts / (self.counts + BALANCED_SIZE + 10 * self.marginals[0].noise)
+        return np.asarray(weights / max(weights.sum(), 1e-9))
+
+    def _column_covariances(self, weights: Float64Array) -> Float64Array:
+        """Average the classes' covariances within each column, as a block-diagonal matrix."""
+        covariance = np.zeros((len(self.center), len(self.center)))
+        for marginal, table, span in self.columns:
+            means = self._means[:, span]
+            second = (table.T * (weights @ marginal.probs)) @ table
+            covariance[span, span] = second - (means.T * weights) @ means
+        return covariance
+
     def _average_stddevs(self, weights: Float64Array) -> Float64Array:
-        squares = np.hstack([marginal.probs @ table**2 for marginal, table, _ in self.columns])
+        variances = np.diag(self._column_covariances(weights))
         # A feature that separates the classes perfectly must not get an infinite weight.
         floor = MIN_WITHIN_SHARE * self.prior @ (self._means - self.center) ** 2
         floor += self._ranges**2 / (4 * self.size) + 1e-12
-        return np.asarray(np.sqrt((weights @ (squares - self._means**2)).clip(0) + floor))
+        return np.asarray(np.sqrt(variances.clip(0) + floor))
