@@ -17,6 +17,10 @@ import torch
 from numpy.typing import ArrayLike
 from torch import Tensor
 
+from fedkd._utils.alignment import (
+    align,
+    align_cost,
+)
 from fedkd._utils.array_checks import (
     as_array,
     as_cost,
@@ -208,6 +212,7 @@ def correct_prior(
     ensemble = _ensemble(probs, sizes)
     if priors is None:
         return _like(probs, _load(_fit(ensemble, strength, "none", 1.0))[0])
+    priors = align("priors", priors, *ensemble.probs.shape[1:])
     known = as_non_negative("priors", priors, ensemble.probs.shape[1:])
     if known.min() < MIN_MASS:
         raise ArgumentError("$key must be positive. Add a pseudo-count.", key="priors")
@@ -282,7 +287,7 @@ def barycenter(
     """
     ensemble = _ensemble(probs)
     check_literal("solver", solver, Solver)
-    matrix = as_cost(cost, ensemble.num_classes)
+    matrix = as_cost(align_cost(cost), ensemble.num_classes)
     matrix /= matrix.max() or 1.0
     if not np.allclose(matrix, matrix.T, atol=1e-3):
         raise ArgumentError("$key must be symmetric for barycenters.", key="cost")
@@ -335,6 +340,7 @@ def _ensemble(
     check_literal("weighting", weighting, WeightingScheme)
     vectors = None
     if bias is not None:
+        bias = align("bias", bias, *array.shape[1:], match="subset")
         vectors = as_non_negative("bias", bias, array.shape[1:])
         check_distributions("bias", vectors)
     elif weighting == "bias":
@@ -353,6 +359,7 @@ def _with_odds(ensemble: ArrayEnsemble, odds: object, counts: object) -> ArrayEn
     if odds is None:
         return ensemble
     shape = ensemble.probs.shape
+    counts = align("class_counts", counts, *shape[1:], match="subset")
     return replace(
         ensemble,
         odds=as_non_negative("odds", odds, shape[:2]).T.clip(MIN_ODDS, MAX_ODDS),

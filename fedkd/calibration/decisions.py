@@ -14,6 +14,11 @@ from typing import Literal
 import numpy as np
 from numpy.typing import ArrayLike
 
+from fedkd._utils.alignment import (
+    align,
+    align_cost,
+    class_axis,
+)
 from fedkd._utils.array_checks import as_array, as_non_negative, check_literal
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
 from fedkd._utils.files import read_json, write_json
@@ -30,7 +35,8 @@ def balanced_decisions(probs: FloatArray, class_weights: ArrayLike) -> Int64Arra
 
     Args:
         probs: Class probabilities, shape (num_samples, num_classes).
-        class_weights: Shape (num_classes,), for example from :func:`fit_class_weights`.
+        class_weights: Shape (num_classes,), for example from :func:`fit_class_weights`. A Series or
+            dict is matched with the columns of ``probs``.
 
     Raises:
         ValueError: If ``class_weights`` has the wrong shape, or a negative or non-finite value.
@@ -39,8 +45,9 @@ def balanced_decisions(probs: FloatArray, class_weights: ArrayLike) -> Int64Arra
         >>> balanced_decisions(np.array([[0.7, 0.3], [0.9, 0.1]]), [1, 4]).tolist()
         [1, 0]
     """
+    class_weights = align("class_weights", class_weights, class_axis(probs))
     weights = as_non_negative("class_weights", class_weights, probs.shape[1:])
-    return np.asarray((probs * weights).argmax(axis=1), np.int64)
+    return np.asarray((np.asarray(probs) * weights).argmax(axis=1), np.int64)
 
 
 def threshold_decisions(probs: FloatArray, threshold: float, positive: int = 1) -> Int64Array:
@@ -76,7 +83,8 @@ def min_cost_decisions(probs: FloatArray, cost: ArrayLike) -> Int64Array:
     Args:
         probs: Class probabilities, shape (num_samples, num_classes).
         cost: The cost of predicting the column's class if the row's is true, shape
-            (num_classes, num_classes). It need not be symmetric.
+            (num_classes, num_classes). It need not be symmetric. A DataFrame or nested dict is
+            matched with the columns of ``probs``.
 
     Raises:
         ValueError: If ``cost`` has the wrong shape, or a negative or non-finite value.
@@ -86,8 +94,8 @@ def min_cost_decisions(probs: FloatArray, cost: ArrayLike) -> Int64Array:
         >>> min_cost_decisions(np.array([[0.4, 0.25, 0.35]]), ordinal).tolist()  # the median
         [1]
     """
-    matrix = as_non_negative("cost", cost, probs.shape[1:] * 2)
-    return np.asarray((probs @ matrix).argmin(axis=1), np.int64)
+    matrix = as_non_negative("cost", align_cost(cost, class_axis(probs)), probs.shape[1:] * 2)
+    return np.asarray((np.asarray(probs) @ matrix).argmin(axis=1), np.int64)
 
 
 def fit_class_weights(probs: FloatArray, sample_weight: FloatArray | None = None) -> Float64Array:
@@ -181,8 +189,9 @@ class DecisionRule:
             cost: The ground cost, shape (num_classes, num_classes). A uniform one is not kept.
             sample_weight: Weights that make the samples representative, shape (num_samples,).
         """
-        weights = tuple(fit_class_weights(probs, sample_weight).tolist())
-        if cost is None or is_uniform_cost(cost):
+        cost = align_cost(cost, class_axis(probs))
+        weights = tuple(fit_class_weights(np.asarray(probs), sample_weight).tolist())
+        if cost is None or is_uniform_cost(np.asarray(cost)):
             return cls(class_weights=weights)
         return cls(class_weights=weights, cost=_as_rows(cost))
 
@@ -218,12 +227,12 @@ class DecisionRule:
         Raises:
             ValueError: If the rule's parameter does not fit the number of classes.
         """
-        if self.name == "balanced":
-            return balanced_decisions(probs, np.array(self.class_weights))
+        if self.name == "balanced" and self.class_weights is not None:
+            return balanced_decisions(probs, self.class_weights)
         if self.name == "threshold":
             return threshold_decisions(probs, self.threshold, self.positive)
-        if self.name == "min-cost":
-            return min_cost_decisions(probs, np.array(self.cost))
+        if self.name == "min-cost" and self.cost is not None:
+            return min_cost_decisions(probs, self.cost)
         return np.asarray(probs.argmax(axis=1), np.int64)
 
     def save(self, folder: Path) -> None:
@@ -263,7 +272,7 @@ def is_uniform_cost(cost: Float64Array) -> bool:
 
 
 def _as_rows(cost: ArrayLike) -> tuple[tuple[float, ...], ...]:
-    matrix = as_array("cost", cost)
+    matrix = as_array("cost", align_cost(cost))
     size = len(np.atleast_1d(matrix))
     return tuple(map(tuple, as_non_negative("cost", matrix, (size, size)).tolist()))
 

@@ -5,6 +5,10 @@ from __future__ import annotations
 import numpy as np
 import scipy
 
+from fedkd._utils.alignment import (
+    align,
+    class_axis,
+)
 from fedkd._utils.arrays import Float64Array, FloatArray
 
 MIN_PROB = 1e-12
@@ -28,7 +32,8 @@ def match_prior(
 
     Args:
         probs: Predictions on unlabeled samples, shape (num_samples, num_classes).
-        prior: Class frequencies in the population of these samples, shape (num_classes,).
+        prior: Class frequencies in the population of these samples, shape (num_classes,). A Series
+            or dict is matched with the columns of ``probs``.
         sample_weight: Importance weights toward that population, shape (num_samples,).
         prior_variance: Squared standard error of ``prior``, shape (num_classes,) or a scalar.
 
@@ -39,7 +44,10 @@ def match_prior(
         >>> match_prior(np.full((100, 2), 0.5), np.array([0.9, 0.1])).round(2)
         array([ 1.1, -1.1])
     """
-    probs = np.maximum(probs, MIN_PROB, dtype=np.float64)
+    classes = class_axis(probs)
+    prior = align("prior", prior, classes)
+    prior_variance = align("prior_variance", prior_variance, classes)
+    probs = np.maximum(np.asarray(probs), MIN_PROB, dtype=np.float64)
     weights = np.ones(len(probs)) if sample_weight is None else sample_weight.astype(np.float64)
     weights = weights / weights.sum()
     prior = np.maximum(prior, MIN_PROB)

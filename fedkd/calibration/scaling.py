@@ -12,6 +12,10 @@ from typing import Literal
 import numpy as np
 import scipy
 
+from fedkd._utils.alignment import (
+    align_columns,
+    class_axis,
+)
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array, softmax
 from fedkd._utils.files import read_json, write_json
 from fedkd.calibration.intercepts import INTERCEPT_STD
@@ -134,6 +138,8 @@ def fit_to_labels(probs: FloatArray, labels: Int64Array | FloatArray) -> Calibra
         >>> fit_to_labels(probs, labels).apply(probs[:1]).round(2)
         array([[0.9, 0.1]])
     """
+    labels = np.asarray(align_columns("labels", labels, class_axis(probs)))
+    probs = np.asarray(probs)
     num_classes = probs.shape[1]
     logits = np.log(np.maximum(probs, TINY, dtype=np.float64))
     targets = labels if labels.ndim == 2 else np.equal.outer(labels, np.arange(num_classes))

@@ -15,8 +15,15 @@ import pandas as pd
 import torch
 from torch import Tensor
 
+from fedkd._utils.alignment import (
+    Axis,
+    align,
+    align_columns,
+    find_labels,
+    is_labeled,
+)
 from fedkd._utils.array_checks import as_non_negative
-from fedkd._utils.arrays import Float32Array, Float64Array
+from fedkd._utils.arrays import AnyArray, Float32Array
 from fedkd._utils.progress import disable_progress
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.functional import as_ensemble
@@ -171,7 +178,9 @@ def distill(
 ) -> DistillResult:
     """Train a student on the teachers' predictions for unlabeled data, in memory.
 
-    This runs the same pipeline as a scenario's server, with the same defaults.
+    This runs the same pipeline as a scenario's server, with the same defaults. An argument with
+    an entry per class or teacher is matched by name if it is a Series, DataFrame or dict, and else
+    read in the order of ``class_names`` and ``teachers``.
 
     Args:
         teachers: One teacher, a list or dict of them, or probabilities of shape (num_samples,
@@ -209,7 +218,8 @@ def distill(
             names in ``class_names``, as in ``{0: {"LABEL_0": "bad", "LABEL_1": "good"}}``.
         label_sets: For each teacher with its own classes, by name or index, the student classes
             that each one covers, as in ``{0: {"bad": [1, 2], "good": [4, 5]}}``.
-        cost: KNOT's ground cost, shape (num_classes, num_classes). The default is uniform.
+        cost: KNOT's ground cost, ``cost[true][predicted]``, shape (num_classes, num_classes). The
+            student's ``min-cost`` rule uses it too. The default is uniform.
         embeddings: For LELP and feature distillation, each teacher's embeddings of ``transfer``,
             shape (num_samples, dim).
         head_weights: For LELP's null-space projection, the weight of each teacher's output layer,
@@ -272,12 +282,12 @@ def distill(
             teachers, embeddings, head_weights, num_samples=len(inputs), seed=seed
         )
     sizes = None if sizes is None else list(by_teacher(sizes, "sizes", teachers).values())
-    arrays = {"sizes": sizes, "bias": bias, "odds": odds, "class_counts": class_counts}
-    class_prior = _check_prior(class_prior, class_names)
-    if class_names is None and isinstance(cost, pd.DataFrame):
-        class_names = cost.columns
-    _check_before_queries(arrays, (len(inputs), len(teachers)), class_names, pos_label)
-
+    arrays = {"sizes": sizes, "odds": align_columns("odds", odds, list(teachers))}
+    arrays |= {"bias": bias, "class_counts": class_counts, "class_prior": class_prior}
+    if class_names is None:
+        class_names = cost.columns if isinstance(cost, pd.DataFrame) else find_labels(cost)
+    _check_before_queries(arrays, len(inputs), list(teachers), class_names)
+    _check_classes(class_names, cost, pos_label)
     _check_generator(generator, class_names)
 
     with fork_rng(seed), nullcontext() if progress else disable_progress():
@@ -297,7 +307,7 @@ def distill(
                 has_hidden_layer=config.has_hidden_layer,
             )
         )
-        ensemble = as_ensemble(probs, **arrays)
+        ensemble = _build_ensemble(probs, arrays, list(teachers), classes)
         if odds is None:  # with odds, even a one-class teacher is informative
             _warn(check_variation(ensemble, [f"teachers[{name!r}]" for name in teachers]))
         ensemble = replace(
@@ -305,7 +315,6 @@ def distill(
             names=tuple(map(str, teachers)),
             label_sets=groups,
             num_augmented=num_generated,
-            class_prior=_check_prior(class_prior, classes),
         )
         settings = PipelineSettings(
             [method],
@@ -363,22 +372,62 @@ def _check_arguments(method: Method, values: Mapping[str, Any]) -> None:
         raise ArgumentError("$key is required for `weights='bias'`.", key="bias")
 
 
+def _build_ensemble(
+    probs: AnyArray, arrays: Mapping[str, Any], teachers: Axis, classes: Axis
+) -> ArrayEnsemble:
+    """Align and validate the arguments that describe the teachers.
+
+    Args:
+        probs: Probabilities, shape (num_samples, num_teachers, num_classes).
+        arrays: The arguments of ``as_ensemble``, and ``class_prior``.
+        teachers: The teachers' names.
+        classes: The classes' names, or their number.
+    """
+    bias = align("bias", arrays["bias"], teachers, classes, match="subset")
+    counts = align("class_counts", arrays["class_counts"], teachers, classes, match="subset")
+    ensemble = as_ensemble(
+        probs, sizes=arrays["sizes"], odds=arrays["odds"], bias=bias, class_counts=counts
+    )
+    prior = align("class_prior", arrays["class_prior"], classes)
+    if prior is None:
+        return ensemble
+    prior = as_non_negative("class_prior", prior, probs.shape[2:])
+    if not prior.any():
+        raise ArgumentError("$key must not be all zero.", key="class_prior")
+    return replace(ensemble, class_prior=prior)
+
+
 def _check_before_queries(
-    arrays: Mapping[str, Any], shape: tuple[int, int], class_names: Any, pos_label: Any
+    arrays: Mapping[str, Any], num_samples: int, teachers: Sequence[Any], class_names: Any
 ) -> None:
     """Reject invalid arguments before any slow or paid teacher is queried.
 
     Args:
-        arrays: The per-teacher arguments of ``as_ensemble``.
-        shape: The number of samples and of teachers.
-        class_names: The classes, if they are known already.
-        pos_label: The positive class, if any.
+        arrays: The arguments of ``as_ensemble``, and ``class_prior``.
+        num_samples: Size of the transfer set.
+        teachers: The teachers' names.
+        class_names: The classes. If they are not known yet, labeled arguments are checked later.
     """
-    counts = arrays["class_counts"]
-    (width,) = np.shape(arrays["bias"] if counts is None else counts)[-1:] or (2,)
-    as_ensemble(np.broadcast_to(1 / width, (*shape, width)), **arrays)
-    if pos_label is not None and class_names is not None:
-        pos_label_index(pos_label, as_names(class_names, "class_names"))
+    classes: Axis
+    if class_names is None:
+        arrays = {key: None if is_labeled(value) else value for key, value in arrays.items()}
+        shapes = (np.shape(arrays[key]) for key in ("class_counts", "bias", "class_prior"))
+        classes = width = next((shape[-1] for shape in shapes if shape), 0) or 2
+    else:
+        classes = as_names(class_names, "class_names")
+        width = len(classes)
+    uniform = np.broadcast_to(1 / width, (num_samples, len(teachers), width))
+    _build_ensemble(uniform, arrays, teachers, classes)
+
+
+def _check_classes(class_names: Any, cost: Any, pos_label: Any) -> None:
+    """Reject a cost or a positive class that does not fit the classes, if those are known."""
+    if class_names is None:
+        return
+    classes = as_names(class_names, "class_names")
+    label_space(cost, classes)
+    if pos_label is not None:
+        pos_label_index(pos_label, classes)
 
 
 def _check_generator(generator: Any, class_names: Any) -> None:
@@ -400,17 +449,6 @@ def _generator_inputs(generator: Generator | None, transfer: Any, samples: Any) 
     if not isinstance(transfer, pd.DataFrame):
         transfer = pd.DataFrame(np.asarray(transfer), columns=schema.names)
     return read_declared(transfer, list(schema.names), schema, "transfer")
-
-
-def _check_prior(class_prior: Any, classes: Sequence[Any] | None) -> Float64Array | None:
-    """Validate the pooled class frequencies, and their number if the classes are known."""
-    if class_prior is None:
-        return None
-    size = np.size(class_prior) if classes is None else len(classes)
-    prior = as_non_negative("class_prior", class_prior, (size,))
-    if not prior.any():
-        raise ArgumentError("$key must not be all zero.", key="class_prior")
-    return prior
 
 
 def _adapt_method(method: Method, student: TrainableModel, *, has_cost: bool) -> Method:

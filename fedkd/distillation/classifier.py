@@ -14,8 +14,11 @@ from typing import Any, NoReturn, Self
 
 import numpy as np
 import pandas as pd
-from numpy.typing import ArrayLike
 
+from fedkd._utils.alignment import (
+    align_cost,
+    find_labels,
+)
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd.calibration.decisions import DecisionRule, RuleName
 from fedkd.data.bins import Bins
@@ -203,7 +206,7 @@ class TrainedClassifier:
         rule: RuleName | None = None,
         *,
         threshold: float | None = None,
-        cost: ArrayLike | None = None,
+        cost: Any = None,
         pos_label: Any = None,
     ) -> Self:
         """Return a student with the same probabilities, whose ``predict`` uses another rule.
@@ -213,12 +216,16 @@ class TrainedClassifier:
             threshold: Predict ``pos_label`` if its probability is at least this.
             cost: Minimize this cost instead of the saved one, shape (num_classes, num_classes).
                 Rows are the true class and columns the predicted one, ordered as ``class_names``.
+                A DataFrame or nested dict is matched by name instead.
             pos_label: A positive class instead of the saved one, also for :meth:`coefficients`.
 
         Raises:
             ValueError: If an argument does not apply to the rule, or ``pos_label`` is not one of
                 exactly two classes.
         """
+        labels = self.labels.decode(self.class_names).tolist()
+        has_original_labels = set(labels) <= set(find_labels(cost) or ())
+        cost = align_cost(cost, labels if has_original_labels else self.class_names)
         selected = self.rule.select(rule, threshold=threshold, cost=cost)
         if pos_label is not None:
             selected = replace(selected, positive=pos_label_index(pos_label, self.class_names))

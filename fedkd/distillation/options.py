@@ -8,8 +8,10 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import pandas as pd
 
+from fedkd._utils.alignment import (
+    align_cost,
+)
 from fedkd._utils.array_checks import as_array, as_cost
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.registry import load_plugins, parse_config
@@ -17,7 +19,7 @@ from fedkd._utils.validation import suggest
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
-from fedkd.distillation.teachers import Names, as_names, by_teacher
+from fedkd.distillation.teachers import Names, by_teacher
 from fedkd.errors import ArgumentError, ArgumentTypeError, ScenarioError
 from fedkd.methods import METHODS, Method
 from fedkd.methods.subclass.query import FollowUpQuery, follow_up_response
@@ -102,14 +104,8 @@ def _check_requirements(method: Method, aggregation: AggregationConfig) -> None:
 
 def label_space(cost: Any, classes: Names) -> LabelSpace:
     """Return the classes with ``cost``, shape (num_classes, num_classes), or a uniform cost."""
-    if isinstance(cost, pd.DataFrame):
-        cost = pd.DataFrame(cost.to_numpy(), *(as_names(axis, "cost") for axis in cost.axes))
-        missing = [name for name in classes if name not in cost or name not in cost.index]
-        if missing:
-            raise ArgumentError("$key lacks the classes $value.", key="cost", value=missing)
-        cost = cost.loc[list(classes), list(classes)]
     if cost is not None:
-        cost = as_cost(cost, len(classes))
+        cost = as_cost(align_cost(cost, classes), len(classes))
         cost /= cost.max() or 1  # so that learning rates suit any unit
     if cost is None or np.array_equal(cost, 1 - np.eye(len(classes))):
         return build_label_space(LabelsConfig(geometry="onehot"), classes)

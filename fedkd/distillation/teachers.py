@@ -15,6 +15,9 @@ import pandas as pd
 import torch
 from torch import Tensor, nn
 
+from fedkd._utils.alignment import (
+    is_default_index,
+)
 from fedkd._utils.array_checks import as_array, check_distributions
 from fedkd._utils.arrays import AnyArray, Float32Array
 from fedkd._utils.registry import parse_config
@@ -115,7 +118,7 @@ def predict_teacher(teacher: Any, inputs: Any, transfer: Any, key: str) -> Named
             names, probs = _parse(teacher(copy), key)
     else:
         if isinstance(teacher, pd.DataFrame) and isinstance(transfer, pd.DataFrame | pd.Series):
-            index = transfer.index if _is_positional(teacher.index) else teacher.index
+            index = transfer.index if is_default_index(teacher.index) else teacher.index
             if not index.equals(transfer.index):
                 raise ArgumentError("$key must have the same row index as `transfer`.", key=key)
         names, probs = _parse(teacher, key)
@@ -201,7 +204,7 @@ def _predict_pipeline(pipeline: Any, texts: list[str]) -> Any:
 
 
 def _parse(output: Any, key: str) -> NamedProbs:
-    if isinstance(output, pd.DataFrame) and not _is_positional(output.columns):
+    if isinstance(output, pd.DataFrame) and not is_default_index(output.columns):
         return as_names(output.columns, key), as_array(key, output)
     try:
         if isinstance(output, list) and output and isinstance(output[0], Mapping):
@@ -210,10 +213,6 @@ def _parse(output: Any, key: str) -> NamedProbs:
     except (TypeError, ValueError) as error:
         message = "$key must be class probabilities or a model that predicts them, got $value."
         raise ArgumentTypeError(message, key=key, value=type(output).__name__) from error
-
-
-def _is_positional(index: Any) -> bool:
-    return isinstance(index, pd.RangeIndex) and (index.start, index.step) == (0, 1)
 
 
 def infer_classes(outputs: Mapping[str, NamedProbs], *, order_matters: bool) -> Names:

@@ -19,6 +19,9 @@ from typing import Any
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRecord, RecordDict
 
+from fedkd._utils.alignment import (
+    align,
+)
 from fedkd._utils.array_checks import as_non_negative, check_distributions
 from fedkd._utils.arrays import AnyArray, Float32Array
 from fedkd._utils.compression import compress_array, decompress_array
@@ -105,7 +108,8 @@ def reply_with_predictions(
         input_column: The input column of a DataFrame or Dataset, or a list for pairs or tables.
         odds: The result of ``fedkd.open_set_odds``, shape (num_samples,), as instance weights.
         class_counts: Training samples per class, shape (num_classes,), for calibration. Count
-            people if one has several samples. The server gets them with zero-mean noise.
+            people if one has several samples. The server gets them with zero-mean noise. A Series
+            or dict is matched by name.
         perturbation: The source of that noise, which ``class_counts`` requires. Keep its key
             secret and reuse it, or the server can average several replies.
         label_map: If the model has its own classes, the ``class_names`` that each one covers, as in
@@ -139,7 +143,8 @@ def reply_with_predictions(
         if odds is not None:
             arrays["odds"] = as_non_negative("odds", odds, probs.shape[:1])
         if class_counts is not None:
-            counts = as_non_negative("class_counts", class_counts, probs.shape[1:])
+            counts = align("class_counts", class_counts, classes, match="subset")
+            counts = as_non_negative("class_counts", counts, probs.shape[1:])
             arrays["class_counts"] = _hide_counts(counts, perturbation)
     except Exception as error:
         return error_reply(message, error)

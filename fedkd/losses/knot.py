@@ -13,6 +13,9 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from fedkd._utils.alignment import (
+    align_cost,
+)
 from fedkd._utils.array_checks import as_array, as_cost, check_literal
 from fedkd._utils.arrays import AnyArray, check_shape
 from fedkd.aggregation.functional import barycenter
@@ -70,11 +73,11 @@ def knot_loss(
         logits: Student outputs, shape (..., num_classes).
         targets: Probabilities p, shape (..., num_classes) or (..., num_teachers, num_classes), or
             integer class indices, shape (...). They are broadcast over the batch.
-        cost: Cost C[i, j] of predicting class i instead of j, non-negative with a zero diagonal,
+        cost: Cost C[i, j] of predicting class j if i is true, non-negative with a zero diagonal,
             shape (num_classes, num_classes). See :func:`cost_matrix`.
         weights: Teacher weights w, broadcastable to (..., num_teachers), by default uniform. The
             ``sum`` objective uses them as given, and the others normalize them.
-        objective: ``mixture`` for OT(s, Σ_k w_k p_k), ``sum`` for Σ_k w_k OT(s, p_k), or
+        objective: ``mixture`` for OT(Σ_k w_k p_k, s), ``sum`` for Σ_k w_k OT(p_k, s), or
             ``barycenter`` for the cross-entropy to the teachers' Wasserstein barycenter.
         ce_weight: Weight of an added cross-entropy to the teachers' weighted mean, without which
             a class whose probability approaches 0 never recovers. As in the ``knot`` method, the
@@ -118,7 +121,7 @@ class KnotLoss(nn.Module):
     behind a graph break.
 
     Args:
-        cost: Cost C[i, j] of predicting class i instead of j, shape (num_classes, num_classes). It
+        cost: Cost C[i, j] of predicting class j if i is true, shape (num_classes, num_classes). It
             is copied.
         objective: ``mixture``, ``sum`` or ``barycenter``.
         ce_weight: Weight of an added cross-entropy, by default 1 for ``mixture`` and 0 otherwise.
@@ -165,7 +168,7 @@ class KnotLoss(nn.Module):
         self.reduction = reduction
         self.validate_args = validate_args
         self._objective = objective
-        matrix = np.atleast_1d(as_array("cost", cost))
+        matrix = np.atleast_1d(as_array("cost", align_cost(cost)))
         self._num_classes = max(1, len(matrix))
         matrix = as_cost(matrix, self._num_classes)
         self._barycenter = partial(
@@ -287,7 +290,7 @@ _recent_losses: deque[tuple[object, list[bytearray], KnotLoss]] = deque(maxlen=4
 def _cached_loss(cost: TensorLike, **options: Any) -> KnotLoss:
     """Return a module for the arguments, reusing a recent one if the cost has not changed."""
     with torch._C._DisableFuncTorch():  # The module outlives the caller's `vmap` or `grad`.
-        matrix = np.ascontiguousarray(as_array("cost", cost))
+        matrix = np.ascontiguousarray(as_array("cost", align_cost(cost)))
         key = (matrix.shape, matrix.dtype, options)
         blocks = _blocks(matrix)
         for other_key, other_blocks, loss in tuple(_recent_losses):

@@ -69,7 +69,7 @@ class BayesianBootstrap:
         replicates = {
             "accuracy": self._means(correct),
             "nll": self.replicate_nll(probs),
-            "w1": self._means(np.einsum("nc,cn->n", probs, self.cost[:, y_true])),
+            "w1": self._means(np.einsum("nc,nc->n", probs, self.cost[y_true])),
             "macro_f1": f1.mean(axis=0),
             "ece": np.abs(self._sums(bins, correct - confidence)).sum(axis=0) / self._totals,
         }

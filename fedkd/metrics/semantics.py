@@ -5,6 +5,10 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import ArrayLike
 
+from fedkd._utils.alignment import (
+    align,
+    class_axis,
+)
 from fedkd._utils.array_checks import as_array, check_distributions
 from fedkd._utils.arrays import Float64Array, Int64Array, check_indices, check_shape
 from fedkd.errors import ArgumentError
@@ -20,7 +24,8 @@ def semantic_distance(probs: ArrayLike, y_true: ArrayLike, coordinates: ArrayLik
     Args:
         probs: Predicted probabilities s, shape (num_samples, num_classes).
         y_true: True labels y, shape (num_samples,).
-        coordinates: Class coordinates e, shape (num_classes, dim) or (num_classes,).
+        coordinates: Class coordinates e, shape (num_classes, dim) or (num_classes,). A Series,
+            DataFrame or dict is matched with the columns of ``probs``.
 
     Raises:
         ValueError: If ``probs`` are not probabilities, a label is invalid or the shapes differ.
@@ -29,9 +34,9 @@ def semantic_distance(probs: ArrayLike, y_true: ArrayLike, coordinates: ArrayLik
         >>> semantic_distance([[0.5, 0.5, 0.0], [0.0, 0.0, 1.0]], [0, 2], coordinates=[1, 2, 3])
         0.25
     """
+    given = probs
     probs = as_array("probs", probs)
     y_true = as_array("y_true", y_true)
-    coordinates = as_array("coordinates", coordinates).astype(np.float64)
     if probs.ndim != 2 or not probs.size:
         message = "$key must have non-empty shape (num_samples, num_classes), got $value."
         raise ArgumentError(message, key="probs", value=probs.shape)
@@ -40,6 +45,8 @@ def semantic_distance(probs: ArrayLike, y_true: ArrayLike, coordinates: ArrayLik
     if y_true.dtype.kind not in "iu":
         raise ArgumentError("$key must contain integer class indices.", key="y_true")
     check_indices("y_true", y_true, probs.shape[1])
+    coordinates = align("coordinates", coordinates, class_axis(given))
+    coordinates = as_array("coordinates", coordinates).astype(np.float64)
     check_shape("coordinates", coordinates.shape, (probs.shape[1], *coordinates.shape[1:2]))
     if not np.isfinite(coordinates).all():
         raise ArgumentError("$key contains NaN or infinity.", key="coordinates")
@@ -58,11 +65,11 @@ def semantic_distance(probs: ArrayLike, y_true: ArrayLike, coordinates: ArrayLik
 def wasserstein_error(probs: Float64Array, y_true: Int64Array, cost: Float64Array) -> float:
     """Compute the mean 1-Wasserstein distance to the true label; lower is better.
 
-    W₁(s, δ_y) = Σ_c s_c C_{cy} in the unit of C, since all mass must move to the true class.
+    W₁(s, δ_y) = Σ_c s_c C_{yc} in the unit of C, since all mass must move to the true class.
 
     Args:
         probs: Predicted probabilities s, shape (num_samples, num_classes).
         y_true: True labels y, shape (num_samples,).
-        cost: Ground cost C from predicted to true class, shape (num_classes, num_classes).
+        cost: Ground cost C[true, predicted], shape (num_classes, num_classes).
     """
-    return float(np.mean(np.einsum("nc,cn->n", probs, cost[:, y_true])))
+    return float(np.mean(np.einsum("nc,nc->n", probs, cost[y_true])))

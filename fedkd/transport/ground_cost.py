@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Literal
+from importlib import import_module
+from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import ArrayLike
 
+from fedkd._utils.alignment import (
+    align,
+    find_labels,
+)
 from fedkd._utils.array_checks import as_array
 from fedkd._utils.arrays import Float64Array
 from fedkd.errors import ArgumentError
@@ -22,7 +28,8 @@ class LabelSpace:
     Attributes:
         names: Class names, in order.
         geometry: Geometry that the cost was built from.
-        cost: Symmetric, non-negative matrix with a zero diagonal, shape (num_classes, num_classes).
+        cost: Non-negative matrix with a zero diagonal, shape (num_classes, num_classes). Like every
+            cost between classes and like a confusion matrix, it is indexed [true, predicted].
         coordinates: Class positions for the Semantic Distance metric, shape (num_classes, dim).
         warnings: Warnings about a degenerate cost.
     """
@@ -34,7 +41,7 @@ class LabelSpace:
     warnings: tuple[str, ...] = ()
 
 
-def cost_matrix(positions: ArrayLike, *, power: float = 1.0) -> Float64Array:
+def cost_matrix(positions: ArrayLike | Mapping[Any, Any], *, power: float = 1.0) -> Any:
     """Build the ground cost C_ij = ‖e_i − e_j‖^power from a position e_i for each class.
 
     Args:
@@ -43,7 +50,8 @@ def cost_matrix(positions: ArrayLike, *, power: float = 1.0) -> Float64Array:
         power: Exponent of the Euclidean distance. KNOT (Bhardwaj et al., 2022) uses 1.
 
     Returns:
-        An array of shape (num_classes, num_classes).
+        An array of shape (num_classes, num_classes). If ``positions`` is a Series, DataFrame or
+        dict that names the classes, it is a DataFrame that keeps their names.
 
     Raises:
         TypeError: If ``positions`` cannot be converted to a numeric array.
@@ -53,10 +61,14 @@ def cost_matrix(positions: ArrayLike, *, power: float = 1.0) -> Float64Array:
         >>> cost_matrix([1, 2, 5]).tolist()
         [[0.0, 1.0, 4.0], [1.0, 0.0, 3.0], [4.0, 3.0, 0.0]]
     """
+    names = find_labels(positions)
+    if names is not None:
+        positions = align("positions", positions, names)
     points = as_array("positions", positions).astype(np.float64)
     if points.ndim not in (1, 2) or not points.size or not np.isfinite(points).all():
         raise ArgumentError("$key must be a finite, non-empty vector or matrix.", key="positions")
     if not 0 < power < np.inf:
         raise ArgumentError("$key must be positive, got $value.", key="power", value=power)
     points = points.reshape(len(points), -1)
-    return np.stack([np.linalg.norm(point - points, axis=1) ** power for point in points])
+    cost = np.stack([np.linalg.norm(point - points, axis=1) ** power for point in points])
+    return cost if names is None else import_module("pandas").DataFrame(cost, names, names)

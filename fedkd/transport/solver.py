@@ -188,13 +188,15 @@ def build_transport(
     """Build the transport loss for a ground cost.
 
     Args:
-        ground_cost: Non-negative matrix with a zero diagonal, shape (num_classes, num_classes).
+        ground_cost: Non-negative matrix with a zero diagonal, indexed [true, predicted], shape
+            (num_classes, num_classes).
         solver: ``auto`` uses a closed form if :func:`l1_embedding` finds one, else Sinkhorn.
         epsilon: Entropic regularization, as a fraction of the largest cost.
         iterations: Maximum number of Sinkhorn iterations.
         tolerance: Convergence threshold on the L1 marginal error.
     """
-    cost = torch.as_tensor(ground_cost, dtype=torch.float64)
+    # The solvers move mass from the student's prediction, in the rows, to the target.
+    cost = torch.as_tensor(ground_cost, dtype=torch.float64).T.contiguous()
     if solver == "pot":
         return ExactTransport(cost)
     matrix = None if solver == "sinkhorn" else l1_embedding(cost)

@@ -167,11 +167,11 @@ def test_knot_module_copies_the_cost_and_keeps_its_precision():
 @pytest.mark.parametrize("row", [0, 20, 39])
 def test_knot_loss_notices_any_change_of_a_large_uniform_cost(row):
     cost = 1 - np.eye(40)
-    logits = 30 * torch.eye(40)[row]
+    logits = 30 * torch.eye(40)[38]
     options = {"ce_weight": 0, "relative_reg": 0.2}
-    assert float(knot_loss(logits, 38, cost, **options)) == pytest.approx(1)
+    assert float(knot_loss(logits, row, cost, **options)) == pytest.approx(1)
     cost[row, 38] = 2
-    assert float(knot_loss(logits, 38, cost, **options)) == pytest.approx(2, abs=0.01)
+    assert float(knot_loss(logits, row, cost, **options)) == pytest.approx(2, abs=0.01)
 
 
 @pytest.mark.slow

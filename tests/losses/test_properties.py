@@ -116,7 +116,7 @@ def test_knot_loss_matches_pot(solver, case, batch, shape, data):
     if objective == "mixture":
         probs, w = F.normalize(w[..., None, :] @ probs, p=1, dim=-1), torch.ones(*batch, 1)
     student, expected = logits.double().softmax(-1), torch.zeros(w.shape).double()
-    args = (cost.contiguous(), 0.3 * float(cost.max()) * (solver == "sinkhorn"))
+    args = (cost.T.contiguous(), 0.3 * float(cost.max()) * (solver == "sinkhorn"))
     for index in np.ndindex(w.shape):
         a, b = student[index[:-1]], probs[index]
         expected[index] = pot_cost(a, b, *args)
@@ -132,7 +132,7 @@ def test_knot_loss_to_class_indices_is_the_expected_cost(solver, case, batch, nu
     loss = knot_loss(
         logits, labels, cost, ce_weight=0, solver=solver, tolerance=1e-5, reduction=case.reduction
     )
-    case.check(loss, (logits.double().softmax(-1) * torch.tensor(cost.T[labels])).sum(-1), logits)
+    case.check(loss, (logits.double().softmax(-1) * torch.tensor(cost[labels])).sum(-1), logits)
 
 
 @pytest.mark.parametrize(("ce_weight", "expected"), [(None, 1.0), (0.3, 0.3)])

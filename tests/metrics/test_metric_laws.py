@@ -96,9 +96,9 @@ def test_semantic_distance_is_macro_averaged() -> None:
     assert semantic_distance(probs, y_true, LINE) == pytest.approx((0 + 2) / 2)
 
 
-def test_w1_indexes_cost_by_predicted_then_true_class() -> None:
+def test_w1_indexes_cost_by_true_then_predicted_class() -> None:
     cost = np.array([[0.0, 3.0], [7.0, 0.0]])
-    assert wasserstein_error(np.array([[0.75, 0.25]]), np.array([1]), cost) == pytest.approx(2.25)
+    assert wasserstein_error(np.array([[0.75, 0.25]]), np.array([1]), cost) == pytest.approx(5.25)
 
 
 @given(predictions(num_classes=5))

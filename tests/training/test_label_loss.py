@@ -25,7 +25,7 @@ def test_transport_loss_is_cross_entropy_plus_exact_transport_to_the_label():
     batch = torch.tensor([7, 2, 4])
     logits = torch.from_numpy(rng.normal(size=(3, 4)))
     expected = [
-        ot.emd2(probs, np.eye(4)[y], cost) - np.log(probs[y])
+        ot.emd2(np.eye(4)[y], probs, cost) - np.log(probs[y])
         for probs, y in zip(logits.softmax(dim=1).numpy(), label[batch], strict=True)
     ]
     loss = teacher_loss(BagOfWords(loss="transport"), label, cost)

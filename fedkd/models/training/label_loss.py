@@ -18,7 +18,7 @@ def teacher_loss(model: TrainableModel, label: Int64Array, cost: ArrayLike) -> L
 
     The ``transport`` loss is the sum of the cross-entropy and the optimal transport cost to the
     label, as in the code of KNOT (Bhardwaj et al., 2022). All mass must move to the label y, so the
-    cost of a prediction p is Σ_c p_c C(c, y) and needs no solver.
+    cost of a prediction p is Σ_c p_c C(y, c) and needs no solver.
 
     Args:
         model: The teacher's settings.
@@ -32,7 +32,7 @@ def teacher_loss(model: TrainableModel, label: Int64Array, cost: ArrayLike) -> L
     if model.loss == "cross-entropy":
         return cross_entropy
     y_true = torch.from_numpy(label.astype(np.int64))
-    cost_by_label = torch.tensor(np.asarray(cost, np.float32).T)
+    cost_by_label = torch.tensor(np.asarray(cost, np.float32))
 
     def loss(logits: Tensor, indices: Tensor) -> Tensor:
         costs = cost_by_label[take_rows(y_true, indices)].to(logits)

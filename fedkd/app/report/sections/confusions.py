@@ -33,16 +33,16 @@ def confusion_section(predictions: Mapping[str, Predictions], labels: LabelSpace
         name: count / count.sum(axis=1, keepdims=True).clip(min=1) for name, count in counts.items()
     }
     if len(labels.names) <= MAX_MATRIX_CLASSES:
-        max_cost = max((rate * labels.cost.T).max() for rate in rates.values()) or 1.0
+        max_cost = max((rate * labels.cost).max() for rate in rates.values()) or 1.0
         return render(rates=rates, max_cost=max_cost)
     models = list(counts)[:MAX_METHODS]
-    total = sum(counts[name] / counts[name].sum() for name in models) * labels.cost.T
+    total = sum(counts[name] / counts[name].sum() for name in models) * labels.cost
     worst = np.argsort(-total.ravel(), kind="stable")[:MAX_PAIRS]
     pairs = [
         (
             labels.names[true],
             labels.names[predicted],
-            format_number(labels.cost[predicted, true], 2),
+            format_number(labels.cost[true, predicted], 2),
             *(f"{100 * rates[name][true, predicted]:.0f} %" for name in models),
         )
         for true, predicted in zip(*np.unravel_index(worst, total.shape), strict=True)
