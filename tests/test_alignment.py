@@ -10,6 +10,7 @@ import torch
 from fedkd import distill
 from fedkd._utils.alignment import align, align_cost
 from fedkd.aggregation import barycenter, correct_prior, soft_labels, teacher_weights
+from fedkd.app.experiment.python_inputs import merge_settings
 from fedkd.calibration import (
     DecisionRule,
     balanced_decisions,
@@ -111,6 +112,14 @@ def test_arguments_follow_the_columns_of_named_predictions(values, function):
 def test_soft_labels_follow_the_columns_of_named_predictions():
     probs = pd.DataFrame(PROBS, columns=NAMES)
     assert fit_to_labels(probs, probs[NAMES[::-1]]).temperature == pytest.approx(1)
+
+
+def test_scenario_keeps_the_names_of_class_positions():
+    values = pd.Series({2: 5, 1: 0})
+    settings = merge_settings(
+        {"labels": {"values": values}}, {"labels.coordinates": values.to_frame()}
+    )
+    assert settings["labels"] == {"values": {"1": 0, "2": 5}, "coordinates": {"1": [0], "2": [5]}}
 
 
 def test_cost_matrix_keeps_the_names_of_the_positions():

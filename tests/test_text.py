@@ -8,12 +8,23 @@ import numpy as np
 import pytest
 from onnxruntime import InferenceSession
 
-from fedkd._utils.text import TOKEN, alphabetic_words, normalize, normalize_text, tokenize
+from fedkd._utils.text import TOKEN, UNSPACED_RUN, find_words, normalize, normalize_text, tokenize
 from fedkd.data.domain_shift import domain_auc
+from fedkd.data.schema import DataSchema
+from fedkd.data.schema.draft import draft_schema, infer_type
 from fedkd.data.types.text import Texts
+from fedkd.errors import DataError, ModelError
+from fedkd.generators.columns import word_sets
 from fedkd.models.bow.model import BagOfWords
+from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.topics.config import PreprocessingConfig
-from fedkd.topics.data.corpus import build_vectorizer, check_stop_words, load_corpus
+from fedkd.topics.data.corpus import (
+    build_vectorizer,
+    check_dropped_words,
+    check_stop_words,
+    load_corpus,
+)
+from tests.errors import raises
 from tests.scripts import FOOD, SPORT, random_texts
 
 TOKENS = {
@@ -39,7 +50,7 @@ def test_tokens_keep_marks_and_joiners_in_any_normal_form(form):
 def test_ascii_fast_paths_match_the_general_rules():
     for text in random_texts([chr(code) for code in range(128)], 500):
         assert tokenize(text) == TOKEN.findall(text.lower())
-        assert alphabetic_words(text) == alphabetic_words(f"{text} …")
+        assert find_words(text) == find_words(f"{text} …")
 
 
 def test_no_visible_character_is_lost():
@@ -70,6 +81,78 @@ def test_topics_keep_words_as_written_except_custom_stop_words(tmp_path):
     assert set(corpus.vocabulary) == set(words)
 
 
+def test_topics_keep_every_word_with_a_letter():
+    analyzer = build_vectorizer(PreprocessingConfig()).build_analyzer()
+    assert analyzer("BRCA1, 5ht2 il_6 2024 ___ β2m") == ["brca1", "5ht2", "il_6", "β2m"]
+
+
+@pytest.mark.parametrize(("codes", "expected"), [("t1 b6 404", [3]), ("tp53 her2 e404", [])])
+def test_frequent_words_that_topics_drop_are_reported(codes, expected):
+    texts = [f"the result is {code}" for code in codes.split()] * 20
+    notices = check_dropped_words(PreprocessingConfig(), texts)
+    assert [notice.details["count"] for notice in notices] == expected
+
+
+def notes_schema(**vocabularies):
+    fields = [{"name": n, "freeText": True, "vocabulary": v} for n, v in vocabularies.items()]
+    return DataSchema.from_dict({"fields": fields})
+
+
+@pytest.mark.parametrize(
+    ("words", "separator"),
+    [(["दिल", "दाल", "रात", "सुबह"], " "), (["发烧", "咳嗽", "医生", "今天"], ""), (FOOD, "")],
+)
+def test_notes_in_a_table_are_read_as_whole_words(words, separator):
+    notes = random_texts(words, size=6, separator=separator)
+    schema = draft_schema([{"notes": notes}])
+    (column,) = schema.fields
+    assert column.vocabulary == tuple(sorted(words))
+    features = TableEncoder.from_schema(schema).transform({"notes": notes})
+    assert features[:, 1:].tolist() == [[word in note for word in sorted(words)] for note in notes]
+    found = word_sets(column, np.array(notes, object))
+    assert found.tolist() == [{word for word in words if word in note} for note in notes]
+
+
+@pytest.mark.parametrize("pattern", ["a{}-1f-4c-9e-77", "https://a.org/b/c/{}", "患者{}"])
+def test_identifiers_with_several_parts_are_not_free_text(pattern):
+    assert infer_type("x", list(map(pattern.format, range(200)))).kind == "category"
+
+
+def test_declared_words_are_normalized_and_phrases_refused():
+    (column,) = notes_schema(notes=["Fever", "U\u0308bel"]).fields
+    assert word_sets(column, np.array(["FEVER, übel"], object))[0] == {"fever", "übel"}
+    with raises(DataError, key="data.schema"):
+        notes_schema(notes=["chest pain"])
+
+
+def test_onnx_graph_finds_the_words_of_raw_table_cells():
+    parts = [
+        *" ".join(TOKENS).split(),
+        "मरी\u095b",
+        "ΟΔΟΣ",
+        "Straße",
+        "m²",
+        "5µg",
+        "x_1",
+        "u\u0308",
+    ]
+    parts.append("م\u0651\u064e")  # two marks, not in their canonical order
+    texts = random_texts([*parts, *" ,\n\xa0" * 8], 300, size=5)
+    texts += [unicodedata.normalize("NFD", text) for text in texts] + ["", "!"]
+    words = sorted({w for text in texts for w in find_words(text) if not UNSPACED_RUN.match(w)})
+    encoder = TableEncoder.from_schema(notes_schema(first=words, second=words[::-3]))
+    session = InferenceSession(encoder.to_onnx().SerializeToString())
+    for cells in (texts, [""], ["!"]):
+        (actual,) = session.run(None, {"categories": np.array([cells, cells[::-1]], object).T})
+        expected = encoder.transform({"first": cells, "second": cells[::-1]})
+        np.testing.assert_array_equal(actual[:, 2:], expected[:, 2:])
+
+
+def test_onnx_export_refuses_table_words_that_need_a_dictionary():
+    with raises(ModelError, value="notes", code="unspaced_script"):
+        TableEncoder.from_schema(notes_schema(notes=["发烧"])).to_onnx()
+
+
 def test_topics_segment_thai():
     analyzer = build_vectorizer(PreprocessingConfig()).build_analyzer()
     assert analyzer("".join(FOOD + SPORT)) == list(FOOD + SPORT)
@@ -82,7 +165,7 @@ def test_generated_texts_recombine_words_of_unspaced_scripts():
         Texts(texts).content_free(20, np.random.default_rng(0)),
     ):
         assert not any(" " in text or old in text for text in new for old in texts)
-        assert {word for text in new for word in alphabetic_words(text)} == set(SPORT)
+        assert {word for text in new for word in find_words(text)} == set(SPORT)
 
 
 def test_domain_shift_is_detected_in_chinese():

@@ -119,9 +119,9 @@ def _reorder(key: str, labels: Any, entries: list[Any], axis: Axis, match: Match
     if len(by_name) < len(found):
         repeated = [name for name in by_name if found.count(name) > 1]
         raise ArgumentError("$key repeats the labels $value.", key=key, value=repeated, hint=hint)
+    unknown = sorted(by_name.keys() - names)
     # `value_counts` lists unused categories, with a count of 0.
-    unknown = sorted(name for name in by_name.keys() - names if np.any(by_name[name]))
-    if unknown and match != "superset":
+    if match != "superset" and any(np.any(by_name[name]) for name in unknown):
         message = "$key has the unknown labels $value."
         suggestion = closest(unknown[0], names)
         raise ArgumentError(message, key=key, value=unknown, hint=hint, suggestion=suggestion)

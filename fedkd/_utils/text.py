@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+import sys
 import unicodedata
+from array import array
 from collections.abc import Iterable, Mapping, Sequence
 
 import regex
@@ -21,6 +23,7 @@ WORD = regex.compile(rf"{UNSPACED_RUN.pattern}|{_WORD}", regex.V1)
 # ONNX export needs flat [classes], and the first matching alternative to be the longest.
 TOKEN = regex.compile(rf"{_WORD}|{_CLUSTER}|[^\s\x1c-\x1f\u200b-\u200d][\p{{M}}]*", regex.V1)
 _ASCII_TOKEN = re.compile(r"\w+|[^\w\s]")  # the same on ASCII, but faster
+_ASCII_WORD = re.compile(r"\w+")
 _INSERTED_SPACE = regex.compile(rf"(?<=[{_UNSPACED}]) | (?=[{_UNSPACED}])")
 NA_MARKERS = frozenset({"nan", "NaN", "None", "null", "NULL", "NA", "N/A", "<NA>", "NaT", "#N/A"})
 _THOUSANDS = re.compile(r"-?[1-9]\d{0,2},\d{3}")
@@ -57,12 +60,29 @@ def join_words(words: Iterable[str]) -> str:
     return text if text.isascii() else _INSERTED_SPACE.sub("", text)
 
 
-def alphabetic_words(text: str) -> list[str]:
-    """Return the normalized words without digits or underscores. See :func:`split_words`."""
+def find_words(text: str) -> list[str]:
+    """Return the tokens that are words or numbers, for the vocabularies of topics and tables.
+
+    People read and write these, so scripts without spaces give whole words, not characters.
+
+    >>> find_words("BRCA1 किताब, 足球比赛")
+    ['brca1', 'किताब', '足球', '比赛']
+    """
     if text.isascii():
-        return list(filter(str.isalpha, tokenize(text)))
-    words = WORD.findall(" ".join(split_words(normalize(text))))
-    return [word for word in words if word.isalpha() or not re.search(r"[\d_]", word)]
+        return _ASCII_WORD.findall(text.lower())
+    return WORD.findall(" ".join(split_words(normalize(text))))
+
+
+def to_re2(pattern: str) -> str:
+    """Spell out a pattern's character classes for ONNX's RE2, whose Unicode properties differ."""
+    chars = array("I", range(sys.maxunicode + 1)).tobytes().decode("utf-32", "surrogatepass")
+
+    def spell_out(char_class: regex.Match[str]) -> str:
+        runs = regex.finditer(f"{char_class[0]}+", chars, regex.V1)
+        ranges = (rf"\x{{{run.start():x}}}-\x{{{run.end() - 1:x}}}" for run in runs)
+        return f"[{''.join(ranges)}]"
+
+    return str(regex.sub(r"\[.*?\]", spell_out, pattern))
 
 
 def normalize_text(text: str) -> str:

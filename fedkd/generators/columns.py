@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from functools import cached_property
@@ -12,7 +11,8 @@ from itertools import repeat
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
-from fedkd.data.schema.cells import WORD_PATTERN, to_datetime
+from fedkd._utils.text import find_words
+from fedkd.data.schema.cells import to_datetime
 from fedkd.data.schema.model import MAX_CATEGORIES, Column
 from fedkd.errors import DataError
 from fedkd.generators.base import inverse_cdf
@@ -231,7 +231,7 @@ def word_sets(column: Column, texts: AnyArray) -> AnyArray:
     Each text is tokenized once, so that the work does not depend on which words it contains.
     """
     vocabulary = frozenset(column.vocabulary or ())
-    tokens = (re.findall(WORD_PATTERN, str(text).lower()) for text in texts.tolist())
+    tokens = (find_words(str(text)) for text in texts.tolist())
     return np.fromiter(map(vocabulary.intersection, tokens), object, len(texts))
 
 

@@ -118,8 +118,8 @@ class TopicTeacherConfig(TopicModelConfig):
 class PreprocessingConfig(BaseConfig):
     """Bag-of-words preprocessing with scikit-learn's ``CountVectorizer``.
 
-    Text is lowercased and keeps its accents. It is not lemmatized. OCTIS datasets and synthetic
-    corpora are already preprocessed.
+    Text is lowercased and keeps its accents. It is not lemmatized. A word needs a letter, and may
+    have digits. OCTIS datasets and synthetic corpora are already preprocessed.
     """
 
     removed: ClassVar[Mapping[str, str]] = {
@@ -136,7 +136,7 @@ class PreprocessingConfig(BaseConfig):
     )
     max_features: _VocabSize = Field(2000, description="Number of most frequent words to keep.")
     min_word_length: PositiveInt = Field(
-        3, description="Minimum number of letters per word. CJK characters count as two."
+        3, description="Minimum characters per word. CJK characters count as two."
     )
     stop_words: bool | tuple[str, ...] = Field(
         True, description="A list of words to remove, or true for scikit-learn's English list."

@@ -12,6 +12,7 @@ import pytest
 
 from fedkd._utils.files import read_json, read_rows
 from fedkd.app.deploy.approval.decisions import start_new_budget
+from fedkd.app.deploy.approval.sample_keys import read_sample_keys
 from fedkd.app.deploy.settings import read_client_settings
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.tasks.topics.prepare import baseline_warnings
@@ -220,3 +221,13 @@ def test_new_budget_recognizes_documents_without_a_valid_job(topic_deployment: P
     open_budget(client / "state", "").bind_dataset(seed_dir(client) / "private.jsonl")
     (seed_dir(client).parent / "job.json").write_text('{"scenario": {"topics": {"removed": 1}}}')
     assert start_new_budget(client, "the same documents").code == "budget_carried_over"
+
+
+def test_new_budget_recognizes_documents_used_without_their_digit_words(
+    topic_deployment: Path,
+) -> None:
+    client = topic_deployment / "clients" / NAMES[0]
+    (client / "genes.csv").write_text("text\nthe brca1 gene study\n")
+    set_data(client, path="genes.csv")
+    keys, _ = read_sample_keys(client, read_client_settings(client))
+    assert {"brca1 gene study", "gene study"} <= set(keys)

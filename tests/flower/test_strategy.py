@@ -87,6 +87,8 @@ def test_flower_strategy_soft_labels_match_distill_and_scenario_run(options, tmp
     nodes = []
     for k, own in enumerate(labels):
         counts = np.bincount(own, minlength=stored.num_classes)
+        if k:  # Named counts may have any order, and omit a class.
+            counts = {space.names[i]: counts[i] for i in np.flatnonzero(counts)[::-1]}
         noisy = {"class_counts": counts, "perturbation": load_client(folder.client(k)).perturbation}
         nodes.append(client(probs[k], sizes[k], odds=stored.odds[k], **noisy, **task))
     strategy.start(make_grid(nodes))

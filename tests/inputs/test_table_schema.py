@@ -163,7 +163,7 @@ def test_onnx_preprocessing_finds_words_and_missing_codes():
     text = {"name": "notes", "freeText": True, "vocabulary": ["pain", "übel"]}
     schema = DataSchema.from_dict({"fields": [number, text], "missingValues": ["-9", "99"]})
     encoder = TableEncoder.from_schema(schema)
-    cells = {"x": [-9, 99, 4.5], "notes": ["PAIN,\nÜbel", "painful übel_2", ""]}
+    cells = {"x": [-9, 99, 4.5], "notes": ["PAIN,\nÜbel", "pain_2 painful übel-2", ""]}
     inputs = {"numbers": np.c_[cells["x"]], "categories": np.array(cells["notes"], object)[:, None]}
     (actual,) = InferenceSession(encoder.to_onnx().SerializeToString()).run(None, inputs)
     expected = [[0, 1, 0, 1, 1], [0, 1, 0, 0, 1], [0, 0, 1, 0, 0]]

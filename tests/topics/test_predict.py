@@ -115,7 +115,7 @@ def test_out_of_vocabulary_texts_have_nan_proportions(student):
 
 def test_inference_tokenization_matches_training():
     raw = "Café naïve's rock'n'roll, the MOON_base (moon)\tnot-only x2 ab Straße."
-    analyzer = CountVectorizer(token_pattern=r"(?u)\b[^\W\d_]{3,}\b").build_analyzer()
+    analyzer = CountVectorizer(token_pattern=r"(?u)\b\w{3,}\b").build_analyzer()
     assert build_vectorizer(PreprocessingConfig(stop_words=False)).build_analyzer()(
         raw
     ) == analyzer(raw)

@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+from fedkd._utils.text import split_words
 from fedkd.data.bins import Bins
 from fedkd.data.readers.cleaning import all_numeric, to_class_name, to_label
 from fedkd.data.readers.sources import ResolvedSource, read_source
@@ -36,7 +37,6 @@ TABLE_NAMES = _PATTERNS["table"]
 _SCALES = _PATTERNS["scales"]
 _DOMAINS = [f"{name}( name| id)?" for name in NAMES["domain"]]
 _AMOUNT = re.compile(r"(\d+)[\s_-]+([^\W\d]+?)s?")  # "1 star", "2 stars"
-_WORD_START = re.compile(r"(?<!\S)[^\W\d]|[\u0e00-\u0eff\u3040-\u9fff]")  # Thai, CJK: no spaces
 MAX_LEVELS = 11  # a scale from 0 to 10
 MAX_CLASSES = 200
 MAX_GUESSED_CLASSES = 30
@@ -249,7 +249,8 @@ def _has_text(counts: Mapping[str, Counter[str]], table: ColumnRoles) -> bool:
 
 def count_words(count: Counter[str]) -> float:
     """Return the words per row, counting repeated values once, so that categories have few."""
-    return len(_WORD_START.findall(" ".join(count))) / max(1, count.total())
+    words = split_words(" ".join(count))
+    return sum(word[0].isalpha() for word in words) / max(1, count.total())
 
 
 def profile_sources(

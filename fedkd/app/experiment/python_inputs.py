@@ -15,6 +15,7 @@ import pandas as pd
 from pydantic import BaseModel, create_model
 from torch import nn
 
+from fedkd._utils.alignment import align, find_labels
 from fedkd._utils.files import hash_file
 from fedkd._utils.registry import plugin_hash
 from fedkd._utils.session import SESSION_MODULE, Session, open_session
@@ -35,6 +36,7 @@ from fedkd.models.tabular.estimator import describe_estimator
 
 ScenarioLike = str | Path | Mapping[str, Any] | AnyScenario
 Table = dict[str, Any]
+_BY_CLASS = ("values", "coordinates")  # keys of [labels] for which a pandas index names the classes
 
 
 @contextmanager
@@ -97,16 +99,19 @@ def merge_settings(source: ScenarioLike, overrides: Mapping[str, Any] | None) ->
     return resolve_paths(values, folder, partial(is_overridden, overrides=keys))
 
 
-def _copy(value: Any) -> Any:
+def _copy(value: Any, name: str = "") -> Any:
     """Copy nested settings to plain dicts and lists, leaving datasets and code as they are."""
     if isinstance(value, DataSchema):
         return value
+    classes = find_labels(value) if name.removeprefix("labels.") in _BY_CLASS else None
+    if classes is not None:
+        value = dict(zip(map(str, classes), align(name, value, classes), strict=True))
     if isinstance(value, BaseModel) and not isinstance(value, Method):
         # A model or mechanism declares its type as a default value.
         kind = {key: getattr(value, key) for key in ("model", "name") if getattr(value, key, None)}
         value = kind | value.model_dump(by_alias=True, exclude_unset=True)
     if isinstance(value, Mapping):
-        return {key: _copy(item) for key, item in value.items()}
+        return {key: _copy(item, str(key)) for key, item in value.items()}
     if isinstance(value, list | tuple | range):
         return [_copy(item) for item in value]
     if hasattr(type(value), "tolist"):  # NumPy and pandas arrays and scalars

@@ -10,7 +10,6 @@ from datetime import UTC, date, datetime, timedelta
 from fedkd._utils.text import to_number
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-WORD_PATTERN = r"[^\W_]+"
 _WORDS = {"true": 1.0, "false": 0.0} | dict.fromkeys(("?", ".", "n/a"), math.nan)
 _AMOUNT = re.compile(r"([-+]?)\s*([^\d\s.,+-]*)\s*([-+]?)(\d(?:[\d.,'\s]*\d)?|[.,]\d+)\s*(\D*)")
 _MAX_AMOUNT_LENGTH = 64

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import chain
 from typing import Any
 
 from fedkd._utils.columns import Coded
-from fedkd.data.schema.cells import WORD_PATTERN
+from fedkd._utils.text import find_words
 from fedkd.data.schema.model import DataSchema
 
 MIN_PEOPLE_TO_NAME = 20
@@ -35,7 +34,7 @@ def find_common_values(
         cells = Coded.of(arrays[column.name])
         if column.kind == "text":
             counts = count_words(cells, groups)
-            declared = tuple(word.lower() for word in column.vocabulary or ())
+            declared = column.vocabulary or ()
         else:
             counts = cells.counter(groups)
             declared = column.levels or ()
@@ -48,7 +47,7 @@ def find_common_values(
 
 def count_words(texts: Coded, groups: Sequence[str] = ()) -> Counter[str]:
     """Count the rows that have each lowercase word, or the distinct ``groups`` of these rows."""
-    words = texts.apply(lambda text: tuple(set(re.findall(WORD_PATTERN, text.lower()))))
+    words = texts.apply(lambda text: tuple(set(find_words(text))))
     if not len(groups):
         return Counter(chain.from_iterable(words))
     owned = {(person, word) for person, row in zip(groups, words, strict=True) for word in row}

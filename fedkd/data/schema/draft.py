@@ -13,8 +13,8 @@ import numpy as np
 from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd._utils.columns import Coded
 from fedkd._utils.frames import to_columns
+from fedkd._utils.text import find_words, split_words
 from fedkd.data.schema.cells import (
-    WORD_PATTERN,
     category_name,
     number_name,
     parse_date,
@@ -262,13 +262,15 @@ def is_free_text(cells: Coded) -> bool:
     num_present = sum(counts[text] for text in distinct)
     if len(distinct) <= min(num_present / 2, max_categories(num_present)):
         return False
-    return sum(len(text.split()) for text in distinct) >= MIN_TEXT_WORDS * len(distinct)
+    return sum(len(split_words(text)) for text in distinct) >= MIN_TEXT_WORDS * len(distinct)
 
 
 def frequent_words(texts: Iterable[str], min_count: int) -> list[str]:
     """Return the lowercase words that occur in the most texts, and in at least ``min_count``."""
-    counts = Counter(word for text in texts for word in set(re.findall(WORD_PATTERN, text.lower())))
-    return _most_common(counts, min_count, MAX_WORDS)
+    counts = Counter(word for text in texts for word in set(find_words(text)))
+    frequent = _most_common(counts, min_count, MAX_WORDS)
+    # Out of context, ICU may split a word again, and a schema could not list it.
+    return [word for word in frequent if find_words(word) == [word]]
 
 
 def _most_common(counts: Mapping[str, int], min_count: int, limit: int) -> list[str]:

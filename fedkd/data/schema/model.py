@@ -9,9 +9,10 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal, Self
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator, model_validator
 from pydantic.alias_generators import to_camel
 
+from fedkd._utils.text import find_words
 from fedkd.data.catalog.recipes import bundled_schema
 from fedkd.data.schema.cells import parse_date, parse_number
 from fedkd.errors import DataError, closest
@@ -208,11 +209,25 @@ class Column(_Descriptor):
             raise ValueError(f"the bound {bound!r} is not a valid {self.type}")
         return value
 
+    @field_validator("vocabulary")
+    @classmethod
+    def _normalize_vocabulary(cls, entries: tuple[str, ...] | None) -> tuple[str, ...] | None:
+        """Spell each entry as the tokenizer does, and refuse one that it could never find."""
+        if entries is None:
+            return None
+        vocabulary = []
+        for entry in entries:
+            words = find_words(entry)
+            if len(words) != 1:
+                raise ValueError(f"{entry!r} is not one word, so replace it with {words}")
+            vocabulary += words
+        return tuple(vocabulary)
+
     @model_validator(mode="after")
     def _check_consistency(self) -> Self:
         if self.free_text and self.type != "string":
             raise ValueError("freeText needs the type 'string'")
-        words = Counter(word.lower() for word in self.vocabulary or ())
+        words = Counter(self.vocabulary or ())
         if repeated := [word for word, count in words.items() if count > 1]:
             raise ValueError(f"the vocabulary lists {repeated[0]!r} more than once")
         if self.decimal_char == self.group_char:

@@ -10,13 +10,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
-import regex
 import scipy
 
 from fedkd._utils.arrays import Float32Array, Int32Array
 from fedkd._utils.cache.memory import SizedCache
 from fedkd._utils.imports import import_optional
-from fedkd._utils.text import TOKEN, tokenize
+from fedkd._utils.text import TOKEN, to_re2, tokenize
 from fedkd.data.types.text import TextPairs
 
 FEATURES_VERSION = 2  # saved models are only valid with the n-grams they were trained on
@@ -140,7 +139,7 @@ def ngram_graph(num_features: int, buckets: Int32Array, idf: Float32Array) -> An
     column_of_bucket = np.full(num_features, len(buckets), np.int64)
     column_of_bucket[buckets] = np.arange(len(buckets))
     model = parser.parse_model(Path(__file__).with_name("ngrams.onnxtxt").read_text("utf-8"))
-    pattern = regex.sub(r"\[.*?\]", lambda match: _code_point_ranges(match[0]), TOKEN.pattern)
+    pattern = to_re2(TOKEN.pattern)
     model.graph.node[1].attribute.append(onnx.helper.make_attribute("tokenexp", pattern))
     for name, array in (
         ("column_of_bucket", column_of_bucket),
@@ -148,10 +147,3 @@ def ngram_graph(num_features: int, buckets: Int32Array, idf: Float32Array) -> An
     ):
         model.graph.initializer.append(onnx.numpy_helper.from_array(array, name))
     return model
-
-
-def _code_point_ranges(char_class: str) -> str:
-    """Spell out a character class for RE2, whose Unicode properties and version differ."""
-    chars = np.arange(0x110000, dtype="<u4").tobytes().decode("utf-32-le", "surrogatepass")
-    runs = regex.finditer(f"{char_class}+", chars, regex.V1)
-    return "[" + "".join(rf"\x{{{run.start():x}}}-\x{{{run.end() - 1:x}}}" for run in runs) + "]"

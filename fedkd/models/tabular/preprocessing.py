@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 from typing import Any, Self
 
 import numpy as np
@@ -12,8 +11,8 @@ from pydantic import BaseModel, ValidationError
 from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array
 from fedkd._utils.columns import Coded, row_blocks
 from fedkd._utils.imports import import_optional
+from fedkd._utils.text import find_words
 from fedkd.data.schema import Column, DataSchema
-from fedkd.data.schema.cells import WORD_PATTERN
 from fedkd.data.schema.differences import from_differences, reference_indices, to_differences
 from fedkd.data.schema.draft import (
     MAX_INTEGER_CODES,
@@ -26,6 +25,7 @@ from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import ModelError
 from fedkd.models.tabular.features import TableFeatures
+from fedkd.models.tabular.word_graph import WORD_GRAPH, WORD_OPSETS, word_parameters
 
 MAX_Z_SCORE = 1e6  # keeps extreme values finite in float32
 # So few are expanded at once, for faster batches. A limit that involved the number of rows would
@@ -131,7 +131,7 @@ class TableEncoder(BaseModel, frozen=True):
                 declared = columns[name].vocabulary
                 texts = cells.coded.values
                 found = frequent_words(texts, MIN_WORD_COUNT) if declared is None else declared
-                words[name] = list(dict.fromkeys(word.lower() for word in found))
+                words[name] = list(found)
         state |= {"categories": categories, "words": words}
         return cls(columns=list(rows.columns), data_schema=rows.schema.get("data_schema"), **state)
 
@@ -238,24 +238,21 @@ class TableEncoder(BaseModel, frozen=True):
             constants["source"] = [index for index, names in enumerate(known) for _ in names]
             constants["names"] = np.concatenate(known, dtype=object)
         outputs = [f"{name}_features" for name in inputs]
-        patterns: list[str] = []
-        for index, name in enumerate(self.categories):
-            if self.words.get(name):
-                body += f" text_{index} = Gather<axis = 1>(categories, text_index_{index})"
-                constants[f"text_index_{index}"] = [index]
-            for word in self.words.get(name, ()):
-                output = f"word_{len(patterns)}"
-                body += f' has_{output} = RegexFullMatch<pattern = "">(text_{index})'
-                body += f" {output} = Cast<to = 1>(has_{output})"
-                patterns.append(rf"(?is)(.*[^\pL\pN])?{re.escape(word)}([^\pL\pN].*)?")
-                outputs.append(output)
-        model = onnx.parser.parse_model(f"""<ir_version: 10, opset_import: ["" : 20]>
+        opsets = '"" : 20'
+        attributes: dict[str, dict[str, Any]] = {}
+        if any(self.words.values()):
+            word_constants, attributes = word_parameters(self.words, list(self.categories))
+            constants |= word_constants
+            body += WORD_GRAPH
+            opsets += WORD_OPSETS
+            outputs.append("words_features")
+        model = onnx.parser.parse_model(f"""<ir_version: 10, opset_import: [{opsets}]>
             table ({", ".join(f"{kind} {name}" for name, kind in inputs.items())})
             => (float[rows, {self.dim}] vectors) {{ {body}
             vectors = Concat<axis = 1>({", ".join(outputs)}) }}""")
-        searches = [node for node in model.graph.node if node.op_type == "RegexFullMatch"]
-        for node, pattern in zip(searches, patterns, strict=True):
-            node.attribute[0].s = pattern.encode()  # set here, to avoid escaping it for the parser
+        for node in model.graph.node:  # set here, to avoid escaping them for the parser
+            for name, value in attributes.get(node.output[0], {}).items():
+                node.attribute.append(onnx.helper.make_attribute(name, value))
         for name, value in constants.items():
             model.graph.initializer.append(onnx.numpy_helper.from_array(np.asarray(value), name))
         return model
@@ -344,5 +341,5 @@ def _bag_of_words(texts: Coded, words: list[str]) -> Any:
     """Return which words each text contains, as a sparse matrix (num_samples, len(words))."""
     from sklearn.feature_extraction.text import CountVectorizer  # noqa: PLC0415  # slow import
 
-    bag = CountVectorizer(vocabulary=words, token_pattern=WORD_PATTERN, binary=True, dtype=np.int8)
+    bag = CountVectorizer(vocabulary=words, analyzer=find_words, binary=True, dtype=np.int8)
     return bag.transform(texts.values)[texts.codes]

@@ -8,7 +8,6 @@ common words is still learned.
 
 from __future__ import annotations
 
-import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Hashable, Sequence
 from dataclasses import replace
@@ -17,8 +16,7 @@ from typing import Any
 
 from fedkd._utils.cache.memory import SizedCache
 from fedkd._utils.columns import Coded
-from fedkd._utils.text import tokenize
-from fedkd.data.schema.cells import WORD_PATTERN
+from fedkd._utils.text import find_words, tokenize
 from fedkd.data.schema.common_values import count_words
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.models.base import ModelConfig
@@ -128,7 +126,7 @@ def _drop_rare_values(
     names = cells.values.copy()
     if is_text:
         common = {word for word, n in count_words(cells, groups).items() if n >= min_frequency}
-        words = (re.findall(WORD_PATTERN, text.lower()) for text in names[is_rare])
+        words = (find_words(text) for text in names[is_rare])
         # The final period keeps a cell from being empty, or from matching a declared category.
         names[is_rare] = [" ".join([*filter(common.__contains__, row), "."]) for row in words]
     else:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -14,7 +15,7 @@ from sklearn.feature_extraction.text import ENGLISH_STOP_WORDS, CountVectorizer
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import list_files
-from fedkd._utils.text import alphabetic_words
+from fedkd._utils.text import find_words
 from fedkd.data.catalog.download import fetch_dataset
 from fedkd.data.catalog.recipes import find_dataset, load_catalog
 from fedkd.data.readers.sources import ResolvedSource, read_source, resolve_sources
@@ -33,6 +34,8 @@ MIN_ENGLISH_WORD_LENGTH = 3
 MIN_ENGLISH_SHARE = 0.05  # of such words; in English prose, about a third are stop words
 MIN_CHECKED_WORDS = 500
 MAX_CHECKED_TEXTS = 1000  # per source
+MIN_DROPPED_COUNT = 10  # texts with a word, for it to be frequent
+MAX_DROPPED_SHARE = 0.2  # of the words other than stop words
 _RAW_SPLITS = {"train": "train", "validation": "val", "test": "test"}
 
 
@@ -71,10 +74,10 @@ def build_vectorizer(settings: PreprocessingConfig) -> Any:
     stop_words = _stop_words(settings)
 
     def keep(word: str) -> bool:
-        return _length(word) >= settings.min_word_length and word not in stop_words
+        return _is_word(word, settings.min_word_length) and word not in stop_words
 
     return CountVectorizer(
-        analyzer=lambda text: list(filter(keep, alphabetic_words(text))),
+        analyzer=lambda text: list(filter(keep, find_words(text))),
         min_df=settings.min_df,
         max_df=settings.max_df,
         max_features=settings.max_features,
@@ -99,7 +102,7 @@ def check_stop_words(
     unmatched = []
     for name, texts in sources.items():
         sampled = texts[:: len(texts) // MAX_CHECKED_TEXTS + 1]
-        words = [w for text in sampled for w in alphabetic_words(text) if _length(w) >= min_length]
+        words = [w for text in sampled for w in find_words(text) if _is_word(w, min_length)]
         num_matches = sum(word in stop_words for word in words)
         if len(words) >= MIN_CHECKED_WORDS and num_matches <= min_share * len(words):
             unmatched.append(name)
@@ -112,14 +115,35 @@ def check_stop_words(
         yield Notice(text, code="stop_words_mismatch", sources=unmatched)
 
 
+def check_dropped_words(settings: PreprocessingConfig, texts: Sequence[str]) -> Iterator[Notice]:
+    """Warn if numbers and short words that could mark topics make up much of the raw texts."""
+    ignored = _stop_words(settings) | ENGLISH_STOP_WORDS
+    sampled = texts[:: len(texts) // MAX_CHECKED_TEXTS + 1]
+    counts = Counter(word for text in sampled for word in sorted(set(find_words(text)) - ignored))
+    dropped = [
+        word
+        for word, count in counts.most_common()
+        if MIN_DROPPED_COUNT <= count <= len(sampled) / 2
+        and not _is_word(word, settings.min_word_length)
+    ]
+    if sum(counts[word] for word in dropped) > MAX_DROPPED_SHARE * counts.total():
+        text = (
+            f"Topics ignore the frequent numbers and short words {format_truncated(dropped)}. If "
+            "they matter, lower `topics.preprocessing.min_word_length`, or prefix numbers with a "
+            "letter."
+        )
+        yield Notice(text, code="dropped_words", count=len(dropped))
+
+
 def _stop_words(settings: PreprocessingConfig) -> set[str]:
     listed = ENGLISH_STOP_WORDS if settings.stop_words is True else settings.stop_words or ()
-    return set(alphabetic_words(" ".join(listed)))
+    return set(find_words(" ".join(listed)))
 
 
-def _length(word: str) -> int:
+def _is_word(word: str, min_length: int) -> bool:
+    """Return whether a token has a letter and is long enough."""
     width = 2 if east_asian_width(word[0]) == "W" else 1  # a syllable rather than a letter
-    return width * len(word)
+    return width * len(word) >= min_length and any(map(str.isalpha, word))
 
 
 def load_corpus(
@@ -263,7 +287,11 @@ def _read_raw(
             hint=hint,
         ) from error
     documents = concat_documents(parts)
-    warnings = (*documents.warnings, *check_stop_words(settings, by_source))
+    warnings = (
+        *documents.warnings,
+        *check_stop_words(settings, by_source),
+        *check_dropped_words(settings, train),
+    )
     return replace(documents, warnings=warnings), tuple(
         map(str, vectorizer.get_feature_names_out())
     )
@@ -290,7 +318,7 @@ def _read_documents(
     if all(table.label is not None for table in tables.values()):
         values = [label for table in tables.values() for label in table.label or ()]
         labels, names = encode_labels(values, content.class_names, origins)
-    tokens = tuple(tuple(alphabetic_words(text)) for rows in texts.values() for text in rows)
+    tokens = tuple(tuple(find_words(text)) for rows in texts.values() for text in rows)
     splits = tuple(_RAW_SPLITS[split] for split, rows in texts.items() for _ in rows)
     sources = (resolved.name,) * len(tokens)
     documents = TokenizedDocuments(

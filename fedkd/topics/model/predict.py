@@ -12,7 +12,7 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd._utils.files import read_json
-from fedkd._utils.text import alphabetic_words, sanitize
+from fedkd._utils.text import find_words, sanitize
 from fedkd.data.types.spec import InputSpec
 from fedkd.models.determinism import single_thread
 from fedkd.models.serialization import METADATA_FILE
@@ -112,7 +112,7 @@ def filter_to_vocabulary(texts: Sequence[str], vocabulary: frozenset[str]) -> li
     """Tokenize each text and drop out-of-vocabulary words.
 
     A whitespace-separated token is kept if it or its lowercase form is in the vocabulary, which
-    supports pretokenized corpora. Other tokens are split further by :func:`alphabetic_words`.
+    supports pretokenized corpora. Other tokens are split further by :func:`find_words`.
     """
     return [
         [word for token in text.split() for word in _split(token, vocabulary)] for text in texts
@@ -143,4 +143,4 @@ def _split(token: str, vocabulary: frozenset[str]) -> list[str]:
     for word in (token, token.lower()):
         if word in vocabulary:
             return [word]
-    return [word for word in alphabetic_words(token) if word in vocabulary]
+    return [word for word in find_words(token) if word in vocabulary]

@@ -5,6 +5,7 @@ A job that an earlier version stored may no longer be valid, which must not bloc
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -64,7 +65,10 @@ def _document_keys(folder: Path, file: PrivateFile, settings: ClientSettings) ->
     keys = list(documents)
     for config in {PreprocessingConfig(), *_stored_preprocessing(folder)}:
         tokenize = build_vectorizer(config).build_analyzer()
-        keys += (" ".join(tokenize(text)) for text in documents)
+        for words in map(tokenize, documents):
+            keys.append(" ".join(words))
+            # Budgets that were spent with fedkd 0.4 know a document without these words.
+            keys.append(" ".join(word for word in words if not re.search(r"[\d_]", word)))
     return [key for key in keys if key]
 
 

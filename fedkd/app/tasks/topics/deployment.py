@@ -45,6 +45,7 @@ from fedkd.topics.config import TopicModelConfig
 from fedkd.topics.data.corpus import (
     build_corpus,
     build_vectorizer,
+    check_dropped_words,
     check_stop_words,
     is_pretokenized,
 )
@@ -139,6 +140,7 @@ class TopicClientSetup(ClientSetup[TopicScenario]):
         if row_numbers is not None and not self.public.pretokenized:
             settings = self.scenario.topics.preprocessing
             notices += check_stop_words(settings, {file.raw_path: texts})
+            notices += check_dropped_words(settings, texts)
         if row_numbers is not None:
             documents = [" ".join(self.tokenize(text)) for text in texts]
             texts = [text for text in documents if text]
