@@ -13,6 +13,8 @@ from fedkd.config import (
 )
 from fedkd.errors import ScenarioError
 
+NATURAL_PARTITIONS = ("source", "domain")  # Their clients are real sites.
+
 
 class PartitionConfig(BaseConfig):
     """The IID or non-IID partitioning of the private data across clients."""

@@ -4,13 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
+from typing import TypedDict
 
 import numpy as np
+from scipy.special import betainc
 
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
 from fedkd.metrics.bootstrap import make_bootstrap, paired_bootstrap_errors
 from fedkd.metrics.intervals import NORMAL_QUANTILE
-from fedkd.metrics.risk import compute_risk_scores, replicate_risk_scores, weighted_sums
+from fedkd.metrics.risk import (
+    compute_risk_scores,
+    replicate_risk_scores,
+    squared_errors,
+    weighted_sums,
+)
 from fedkd.metrics.scores import REGRESSION_METRICS, accuracy, expected_values, regression_scores
 
 OWN = "own"
@@ -19,9 +26,26 @@ PERSONALIZED = "personalized"
 MIN_EVENTS = 5  # samples outside the largest class
 MIN_TEST_SAMPLES = 20  # or groups
 MAX_FOLDS = 5  # with which a simulation cross-validates if a test set has fewer
+CALIBRATED_RATIOS = (0.8, 1.25)  # of expected over observed counts
 _MEANS = ("accuracy", "brier", *REGRESSION_METRICS)  # the metrics that any test set determines
 
 ByModel = Mapping[str, Mapping[str, float]]
+
+
+class CountError(TypedDict):
+    """A class whose count at a site differs from the sum of its predicted probabilities.
+
+    Attributes:
+        label: Index of the class.
+        expected: Its mean predicted probability.
+        observed: Its frequency.
+        p_value: Two-sided, and Bonferroni-corrected for the classes but not for the sites.
+    """
+
+    label: int
+    expected: float
+    observed: float
+    p_value: float
 
 
 @dataclass(frozen=True)
@@ -35,6 +59,8 @@ class SiteComparison:
         errors: Half-widths of their 95% confidence intervals.
         paired_errors: The same for their differences from the site's own model.
         limitation: Why there are no intervals, or "".
+        count_errors: The result of :func:`find_count_error` for each model.
+        clear_losses: Without intervals, the metrics in which a model still clearly loses.
     """
 
     num_samples: int
@@ -42,6 +68,8 @@ class SiteComparison:
     errors: ByModel = field(default_factory=dict)
     paired_errors: ByModel = field(default_factory=dict)
     limitation: str = ""
+    count_errors: Mapping[str, CountError | None] = field(default_factory=dict)
+    clear_losses: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
 
 def compare_on_site(
@@ -82,13 +110,27 @@ def compare_on_site(
         for name, probs in predictions.items():
             scores[name] |= regression_scores(probs, target, centers)
             residuals[name] = expected_values(probs, centers) - target
+    counts = {
+        name: find_count_error(probs, y_true, positive=positive, groups=groups)
+        for name, probs in predictions.items()
+    }
     limitation = find_limitation(y_true, groups)
     if limitation:
         means = {
             name: {key: values[key] for key in _MEANS if key in values}
             for name, values in scores.items()
         }
-        return SiteComparison(num_samples, means, limitation=limitation)
+        losses = {name: _sample_losses(probs, y_true) for name, probs in predictions.items()}
+        for name, differences in residuals.items():
+            losses[name]["mae"] = np.abs(differences) / np.ptp(bin_values)
+        clear = {
+            name: [key for key in values if _is_clear_loss(values[key] - losses[OWN][key], groups)]
+            for name, values in losses.items()
+            if OWN in losses
+        }
+        return SiteComparison(
+            num_samples, means, limitation=limitation, count_errors=counts, clear_losses=clear
+        )
     ids = np.unique(groups, return_inverse=True)[1] if len(groups) else None
     bootstrap = make_bootstrap(y_true, np.empty((0, 0)), None, groups=ids)
     weights = bootstrap.weights
@@ -106,7 +148,51 @@ def compare_on_site(
     }
     for half_widths in (*errors.values(), *paired.values()):  # the rule of three
         half_widths["accuracy"] = max(half_widths["accuracy"], 3 / num_samples)
-    return SiteComparison(num_samples, scores, errors, paired)
+    return SiteComparison(num_samples, scores, errors, paired, count_errors=counts)
+
+
+def find_count_error(
+    probs: FloatArray, y_true: Int64Array, *, positive: int = 1, groups: Sequence[str] = ()
+) -> CountError | None:
+    """Test a site's observed class counts against those that a model expects.
+
+    The binomial test needs no events, and is conservative if the samples' probabilities differ
+    (Hoeffding, 1956). It assumes the worst about people: that all their samples have one label.
+
+    Args:
+        probs: Class probabilities, shape (num_samples, num_classes).
+        y_true: True labels, shape (num_samples,).
+        positive: Index of the class to report, among two.
+        groups: The ID of each sample's person, if any.
+
+    Returns:
+        The most significant class outside ``CALIBRATED_RATIOS``, or None if there is none.
+
+    Example:
+        >>> find_count_error(np.full((5, 2), 0.5), np.zeros(5, int))
+        {'label': 1, 'expected': 0.5, 'observed': 0.0, 'p_value': 0.0625}
+    """
+    num_classes = probs.shape[1]
+    expected = probs.mean(axis=0, dtype=np.float64).clip(0, 1)
+    observed = np.bincount(y_true, minlength=num_classes) / len(y_true)
+    low, high = CALIBRATED_RATIOS
+    candidates = np.flatnonzero((expected < low * observed) | (expected > high * observed))
+    if not len(candidates):
+        return None
+    size = _effective_size(len(y_true), groups)
+    # Too few samples of a class are too many of the others, so one tail serves for both.
+    is_excess = observed > expected
+    counts = size * np.where(is_excess, observed, 1 - observed)
+    tails = betainc(counts, size - counts + 1, np.where(is_excess, expected, 1 - expected))
+    worst = int(candidates[tails[candidates].argmin()])
+    label = positive if num_classes == 2 else worst
+    num_tests = 1 if num_classes == 2 else num_classes
+    return CountError(
+        label=label,
+        expected=float(expected[label]),
+        observed=float(observed[label]),
+        p_value=min(1.0, 2 * num_tests * float(tails[worst])),
+    )
 
 
 def find_limitation(y_true: Int64Array, groups: Sequence[str] = ()) -> str:
@@ -120,6 +206,30 @@ def find_limitation(y_true: Int64Array, groups: Sequence[str] = ()) -> str:
     if num_events < MIN_EVENTS:
         return "a class is rare"
     return "too few samples" if num_units < MIN_TEST_SAMPLES else ""
+
+
+def _effective_size(num_samples: int, groups: Sequence[str]) -> float:
+    """Return Kish's effective sample size, if each person's samples are perfectly correlated."""
+    _, sizes = np.unique(groups, return_counts=True)
+    return float(num_samples**2 / np.square(sizes).sum()) if len(sizes) else num_samples
+
+
+def _sample_losses(probs: FloatArray, y_true: Int64Array) -> dict[str, Float64Array]:
+    """Return losses in [0, 1] by the metric that they determine, each of shape (num_samples,)."""
+    losses = {"accuracy": (probs.argmax(axis=1) != y_true).astype(np.float64)}
+    if probs.shape[1] == 2:
+        losses["brier"] = squared_errors(probs, y_true)
+    return losses
+
+
+def _is_clear_loss(excess: Float64Array, groups: Sequence[str]) -> bool:
+    """Return whether excess losses in [-1, 1], shape (num_samples,), have a positive mean.
+
+    By the rule of three, 3 / n of a population may be unlike all n samples, such as the events of
+    a site that has seen none. The loss must remain if all of these favor the model.
+    """
+    size = _effective_size(len(excess), groups)
+    return bool(excess.mean() > NORMAL_QUANTILE * excess.std() / size**0.5 + 3 / size)
 
 
 def _score(probs: FloatArray, y_true: Int64Array, positive: int) -> dict[str, float]:

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float32Array, Float64Array, FloatArray
+from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array, FloatArray
 from fedkd._utils.files import read_arrays, write_arrays, write_json
 from fedkd.aggregation.chunks import read_teacher
 from fedkd.aggregation.means import geometric_mean, mixture
@@ -18,6 +18,7 @@ from fedkd.aggregation.robust import leave_one_out_influence
 from fedkd.app.report.results import SeedResult
 from fedkd.calibration.decisions import DecisionRule
 from fedkd.calibration.scaling import Calibration
+from fedkd.data.clients_config import NATURAL_PARTITIONS
 from fedkd.data.server_config import GENERATOR_BASELINE
 from fedkd.errors import Notice
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
@@ -33,6 +34,7 @@ from fedkd.metrics.scores import (
     score_by_client,
 )
 from fedkd.metrics.sharpness import CONTROL_PREFIX, match_entropy, mean_entropy
+from fedkd.metrics.sites import CountError, find_count_error
 from fedkd.transport.ground_cost import LabelSpace
 
 from ..requests import parse_round_index
@@ -125,6 +127,7 @@ def evaluate_classifiers(
         clients=client_metrics(history, client_evaluation),
         hashes=result_hashes(outcome),
         calibration=describe_calibration(outcome),
+        count_errors=_count_errors(context, students[outcome.methods[0].key], truth, positive),
         warnings=(*space.warnings, *notices),
         positive=positive,
         rounds=describe_rounds(history, folder, space),
@@ -132,6 +135,22 @@ def evaluate_classifiers(
             client_evaluation.describe(outcome.methods[0].key) if client_evaluation else {}
         ),
     )
+
+
+def _count_errors(
+    context: RunContext, probs: FloatArray, truth: Mapping[str, AnyArray], positive: int
+) -> dict[str, CountError | None]:
+    """Test each simulated site's class counts. A deployment's test samples belong to no site."""
+    if context.plan.clients.partition.by not in NATURAL_PARTITIONS:
+        return {}
+    errors = {}
+    for index, name in enumerate(context.manifest.clients):
+        rows = truth["client"] == index
+        if rows.any():
+            groups = truth["groups"][rows].tolist() if "groups" in truth else ()
+            y_true = truth["test"][rows].astype(np.int64)
+            errors[name] = find_count_error(probs[rows], y_true, positive=positive, groups=groups)
+    return errors
 
 
 def write_labels(folder: RunDirectory, space: LabelSpace) -> None:

@@ -67,14 +67,14 @@ def test_paired_interval_matches_the_standard_error_of_the_differences():
     assert result["paired_errors"]["student"]["brier"] == pytest.approx(expected, rel=0.15)
 
 
-@pytest.mark.parametrize("worse", ["own", "personalized"])
+@pytest.mark.parametrize("worse", ["own", "student"])
 def test_gain_within_chance_is_unclear_whatever_its_sign(worse):
     models = dict.fromkeys(("own", "student", "personalized"), SIGNAL - 1)
     site = entry(**models | {worse: SIGNAL - 1 + NOISE / 2})
-    site["paired_errors"]["personalized"]["brier"] = 1.0
+    site["paired_errors"]["student"]["brier"] = 1.0
     sites = summarize_sites([{"positive": 1, "clients": {"a": site}}], ["alive", "dead"])
     details = {notice.code: notice.details for notice in site_headline(sites)}
-    assert details["site_gain"]["count"] == 0 and sites.names("personalized", "unclear") == ["a"]
+    assert details["site_gain"]["count"] == 0 and sites.names("student", "unclear") == ["a"]
 
 
 @pytest.mark.parametrize(("student", "is_chance"), [(0.01 * NOISE - 1, True), (SIGNAL - 1, False)])
@@ -119,13 +119,13 @@ def test_sites_without_gain_or_events_are_named_within_80_columns(capsys):
     sites = summarize_sites([{"positive": 1, "clients": clients}] * 2, ["alive", "dead"])
     verdicts = [row.verdict("personalized", "brier") for row in sites.rows]
     assert verdicts == ["gains", "no change", "loses", *["not estimable"] * 5]
-    assert [row.is_miscalibrated("student") for row in sites.rows[:2]] == [False, True]
+    assert [row.name in sites.miscalibrated("student") for row in sites.rows[:2]] == [False, True]
     assert all(row.score("student", "auroc") is None for row in sites.rows[3:7])
     notices = {text.code: text for text in (*site_headline(sites), *site_findings(sites))}
-    assert (notices["site_gain"].details["count"], notices["site_gain"].details["total"]) == (1, 3)
+    assert (notices["site_gain"].details["count"], notices["site_gain"].details["total"]) == (1, 5)
     drawn = [row.name for row in site_gains(sites).rows[:-1] if row.interval]
     assert drawn == list(clients)[:3]
-    assert notices["sites_need_personalization"].details["sites"] == ["same", "worse"]
+    assert sites.names("student", "loses") == ["same", "worse", "healthy", "rare"]
     print_sites(sites)
     for name, site in clients.items():
         single = summarize_sites([{"positive": 1, "clients": {name: site}}], ["alive", "dead"])

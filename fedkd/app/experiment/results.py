@@ -18,7 +18,7 @@ from fedkd.app.report.results import check_positive_class, read_result
 from fedkd.app.report.sections.leakage import describe_leakage, describe_scope
 from fedkd.app.report.seed_warnings import merge_warnings, with_codes
 from fedkd.app.report.sites import sites_frame, summarize_sites
-from fedkd.app.report.sites_text import site_headline
+from fedkd.app.report.sites_text import site_headline, site_warnings
 from fedkd.app.tasks.task_type import TaskType, task_from_results, task_from_student
 from fedkd.errors import ModelError, Notice, closest
 from fedkd.federation.run_directory import FOLDS_DIR, RunDirectory, completed_seeds, started_seeds
@@ -88,7 +88,7 @@ class RunResults:
 
         ``own``, ``student`` and ``personalized`` are the models' values of ``metric`` on the site's
         held-out samples. ``gain``, from ``gain_low`` to ``gain_high``, is that of the personalized
-        student, as in the report, and ``student_gain`` that of the shared one. Positive is better.
+        student, and ``student_gain``, as in the report, that of ``student``. Positive is better.
         ``note`` says why a gain is NaN. There are no rows if the run did not compare sites.
         """
         results = [read_result(seed) for seed in self.seeds]
@@ -96,7 +96,7 @@ class RunResults:
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """Warnings about the data and the clients."""
+        """Warnings about the data, the clients, and the sites where the student does poorly."""
         return self.fit_warnings or run_warnings(self.seeds)
 
     def __str__(self) -> str:
@@ -104,7 +104,7 @@ class RunResults:
         sites = summarize_sites([r.sites for r in results], results[0].class_names)
         lines = [self.metrics.T.to_string(float_format="{:.3f}".format, na_rep=""), ""]
         if sites:
-            gains = sites_frame(sites)[["metric", "gain", "gain_low", "gain_high", "note"]]
+            gains = sites_frame(sites).filter(regex="metric|student_gain|note")
             lines += [gains.to_string(float_format="{:+.4f}".format), "", *site_headline(sites)]
         lines += describe_leakage(results)
         lines += filter(None, [describe_scope(results)])
@@ -159,7 +159,8 @@ def open_results(run: Path) -> Iterator[tuple[TaskType[Any], Path]]:
 def run_warnings(seeds: Sequence[RunDirectory]) -> tuple[str, ...]:
     """Return the seeds' distinct data, runtime and result warnings, up to ``MAX_WARNINGS``.
 
-    They are for the terminal: unlike a report, they may quote cells and paths.
+    They are for the terminal: unlike a report, they may quote cells and paths. Those about the
+    student's results at each site are never cut.
     """
     by_seed = {}
     results = [read_json_or_none(seed.result) or {} for seed in seeds]
@@ -176,7 +177,9 @@ def run_warnings(seeds: Sequence[RunDirectory]) -> tuple[str, ...]:
         inputs.insert(0, Notice(text, code="code_changed"))
     distinct = tuple(dict.fromkeys(inputs))
     more = len(distinct) - MAX_WARNINGS
-    return (*distinct[:MAX_WARNINGS], *([f"and {more} more in the report"] if more > 0 else []))
+    rest = [f"and {more} more in the report"] if more > 0 else []
+    sites = site_warnings([read_result(seed) for seed in seeds if seed.result.is_file()])
+    return (*distinct[:MAX_WARNINGS], *sites, *rest)
 
 
 def find_ledger_dirs(run: Path) -> list[Path]:

@@ -22,6 +22,7 @@ from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import SeedResult, check_positive_class
 from fedkd.app.report.sections.leakage import describe_scope
 from fedkd.app.report.seed_warnings import merge_warnings, with_codes
+from fedkd.app.report.sites_text import site_warnings
 from fedkd.app.scenario.sharing import PathMask
 
 _MAX_LISTED_SEEDS = 6
@@ -76,6 +77,8 @@ def render_page(
     warnings = merge_warnings(
         {str(r.seed): with_codes(r.warnings, r.warning_codes) for r in results}
     )
+    if len({folder.root.parent for folder in folders}) == 1:  # Several runs have no one student.
+        warnings += site_warnings(results)
     script = render_template("report.js")
     body, sections = _add_section_ids(render_template(template, **values))
     return render_template(

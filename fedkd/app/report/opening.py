@@ -19,7 +19,7 @@ from fedkd.app.report.summary import CENTRALIZED_BASELINE, Summary
 from fedkd.app.report.summary_text import headline, local_baseline, overview_metrics
 from fedkd.data.server_config import GENERATOR_BASELINE, SERVER_MODEL
 from fedkd.metrics.intervals import Interval
-from fedkd.metrics.sites import PERSONALIZED
+from fedkd.metrics.sites import STUDENT
 
 MAX_ROUND_LABELS = 7
 
@@ -100,21 +100,21 @@ def opening_html(results: Sequence[SeedResult], summary: Summary) -> str:
 
 
 def site_gains(sites: SiteSummary) -> ForestPlot:
-    """Plot the gain of each site's personalized student over its own model, and their mean."""
+    """Plot the gain of the shared student over each site's own model, and their mean."""
     metric = sites.metric
 
     def estimate(row: SiteRow) -> Estimate:
-        text = row.limitation or format_gain(row, PERSONALIZED, metric)
-        css_class = row.verdict(PERSONALIZED, metric).replace(" ", "-")
-        return Estimate(row.name, row.gain(PERSONALIZED, metric), text, css_class)
+        text = row.limitation or format_gain(row, STUDENT, metric)
+        css_class = row.verdict(STUDENT, metric).replace(" ", "-")
+        return Estimate(row.name, row.gain(STUDENT, metric), text, css_class)
 
     mean = estimate(sites.mean)
     mean = replace(mean, name="Average", css_class=f"{mean.css_class} main")
     spec = SITE_SPECS[metric]
     change = "Rise in accuracy" if spec.higher_is_better else f"Drop in error ({spec.noun})"
     caption = (
-        f"{change} when a site replaces its own model with the federated one, adapted to that "
-        "site. Further right is better. A 95% interval that crosses zero may be chance."
+        f"{change} when a site replaces its own model with the shared student. "
+        "Further right is better. A 95% interval that crosses zero may be chance."
     )
     caption = " ".join((caption, *describe_folds(sites)))
     return ForestPlot("Each site’s gain", [*map(estimate, sites.rows), mean], caption, True)

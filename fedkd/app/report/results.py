@@ -23,6 +23,7 @@ from fedkd.errors import DataError, Notice
 from fedkd.federation.privacy.guarantee import Guarantee, guarantees_by_client, weakest_guarantee
 from fedkd.federation.run_directory import POOL_FILE, TEMPLATE_FILE, RunDirectory, completed_seeds
 from fedkd.metrics.checks import check_predictions
+from fedkd.metrics.sites import CountError
 from fedkd.transport.ground_cost import LabelSpace
 
 
@@ -44,6 +45,7 @@ class SeedResult:
         client_evaluation: The student that clients evaluated, its metrics over their test sets,
             and the clients that reported nothing.
         sites: With a natural partition, each client's own model compared with the student.
+        count_errors: With such a partition, the student's least plausible class count by client.
         vocab_size: Vocabulary size of a topic model.
         devices: The devices that computed the teachers, their predictions and the students.
         choices: The plan's automatic choices, with their reasons.
@@ -76,6 +78,7 @@ class SeedResult:
     per_class: Mapping[str, Mapping[str, Mapping[str, float]]] = field(default_factory=dict)
     client_evaluation: Mapping[str, Any] = field(default_factory=dict)
     sites: Mapping[str, Any] = field(default_factory=dict)
+    count_errors: Mapping[str, CountError | None] = field(default_factory=dict)
     vocab_size: int | None = None
     choices: Sequence[str] = ()
     num_held_out: int | None = None

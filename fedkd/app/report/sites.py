@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any, Literal
 
 from fedkd.metrics.intervals import NORMAL_QUANTILE, Interval
 from fedkd.metrics.scores import REGRESSION_METRICS
-from fedkd.metrics.sites import OWN, PERSONALIZED, STUDENT
+from fedkd.metrics.sites import OWN, PERSONALIZED, STUDENT, CountError
 
 if TYPE_CHECKING:
     import pandas as pd
 
 MODELS = {OWN: "Own model", STUDENT: "Student", PERSONALIZED: "Personalized"}
 LOWER_IS_BETTER = ("brier", *REGRESSION_METRICS)
-CALIBRATED_RATIOS = (0.8, 1.25)  # of predicted over observed events
+FALSE_ALARM_RATE = 0.05  # of calling any site miscalibrated
 CHANCE_AUROC = 0.5
 _GAIN_COLUMNS = {PERSONALIZED: "gain", STUDENT: "student_gain"}
 _TIE = 5e-5  # a gain that would be displayed as zero
@@ -37,6 +37,8 @@ class SiteRow:
         gains: The same for paired improvements over the site's own model, positive if better.
         weight: Mean weight of its own model, or None if it has too few samples to personalize.
         limitation: Why the gains are not estimable, or "".
+        count_errors: Each model's least plausible class count, in the first seed.
+        clear_losses: The metrics in which it clearly loses there, though by an unknown amount.
     """
 
     name: str
@@ -45,6 +47,8 @@ class SiteRow:
     gains: Intervals
     weight: float | None = None
     limitation: str = ""
+    count_errors: Mapping[str, CountError | None] = field(default_factory=dict)
+    clear_losses: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
     def score(self, model: str, metric: str) -> Interval | None:
         """Return a model's metric, if it is estimable."""
@@ -58,7 +62,7 @@ class SiteRow:
         """Judge a gain. It is "unclear" if its interval spans zero, whichever sign it has."""
         gain = self.gain(model, metric)
         if gain is None:
-            return "not estimable"
+            return "loses" if metric in self.clear_losses.get(model, ()) else "not estimable"
         if abs(gain.mean) > max(gain.half_width or 0.0, _TIE):
             return "gains" if gain.mean > 0 else "loses"
         return "unclear" if (gain.half_width or 0.0) > _TIE else "no change"
@@ -67,16 +71,6 @@ class SiteRow:
         """Whether a model's AUROC has an interval that does not lie above 0.5."""
         auroc = self.score(model, "auroc")
         return auroc is not None and auroc.mean - (auroc.half_width or 0.0) <= CHANCE_AUROC
-
-    def is_miscalibrated(self, model: str) -> bool:
-        """Whether a model predicts clearly too many or too few events, beyond chance."""
-        ratio = self.score(model, "predicted_observed")
-        if ratio is None or ratio.half_width is None:
-            return False
-        low, high = CALIBRATED_RATIOS
-        # A ratio is skewed, so the test is on its logarithm.
-        is_significant = ratio.mean * abs(math.log(max(ratio.mean, _TIE))) >= ratio.half_width
-        return is_significant and not low <= ratio.mean <= high
 
 
 @dataclass(frozen=True)
@@ -89,6 +83,7 @@ class SiteSummary:
         event: Name of the positive class, or None unless there are two classes.
         is_continuous: Whether the classes are bins of a continuous target.
         num_folds: The number of folds whose predictions are pooled, or 1 for a single test set.
+        class_names: The classes, in index order.
     """
 
     rows: tuple[SiteRow, ...]
@@ -96,6 +91,7 @@ class SiteSummary:
     event: str | None
     is_continuous: bool = False
     num_folds: int = 1
+    class_names: Sequence[str] = ()
 
     @property
     def metric(self) -> str:
@@ -114,7 +110,7 @@ class SiteSummary:
     @property
     def mean(self) -> SiteRow:
         """The unweighted mean over the sites with an estimable gain."""
-        rows = [row for row in self.rows if row.gain(PERSONALIZED, self.metric)]
+        rows = [row for row in self.rows if row.gain(STUDENT, self.metric)]
         scores = _mean_over_sites([row.scores for row in rows])
         gains = _mean_over_sites([row.gains for row in rows])
         name = "mean" if len(rows) == len(self.rows) else f"mean of {len(rows)}"
@@ -123,6 +119,20 @@ class SiteSummary:
     def names(self, model: str, *verdicts: Verdict) -> list[str]:
         """Return the sites at which a model has one of these verdicts."""
         return [row.name for row in self.rows if row.verdict(model, self.metric) in verdicts]
+
+    def miscalibrated(self, model: str) -> dict[str, CountError]:
+        """Return the sites at which a model expects clearly too many or too few of some class."""
+        return significant_errors({row.name: row.count_errors.get(model) for row in self.rows})
+
+
+def significant_errors(errors: Mapping[str, CountError | None]) -> dict[str, CountError]:
+    """Return the errors that are beyond chance among this many sites, the clearest first."""
+    found = [
+        (site, error)
+        for site, error in errors.items()
+        if error and error["p_value"] * len(errors) < FALSE_ALARM_RATE
+    ]
+    return dict(sorted(found, key=lambda item: item[1]["p_value"]))
 
 
 def summarize_sites(
@@ -145,7 +155,9 @@ def summarize_sites(
     is_continuous = any(row.score(STUDENT, "mae") for row in rows)
     is_binary = len(class_names) == 2 and not is_continuous
     event = class_names[seeds[0]["positive"]] if is_binary else None
-    return SiteSummary(rows, seeds[0].get("method", ""), event, is_continuous, num_folds)
+    return SiteSummary(
+        rows, seeds[0].get("method", ""), event, is_continuous, num_folds, class_names
+    )
 
 
 def sites_frame(sites: SiteSummary | None) -> pd.DataFrame:
@@ -201,6 +213,8 @@ def _site_row(name: str, seeds: Sequence[Mapping[str, Any]]) -> SiteRow:
         gains=gains,
         weight=fmean(weights) if weights else None,
         limitation=limitation or ("" if gains else "no own model"),
+        count_errors=seeds[0].get("count_errors", {}),
+        clear_losses=seeds[0].get("clear_losses", {}),
     )
 
 

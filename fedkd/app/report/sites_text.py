@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from fedkd.app.report.formatting import (
     DASH,
@@ -12,47 +12,46 @@ from fedkd.app.report.formatting import (
     join_words,
     shorten,
 )
-from fedkd.app.report.sites import CALIBRATED_RATIOS, MODELS, SiteRow, SiteSummary
+from fedkd.app.report.results import SeedResult
+from fedkd.app.report.sites import MODELS, SiteRow, SiteSummary, significant_errors, summarize_sites
 from fedkd.app.report.summary import METRIC_SPECS, REGRESSION_SPECS, RISK_SPECS
 from fedkd.app.report.terminal.table import print_notes, print_table
 from fedkd.errors import Notice
-from fedkd.metrics.sites import OWN, PERSONALIZED, STUDENT
+from fedkd.metrics.sites import OWN, PERSONALIZED, STUDENT, CountError
 
 SITE_SPECS = REGRESSION_SPECS | RISK_SPECS | {"accuracy": METRIC_SPECS["accuracy"]}
 MAX_NAMES = 5
 SLOPE_TOLERANCE = 0.25
 MAX_TERMINAL_ROWS = 24
 _NAME_WIDTH = 15  # leaves the terminal table within 80 columns
+_NOUNS = {STUDENT: "student", PERSONALIZED: "personalized student"}
 _SHORT_NAMES = {OWN: "own", STUDENT: "global", PERSONALIZED: "pers."}
 
 
 def site_headline(sites: SiteSummary) -> tuple[str, ...]:
-    """Say in one sentence how many sites gain, followed by any reason to doubt that gain."""
-    gain = sites.mean.gain(PERSONALIZED, sites.metric)
+    """Say how many sites gain from the shared student, and any reason to doubt that gain."""
+    gain = sites.mean.gain(STUDENT, sites.metric)
     if gain is None:
         reasons = join_words(dict.fromkeys(row.limitation for row in sites.rows))
         text = f"What the sites gain over their own models is not estimable ({reasons})."
         return (Notice(text, code="site_gain", gain=None),)
-    doubts = tuple(_describe_chance(sites))
-    verdict: str = sites.mean.verdict(PERSONALIZED, sites.metric)
+    doubts = tuple(_describe_chance(sites, STUDENT))
+    verdict: str = sites.mean.verdict(STUDENT, sites.metric)
     if doubts and verdict == "gains":
         verdict = "doubtful"
+    if verdict == "gains" and any(
+        row.limitation and row.verdict(STUDENT, sites.metric) == "loses" for row in sites.rows
+    ):
+        verdict = "unclear"  # The mean lacks that site.
     conclusion = {
         "gains": "Joining pays on average",
         "doubtful": "Joining lowers the error, but the model may be no better than chance",
         "loses": "Joining does not pay on average",
     }.get(verdict, "Joining brings no clear gain on average")
-    count = len(sites.names(PERSONALIZED, "gains"))
-    num_unknown = len(sites.names(PERSONALIZED, "not estimable"))
-    outcomes = {
-        "clearly better": count,
-        "clearly worse": len(sites.names(PERSONALIZED, "loses")),
-        "not clearly different": len(sites.names(PERSONALIZED, "unclear", "no change")),
-        "unknown": num_unknown,
-    }
-    parts = [f"{outcome} at {number}" for outcome, number in outcomes.items() if number]
-    parts[0] += f" of {len(sites.rows)} sites"
-    text = f"{conclusion}: compared with training alone, the result is {join_words(parts)}."
+    count = len(sites.names(STUDENT, "gains"))
+    num_unknown = len(sites.names(STUDENT, "not estimable"))
+    outcomes = _count_verdicts(sites, STUDENT)
+    text = f"{conclusion}: compared with training alone, the shared student is {outcomes}."
     total = len(sites.rows) - num_unknown
     notice = Notice(
         text, code="site_gain", gain=gain.mean, count=count, total=total, verdict=verdict
@@ -71,86 +70,88 @@ def describe_folds(sites: SiteSummary) -> tuple[str, ...]:
     return (Notice(text, code="cross_validated", num_folds=sites.num_folds),)
 
 
+def site_warnings(results: Sequence[SeedResult]) -> list[Notice]:
+    """Name the sites at which a simulation's student is miscalibrated, or loses to their model."""
+    if not results:
+        return []
+    class_names = results[0].class_names
+    sites = summarize_sites([result.sites for result in results], class_names)
+    # The comparison needs baselines, but it may have pooled several folds.
+    errors = sites.miscalibrated(STUDENT) if sites else significant_errors(results[0].count_errors)
+    notices = list(_describe_counts(errors, class_names, STUDENT))
+    losing = sites.names(STUDENT, "loses") if sites else []
+    if losing:
+        text = (
+            f"The student is clearly worse than the site’s own model at {join_words(losing)}. "
+            "There, personalize it or keep the own model."
+        )
+        notices.append(Notice(text, code="sites_need_personalization", sites=losing))
+    return notices
+
+
 def site_findings(sites: SiteSummary) -> tuple[str, ...]:
-    """Say what the gains do not show: who must or cannot personalize, and if risks are right."""
-    findings = {
-        "sites_need_personalization": (
-            "Without personalization, the student is worse than the own model at {}.",
-            sites.names(STUDENT, "loses"),
-        ),
-        "not_personalized": (
-            "With too few samples, {} keep the global student.",
-            [row.name for row in sites.rows if row.weight is None],
-        ),
+    """Say what the verdict and the warnings leave out, such as what personalization would do."""
+    notices = list(_describe_slope(sites, STUDENT))
+    if sites.mean.gains:
+        text = f"Once personalized, the student is {_count_verdicts(sites, PERSONALIZED)}."
+        notices.append(Notice(text, code="personalized_gain"))
+    names = [row.name for row in sites.rows if row.weight is None]
+    if names:
+        text = f"With too few samples, {_list(names)} keep the global student."
+        notices.append(Notice(text, code="not_personalized", sites=names))
+    errors = sites.miscalibrated(PERSONALIZED)
+    return (*notices, *_describe_counts(errors, sites.class_names, PERSONALIZED))
+
+
+def _count_verdicts(sites: SiteSummary, model: str) -> str:
+    outcomes = {
+        "clearly better": sites.names(model, "gains"),
+        "clearly worse": sites.names(model, "loses"),
+        "not clearly different": sites.names(model, "unclear", "no change"),
+        "unknown": sites.names(model, "not estimable"),
     }
-    notices = [
-        Notice(template.format(_list(names)), code=code, sites=names)
-        for code, (template, names) in findings.items()
-        if names
-    ]
-    return (*notices, *describe_calibration(sites))
+    parts = [f"{outcome} at {len(names)}" for outcome, names in outcomes.items() if names]
+    parts[0] += f" of {len(sites.rows)} sites"
+    return join_words(parts)
 
 
-def describe_calibration(sites: SiteSummary) -> tuple[str, ...]:
-    """Say at which sites the predicted number of events is off. Empty unless binary."""
-    rows = [row for row in sites.rows if row.score(STUDENT, "predicted_observed")]
-    if not rows or sites.event is None:
-        return ()
-    off = {
-        model: [row for row in rows if row.is_miscalibrated(model)]
-        for model in (STUDENT, PERSONALIZED)
-    }
-
-    def ratios(model: str) -> str:
-        return _list(
-            [
-                f"{row.name} ({format_score(row, model, 'predicted_observed')}×)"
-                for row in off[model]
-            ]
-        )
-
-    subject = f"rate of class “{sites.event}”"
-    mean_ratio = sites.mean.score(STUDENT, "predicted_observed")
-    low, high = CALIBRATED_RATIOS
-    if off[PERSONALIZED]:
-        text = f"Even when personalized, the predicted {subject} is off at {ratios(PERSONALIZED)}."
-        if not any(row.may_rank_at_chance(PERSONALIZED) for row in off[PERSONALIZED]):
-            text += " There, use the risks only for ranking."
-    elif off[STUDENT]:
-        text = f"Personalize before using the risks: the {subject} is off at {ratios(STUDENT)}."
-    elif mean_ratio and not low <= mean_ratio.mean <= high:
-        text = (
-            f"The global student’s predicted {subject} may be off ({mean_ratio.mean:.2f}× the "
-            "observed one), but there are too few test samples to be sure."
-        )
-    else:
-        text = f"No site’s predicted {subject} is clearly off."
-    names = {model: [row.name for row in found] for model, found in off.items()}
-    notice = Notice(text, code="site_calibration", shareable=True, **names)
-    return (notice, *_describe_slope(sites))
+def _describe_counts(
+    errors: Mapping[str, CountError], class_names: Sequence[str], model: str
+) -> Iterator[Notice]:
+    """Name all sites at which a model is miscalibrated, with the figures of the first."""
+    if not errors:
+        return
+    site, error = next(iter(errors.items()))
+    remedy = "Personalize it before using" if model == STUDENT else "Do not rely on"
+    text = (
+        f"The {_NOUNS[model]} is miscalibrated at {join_words(errors)}. At {site}, it predicts "
+        f"{error['expected']:.1%} for class “{class_names[error['label']]}”, where "
+        f"{error['observed']:.1%} is observed. {remedy} its probabilities there."
+    )
+    yield Notice(text, code="site_calibration", model=model, sites=list(errors))
 
 
-def _describe_chance(sites: SiteSummary) -> Iterator[str]:
+def _describe_chance(sites: SiteSummary, model: str) -> Iterator[str]:
     """Warn if the AUROC is within chance, since even a constant beats an overfitted own model."""
-    auroc = sites.mean.score(PERSONALIZED, "auroc")
-    if sites.event and auroc and sites.mean.may_rank_at_chance(PERSONALIZED):
+    auroc = sites.mean.score(model, "auroc")
+    if sites.event and auroc and sites.mean.may_rank_at_chance(model):
         text = (
-            "The personalized student does not clearly rank better than chance (AUROC "
+            f"The {_NOUNS[model]} does not clearly rank better than chance (AUROC "
             f"{format_interval(auroc)}), so any gain may only come from predicting the base rate."
         )
         yield Notice(text, code="site_chance_level", auroc=auroc.mean)
 
 
-def _describe_slope(sites: SiteSummary) -> Iterator[str]:
-    """Warn if the personalized risks have the right mean, but are too extreme or too moderate."""
-    if sites.mean.may_rank_at_chance(PERSONALIZED):
+def _describe_slope(sites: SiteSummary, model: str) -> Iterator[str]:
+    """Warn if a model's risks are too extreme or too moderate."""
+    if sites.mean.may_rank_at_chance(model):
         return  # Without signal, the slope is about 0 however little the risks vary.
-    slope = sites.mean.score(PERSONALIZED, "calibration_slope")
+    slope = sites.mean.score(model, "calibration_slope")
     if slope and abs(slope.mean - 1) > max(slope.half_width or 0.0, SLOPE_TOLERANCE):
         fault = "extreme" if slope.mean < 1 else "moderate"
         value = format_number(slope.mean, 2)
         text = (
-            f"The personalized risks are too {fault} (calibration slope {value}). Run "
+            f"The {_NOUNS[model]}’s risks are too {fault} (calibration slope {value}). Run "
             "`fedkd calibrate` on labeled data before personalizing, or use them only for ranking."
         )
         yield Notice(text, code="site_slope", slope=slope.mean)
@@ -187,17 +188,17 @@ def print_sites(sites: SiteSummary) -> None:
     metric = sites.metric
     rows = list(sites.rows)
     if len(rows) > MAX_TERMINAL_ROWS:
-        gains = {row.name: row.gain(PERSONALIZED, metric) for row in rows}
+        gains = {row.name: row.gain(STUDENT, metric) for row in rows}
         order = {name: gain.mean if gain else float("inf") for name, gain in gains.items()}
         rows = sorted(rows, key=lambda row: order[row.name])[:MAX_TERMINAL_ROWS]
     if sites.mean.gains:
         rows.append(sites.mean)
     keys = [(model, name) for name in sites.columns for model in MODELS]
     titles = [SITE_SPECS[name].short_name if model == OWN else "" for model, name in keys]
-    lines = [["site", *(_SHORT_NAMES[model] for model, _ in keys), "of personalized"]]
+    lines = [["site", *(_SHORT_NAMES[model] for model, _ in keys), "of global"]]
     for row in rows:
         scores = (format_score(row, model, name, DASH) for model, name in keys)
-        gain = row.limitation or format_gain(row, PERSONALIZED, metric)
+        gain = row.limitation or format_gain(row, STUDENT, metric)
         lines.append([shorten(row.name, _NAME_WIDTH), *scores, gain])
     print_table(["", *titles, f"{SITE_SPECS[metric].short_name} gain"], lines)
     if len(sites.rows) > MAX_TERMINAL_ROWS:
@@ -215,6 +216,8 @@ def print_site(sites: SiteSummary) -> None:
         print_notes("")
     metric = sites.metric
     noun = SITE_SPECS[metric].noun
+    for model in _NOUNS:
+        print_notes(*_describe_counts(sites.miscalibrated(model), sites.class_names, model))
     if row.limitation:
         print_notes(f"The gain of {row.name} is not estimable ({row.limitation}).")
         return
@@ -228,7 +231,7 @@ def print_site(sites: SiteSummary) -> None:
         f"{format_gain(row, PERSONALIZED, metric)} for the personalized student and "
         f"{format_gain(row, STUDENT, metric)} for the global one (95% intervals)."
     )
-    print_notes(text, *_describe_chance(sites), *describe_calibration(sites))
+    print_notes(text, *_describe_chance(sites, PERSONALIZED), *_describe_slope(sites, PERSONALIZED))
 
 
 def _list(names: Sequence[str]) -> str:

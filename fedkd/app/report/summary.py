@@ -19,7 +19,7 @@ from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR, PAIRED_BOOTSTRAP_ERROR
 from fedkd.metrics.intervals import Interval, PairedDifference
 from fedkd.metrics.scores import get_baseline_method
 from fedkd.metrics.sharpness import CONTROL_PREFIX
-from fedkd.metrics.sites import PERSONALIZED
+from fedkd.metrics.sites import STUDENT
 
 TEACHER_PREFIX = "teacher/"
 MAX_TEACHERS = 8
@@ -303,7 +303,7 @@ def _sites_to_dict(sites: SiteSummary) -> dict[str, Any]:
         row.name: {
             "scores": convert(row.scores),
             "gains": convert(row.gains),
-            "verdict": row.verdict(PERSONALIZED, sites.metric),
+            "verdict": row.verdict(STUDENT, sites.metric),
         }
         for row in sites.rows
     }

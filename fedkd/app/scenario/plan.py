@@ -12,7 +12,7 @@ from fedkd.aggregation.config import AggregationConfig
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.generators import choose_generator, frozen_encoder, input_type
 from fedkd.app.scenario.tables import BaseScenario, ClassificationTables, TopicTables
-from fedkd.data.clients_config import ClientsConfig
+from fedkd.data.clients_config import NATURAL_PARTITIONS, ClientsConfig
 from fedkd.data.config import SAMPLED_ORIGINS, DataConfig
 from fedkd.errors import ScenarioError
 from fedkd.federation.plan import Choice, Plan, RequestSettings, TopicPlan
@@ -27,7 +27,6 @@ from fedkd.models import can_anchor, is_deep, is_pretrained
 from fedkd.models.spec import ModelSpec, TeacherSpec
 
 CONSENSUS_METHODS = ("fedmd", "feddf", "ds-fl")
-NATURAL_PARTITIONS = ("source", "domain")
 MAX_COMPARED_SITES = 100  # Each one trains several models.
 _CANNOT_ANCHOR = "pretrained, or an estimator without a regressor that takes sample weights"
 TablesT = TypeVar("TablesT", bound=BaseScenario)

@@ -38,7 +38,7 @@ def sites_section(sites: SiteSummary | None) -> str:
     if sites.event:
         groups[_RATIO] = (STUDENT, PERSONALIZED)
     rows = [sites.mean, *sites.rows] if sites.mean.gains else list(sites.rows)
-    cells = [(row, _cells(row, groups, sites.metric)) for row in rows]
+    cells = [(row, _cells(row, groups, sites)) for row in rows]
     header = [f"{SITE_SPECS[n].title}: {MODELS[m]}" for n, models in groups.items() for m in models]
     csv = [["Site", "Verdict", "Gain", *header, "Test samples"]]
     for row, values in cells:
@@ -57,18 +57,18 @@ def sites_section(sites: SiteSummary | None) -> str:
     )
 
 
-def _cells(row: SiteRow, groups: dict[str, tuple[str, ...]], metric: str) -> list[Cell]:
-    verdict = row.verdict(PERSONALIZED, metric)
-    gain = format_gain(row, PERSONALIZED, metric)
+def _cells(row: SiteRow, groups: dict[str, tuple[str, ...]], sites: SiteSummary) -> list[Cell]:
+    verdict = row.verdict(STUDENT, sites.metric)
+    gain = format_gain(row, STUDENT, sites.metric)
     cells = [Cell(verdict, _CSS_CLASSES.get(verdict, "")), Cell(gain)]
-    if row.limitation:
+    if verdict == "not estimable":
         cells = [Cell(f"{NOT_ESTIMABLE}: {row.limitation}", "unknown", 2)]
     for name, models in groups.items():
         if not any(row.score(model, name) for model in models):
             cells.append(Cell(NOT_ESTIMABLE, "unknown", len(models)))
             continue
         for model in models:
-            is_off = name == _RATIO and row.is_miscalibrated(model)
+            is_off = name == _RATIO and row.name in sites.miscalibrated(model)
             cells.append(Cell(format_score(row, model, name), "bad" if is_off else ""))
     return [*cells, Cell(f"{row.num_samples:,.0f}")]
 

@@ -1,0 +1,72 @@
+"""The verdict and the warnings describe the shared student, at every site."""
+
+import numpy as np
+import pandas as pd
+import pytest
+from scipy.stats import binom
+
+import fedkd
+from fedkd.app.report.opening import site_gains
+from fedkd.app.report.results import SeedResult
+from fedkd.app.report.sites import significant_errors, summarize_sites
+from fedkd.app.report.sites_text import site_headline, site_warnings
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.metrics.sites import compare_on_site, find_count_error
+
+
+def test_class_without_events_gets_the_binomial_p_value():
+    error = find_count_error(np.tile([0.45, 0.45, 0.1], (100, 1)), np.arange(100) % 2)
+    expected = {"label": 2, "expected": 0.1, "observed": 0, "p_value": 6 * binom.cdf(0, 100, 0.1)}
+    assert error == pytest.approx(expected)
+
+
+def test_small_error_is_tolerated_however_significant():
+    assert find_count_error(np.tile([0.47, 0.53], (10**5, 1)), np.arange(10**5) % 2) is None
+
+
+@pytest.mark.parametrize(("num_classes", "visits"), [(2, 1), (10, 1), (2, 8)])
+def test_calibrated_model_seldom_raises_an_alarm_at_any_site(num_classes, visits):
+    rng = np.random.default_rng(0)
+    people = np.repeat(np.arange(40), visits)
+
+    def draw_site():
+        probs = rng.dirichlet(np.full(num_classes, 20), 40)
+        labels = rng.multinomial(1, probs).argmax(axis=1)
+        return find_count_error(probs[people], labels[people], groups=people)
+
+    runs = [significant_errors({str(k): draw_site() for k in range(15)}) for _ in range(200)]
+    assert np.mean([bool(alarms) for alarms in runs]) <= 0.05
+
+
+def test_personalization_does_not_hide_the_sites_where_the_student_loses(tmp_path):
+    def site(labels):
+        truth = np.eye(2)[labels]
+        models = {"own": 0.8 * truth + 0.1, "student": 0 * truth + 0.5, "personalized": truth}
+        return vars(compare_on_site(models, labels)) | {"weight": 0.5}
+
+    labels = {"even": np.arange(60) % 2, "no events": np.zeros(60, int), "tiny": np.zeros(4, int)}
+    sites = {"positive": 1, "clients": {name: site(values) for name, values in labels.items()}}
+    result = SeedResult(RunDirectory(tmp_path), 0, {}, class_names=["no", "yes"], sites=sites)
+    assert {notice.code: notice.details["sites"] for notice in site_warnings([result])} == {
+        "site_calibration": ["no events"],
+        "sites_need_personalization": ["even", "no events"],
+    }
+    summary = summarize_sites([sites], result.class_names)
+    assert site_headline(summary)[0].details["verdict"] == "loses"
+    assert site_gains(summary).rows[0].interval.mean == pytest.approx(0.1**2 - 0.5**2)
+
+
+@pytest.mark.usefixtures("blank_charts")
+def test_fit_without_baselines_names_the_site_without_events(tmp_path):
+    rng = np.random.default_rng(0)
+    sites = {
+        name: pd.DataFrame({"x": rng.normal(size=300), "ill": rng.random(300) < rate})
+        for name, rate in {"spa": 0, "clinic": 0.4, "hospice": 0.8}.items()
+    }
+    overrides = {"run.baselines": False, "run.output_dir": str(tmp_path), "rounds.count": 1}
+    overrides |= {"data.transfer.max_samples": 100, "student.max_steps": 5, "teacher.max_steps": 5}
+    result = fedkd.fit(sites, "ill", overrides=overrides)
+    (warning,) = (w for w in result.warnings if getattr(w, "code", "") == "site_calibration")
+    assert [name for name in sites if name in warning] == ["spa", "hospice"]
+    for view in (str(result), result._repr_html_(), result.report.read_text("utf-8")):
+        assert warning in view
