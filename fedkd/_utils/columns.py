@@ -154,6 +154,20 @@ class Coded(Cells):
         return Counter(dict(zip(self.values, self.counts(groups).tolist(), strict=True)))
 
 
+class Categorical(Coded):
+    """A column whose source declares unordered categories, even if they look like numbers."""
+
+    @staticmethod
+    def of(cells: Iterable[Any]) -> Categorical:
+        """Encode any cells, as :meth:`Coded.of` does."""
+        coded = Coded.of(cells)
+        return Categorical(coded.values, coded.codes)
+
+    def select(self, indices: Int64Array) -> Categorical:
+        """Return the cells at ``indices``, shape (num_selected,), with only their own values."""
+        return Categorical.of(super().select(indices))
+
+
 @dataclass(frozen=True, eq=False)
 class Renamed(Cells):
     """The strings that ``name`` gives the cells of ``source``, computed only if they are used."""
@@ -251,6 +265,8 @@ def to_cells(cells: Iterable[Any]) -> Cells:
     if isinstance(cells, Cells):
         return cells
     dtype = getattr(cells, "dtype", None)
+    if not getattr(dtype, "ordered", True):  # Ordered numbers keep their order as a quantity.
+        return Categorical.of(cells)
     if hasattr(cells, "iloc") and isinstance(dtype, np.dtype) and dtype.kind in "biuf":
         import pyarrow as pa  # noqa: PLC0415  # slow import
 
@@ -260,7 +276,9 @@ def to_cells(cells: Iterable[Any]) -> Cells:
 
 
 def concat_cells(parts: Sequence[Sequence[Any]]) -> Sequence[Any]:
-    """Join columns. The result is a list unless all are Arrow arrays of one type."""
+    """Join columns. The result is a list unless all are categorical or of one Arrow type."""
+    if parts and all(isinstance(part, Categorical) for part in parts):
+        return Categorical.of(Coded.concat(parts))
     arrays = [part.array for part in parts if isinstance(part, ArrowCells)]
     if len(arrays) < len(parts) or len({array.type for array in arrays}) != 1:
         return list(chain.from_iterable(parts))

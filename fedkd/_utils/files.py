@@ -18,6 +18,7 @@ from contextlib import contextmanager, suppress
 from functools import lru_cache
 from itertools import islice
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import IO, Any
 
 import numpy as np
@@ -135,9 +136,14 @@ def fsync(path: Path) -> None:
 
 def can_write(path: Path, *, is_dir: bool = False) -> bool:
     """Return whether ``path`` is writable, assuming that missing parents will be created."""
-    existing = next(target for target in (path, *path.absolute().parents) if target.exists())
-    has_expected_type = existing.is_dir() if is_dir or existing != path else existing.is_file()
-    return has_expected_type and os.access(existing, os.W_OK)
+    try:
+        existing = next(target for target in (path, *path.absolute().parents) if target.exists())
+        if existing == path and not is_dir:
+            return existing.is_file() and os.access(existing, os.W_OK)
+        with TemporaryFile(dir=existing):  # Permissions mislead for root and on network drives.
+            return os.access(existing, os.W_OK)
+    except OSError:
+        return False
 
 
 def check_writable(path: Path, *, is_dir: bool = False) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Collection
 from importlib import import_module
 from typing import Any
 
@@ -36,3 +37,22 @@ def to_columns(table: Any) -> dict[str, Any]:
     return {
         str(name): to_cells(cells) if hasattr(cells, "iloc") else cells for name, cells in columns
     }
+
+
+def index_names(table: Any) -> list[str]:
+    """Return the named levels of a pandas DataFrame's index that are not also columns."""
+    if not (is_dataframe(table) and hasattr(table, "iloc")):
+        return []
+    levels = [name for name in table.index.names if isinstance(name, str) and name]
+    return [name for name in levels if name not in table.columns and levels.count(name) == 1]
+
+
+def with_index_columns(table: Any, names: Collection[str]) -> Any:
+    """Turn the index levels with these names into columns. Return other tables unchanged."""
+    levels = [name for name in index_names(table) if name in names]
+    return table.reset_index(levels) if levels else table
+
+
+def has_categoricals(table: Any) -> bool:
+    """Return whether ``table`` is a pandas DataFrame with a column of the category dtype."""
+    return hasattr(table, "select_dtypes") and not table.select_dtypes("category").empty

@@ -17,7 +17,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from fedkd._utils.files import hash_file, write_secret
-from fedkd._utils.frames import is_dataframe, to_pandas
+from fedkd._utils.frames import is_dataframe, to_pandas, with_index_columns
 from fedkd.data.partition import numbered_clients
 from fedkd.data.schema import DataSchema
 from fedkd.errors import ArgumentError, ArgumentTypeError
@@ -48,12 +48,14 @@ class FrameWriter:
         columns: The columns to save, or None for all. Of the others, only the names are saved.
         is_table: Whether the inputs are table rows, whose columns may mix numbers and words.
         keys: The scenario key of each saved file, for error messages.
+        index_columns: The levels of a DataFrame's index to save as columns, if it has them.
     """
 
     root: Path
     columns: Collection[str] | None
     is_table: bool = False
     keys: dict[str, str] = field(default_factory=dict)
+    index_columns: Collection[str] = ()
 
     def save(self, source: Any, key: str, name: str = "data") -> str:
         """Save a dataset or a dict of splits in a directory called ``name`` and return its path.
@@ -112,7 +114,7 @@ class FrameWriter:
         if not is_frame(frame):
             message = "$key must be a DataFrame, an Arrow table or a Dataset, not $value."
             raise ArgumentTypeError(message, key=key, value=type(frame).__name__)
-        frame = to_pandas(frame)
+        frame = with_index_columns(to_pandas(frame), self.index_columns)
         if is_dataframe(frame):
             columns = list(frame.items())
             metadata = None

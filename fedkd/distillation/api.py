@@ -24,6 +24,7 @@ from fedkd._utils.alignment import (
 )
 from fedkd._utils.array_checks import as_non_negative
 from fedkd._utils.arrays import AnyArray, Float32Array
+from fedkd._utils.frames import has_categoricals
 from fedkd._utils.progress import disable_progress
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.functional import as_ensemble
@@ -268,7 +269,7 @@ def distill(
     inputs = read_inputs(transfer, columns, "transfer")
     if not len(inputs):
         raise ArgumentError("$key must not be empty.", key="transfer")
-    data = transfer if isinstance(transfer, Inputs) else inputs
+    data = transfer if isinstance(transfer, Inputs) or has_categoricals(transfer) else inputs
     data = data if schema is None else read_declared(transfer, columns, schema, "transfer")
     config, samples, spec = parse_student(
         student, data, columns, epochs=epochs, learning_rate=learning_rate, batch_size=batch_size

@@ -10,6 +10,7 @@ import numpy as np
 from torch import Tensor
 
 from fedkd._utils.array_checks import as_array
+from fedkd._utils.frames import has_categoricals
 from fedkd.data.readers.conforming import describe_inferred_types
 from fedkd.data.schema import DataSchema, report_findings
 from fedkd.data.types import to_inputs
@@ -51,7 +52,9 @@ def read_typed(data: Any, columns: list[str], key: str) -> tuple[Inputs, InputSp
     inputs = to_inputs(samples, key)
     has_names = "columns" in inputs.schema and columns != ["text"]
     if has_names:
-        inputs = InputSpec(inputs.name, columns).read(samples, key)
+        inputs = InputSpec(inputs.name, columns).read(
+            data if has_categoricals(data) else samples, key
+        )
     if isinstance(inputs, TableRows):
         inputs = _apply_schema(inputs, infer_schema([inputs]), key)
     if has_names:  # not the schema's names, which differ for one column of vectors
@@ -79,6 +82,7 @@ def _apply_schema(rows: TableRows, schema: DataSchema, key: str) -> TableRows:
     """Apply a schema, and warn about every column that is not read literally."""
     if rows.invalid_samples():
         return rows
+    readings = describe_inferred_types(schema, [rows])
     rows, findings = rows.apply(schema)
     try:
         notices = report_findings(findings, f"`{key}`", repaired=False)
@@ -86,7 +90,7 @@ def _apply_schema(rows: TableRows, schema: DataSchema, key: str) -> TableRows:
         for leaf in error.flatten():
             leaf.hint = "Correct them, or declare them in `schema`."
         raise ArgumentError.from_errors([error]) from None
-    for notice in (*describe_inferred_types(schema), *notices):
+    for notice in (*readings, *notices):
         warnings.warn(notice, RuntimeWarning, stacklevel=2)
     return rows
 

@@ -22,6 +22,7 @@ from fedkd._utils.imports import import_optional
 from fedkd._utils.runtime import RuntimeConfig, use_runtime
 from fedkd._utils.seeds import make_rng
 from fedkd.calibration import Calibration, DecisionRule
+from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.data.types.text import TextPairs
 from fedkd.errors import ModelError
 from fedkd.models import classifier
@@ -119,8 +120,11 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
             "decision_rule": json.dumps(asdict(DecisionRule.load(student))),
         }
         staged.write_bytes(build_graph(spec, layout, {**metadata, **spec.metadata}))
+        parsed = texts
+        if isinstance(texts, TableRows):  # The graph must read raw cells as `predict` does.
+            parsed, _ = texts.apply(to_data_schema(texts.schema))
         with single_thread():
-            original = trainer.predict_proba(model, texts)
+            original = trainer.predict_proba(model, parsed)
         _, exported = FrozenTeacher(name=str(staged)).predict_raw(texts)
         difference = check_outputs(exported, original)
         file.parent.mkdir(parents=True, exist_ok=True)

@@ -203,12 +203,14 @@ def test_init_orders_a_likert_scale_but_not_numbered_topics(tmp_path):
     assert survey.labels.values == {name: index for index, name in enumerate(scale)}
 
 
-def test_init_asks_whether_ambiguous_numbers_are_ordered(tmp_path, monkeypatch):
+def test_init_asks_whether_ambiguous_numbers_are_ordered(tmp_path, monkeypatch, capsys):
     rows = [(review(n)[0], n % 3 + 1) for n in range(60)]
     data = write_csv(tmp_path / "a.csv", ("text", "label"), rows)
-    for order in (None, "1,2"):
-        with raises(FedkdError, key="--order", value=order):
-            init_scenario(data, order=order)
+    with raises(FedkdError, key="--order", value="1,2"):
+        init_scenario(data, order="1,2")
+    assert init_scenario(data).labels.values is None
+    assert "--order numeric" in " ".join(capsys.readouterr().out.split())
+    (tmp_path / "a.toml").unlink()
     monkeypatch.setattr("click.termui.visible_prompt_func", lambda _: "y")
     for stream in (sys.stdin, sys.stdout):
         monkeypatch.setattr(stream, "isatty", lambda: True, raising=False)

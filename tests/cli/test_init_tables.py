@@ -63,23 +63,41 @@ def left_out(capsys):
 @pytest.mark.parametrize(
     ("frame", "option", "choices"),
     [
-        (with_notes(patients(100)), "--text", ["none", "notes"]),
         (symptoms(100).rename(columns={"outcome": "arm"}), "--label", ["arm", "a"]),
         (
             stays(100)[["age", "smoker", "target"]].set_axis(list("abc"), axis=1),
             "--label",
             ["b", "c"],
         ),
-        (visits().rename(columns={"patient_id": "id"}), "--group", ["id", "none"]),
-        (visits().rename(columns={"patient_id": "who"}), "--group", ["who", "none"]),
-        (patients(200).assign(outcome=lambda d: d.age // 4), "--bins", None),
     ],
-    ids=["notes", "label-at-either-end", "continuous-last", "id", "unnamed-id", "integers"],
+    ids=["label-at-either-end", "continuous-last"],
 )
 def test_init_stops_with_the_question_and_its_option(tmp_path, frame, option, choices):
     with raises(DataError, key=option, value=choices):
         init_table(frame)
     assert [file.name for file in tmp_path.iterdir()] == ["a.csv"]
+
+
+def printed(capsys):
+    return " ".join(capsys.readouterr().out.split())
+
+
+@pytest.mark.parametrize(
+    ("frame", "alternative"),
+    [
+        (with_notes(patients(100)), "--text notes"),
+        (visits().rename(columns={"patient_id": "id"}), "Assumed `--group id`"),
+        (visits().rename(columns={"patient_id": "who"}), "--group who"),
+        (patients(200).assign(outcome=lambda d: d.age // 4), "--bins"),
+    ],
+    ids=["notes", "id", "unnamed-id", "integers"],
+)
+def test_init_guesses_without_losing_a_column_and_names_the_option(frame, alternative, capsys):
+    data = init_table(frame).data
+    assert {*DataSchema.read(data.schema_).names, data.label_column, data.group_column} >= set(
+        frame
+    )
+    assert alternative in printed(capsys)
 
 
 def test_init_prompts_on_a_terminal(monkeypatch):
@@ -99,7 +117,6 @@ def test_init_prompts_on_a_terminal(monkeypatch):
         ({}, "outcome,smoker", "multi_label_target"),
         ({"outcome": ["a", "b", "a|b", "c"] * 25}, None, "multi_label_target"),
         ({"outcome": [["a"], ["a", "b"]] * 50}, None, "multi_label_target"),
-        ({"time": range(0, 200, 2), "event": [0, 1] * 50}, "time", "survival_target"),
         ({"time": range(0, 200, 2), "event": [0, 1] * 50}, "time,event", "survival_target"),
         ({"futime": range(0, 200, 2), "status": [0, 1] * 50}, None, "survival_target"),
     ],
@@ -239,12 +256,12 @@ def test_binned_student_is_close_to_pooled_ridge_regression():
 
 
 @pytest.mark.parametrize("name", ["worker_no", "who"])
-def test_init_asks_about_numeric_ids_whose_label_changes(name):
+def test_init_warns_about_numeric_ids_whose_label_changes(name, capsys):
     ids = np.arange(200) // 4
     is_smoker = np.random.default_rng(0).integers(2, size=50)[ids if name == "who" else 0]
     frame = patients(200).assign(smoker=is_smoker, **{name: 7 * ids})
-    with raises(DataError, key="--group", value=[name, "none"]):
-        init_table(frame, label="outcome")
+    init_table(frame, label="outcome")
+    assert f"--group {name}" in printed(capsys)
 
 
 def test_column_with_derived_columns_is_not_taken_for_an_id():

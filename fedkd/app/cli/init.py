@@ -97,6 +97,7 @@ def init(
     data, resolved, target = _find_paths(data, files or [], can_ask=can_ask)
     sources = [relative_path(source.spec, target.parent) for source in resolved]
     tables = {source.spec: read_columns(source) for source in resolved}
+    columns = tuple(dict.fromkeys(column for table in tables.values() for column in table))
     domain = domain or (NO_COLUMN if len(sources) > 1 else None)
     given = ColumnRoles(
         interview.to_column(text),
@@ -115,18 +116,22 @@ def init(
     if teacher and not (label or pool):
         _refuse_options("--teacher", "--text, unless you pass --label", (*for_labels, clients))
         text = interview.choose_text(tables, given, can_ask=can_ask)
-        ignored = {column for table in tables.values() for column in table} - {text}
-        _init_unlabeled(name, sources, text, teacher, target=target, unused=sorted(ignored))
+        _init_unlabeled(
+            name, sources, text, teacher, target=target, unused=sorted({*columns} - {text})
+        )
         return
-    roles, left_out = interview.choose_roles(tables, given, can_ask=can_ask, confirm=interactive)
-    binning = interview.choose_bins(
+    roles, left_out, role_guesses = interview.choose_roles(
+        tables, given, can_ask=can_ask, confirm=interactive
+    )
+    binning, bin_guesses = interview.choose_bins(
         tables, roles, 0 if order and not bins else bins, can_ask=can_ask
     )
-    columns = tuple(dict.fromkeys(column for table in tables.values() for column in table))
     label_schema = target_schema(tables.values(), roles) if binning else None
     with rescope_error_key("data.label_column", "--label"):
         profile = profile_sources(resolved, columns, roles, binning, label_schema)
-    positions = {} if binning else interview.choose_order(profile, order, can_ask=can_ask)
+    positions, order_guesses = (
+        ({}, []) if binning else interview.choose_order(profile, order, can_ask=can_ask)
+    )
     transfer = interview.choose_transfer(profile, transfer, target.parent, can_ask=can_ask)
     left_out |= interview.explain_unused(tables, profile, skip=left_out)
     parts = list(tables.values())
@@ -156,6 +161,7 @@ def init(
         # Until the user has matched a teacher's classes, only the rest can be verified.
         plan = _plan_draft(scaffold() if any(t.needs_editing for t in teachers) else draft, target)
     _print_summary(data, profile, plan, left_out, positions=positions, teachers=teachers)
+    _print_guesses([*role_guesses, *bin_guesses, *order_guesses], schema_file, parts)
     _write_scenario(target, draft, plan, schema_file)
 
 
@@ -377,6 +383,18 @@ def _print_summary(
     for teacher in teachers:
         if teacher.needs_editing:
             print_text(f"to do     Map the classes of {teacher.name} where it says TODO.")
+
+
+def _print_guesses(guesses: list[str], schema_file: Path | None, tables: Sequence[Columns]) -> None:
+    """Warn about the guessed roles, and about columns that the schema could read in another way."""
+    from fedkd._utils.text import sanitize
+    from fedkd.app.report.terminal.table import print_text
+    from fedkd.data.schema import DataSchema
+    from fedkd.data.schema.readings import describe_readings
+
+    readings = describe_readings(DataSchema.read(schema_file), tables) if schema_file else []
+    for warning in (*guesses, *readings):
+        print_text(f"warning   {sanitize(warning)}")
 
 
 def _describe_transfer(plan: DryRun) -> str:

@@ -1,6 +1,7 @@
 """The decisions of ``fedkd init`` and ``fedkd.fit``: taken from options, inferred, or asked for.
 
-On a terminal, a question is a prompt. Elsewhere, it is an error that names the option to pass.
+On a terminal, a question is a prompt. Elsewhere, a guess is taken, and a warning names the option
+that changes it. Only what cannot be guessed, such as the label, is an error.
 """
 
 from __future__ import annotations
@@ -15,8 +16,10 @@ from typing import Any
 
 import typer
 
+from fedkd._utils.columns import Categorical
 from fedkd.app.experiment import questions
 from fedkd.app.experiment.profile import (
+    TABLE_NAMES,
     ColumnRoles,
     Columns,
     DataProfile,
@@ -24,6 +27,7 @@ from fedkd.app.experiment.profile import (
     infer_column_roles,
     infer_label_order,
     is_identifier,
+    matches,
     merge_columns,
 )
 from fedkd.app.experiment.questions import NO_COLUMN, Question
@@ -34,9 +38,9 @@ from fedkd.data.bins import Bins, quantile_bins
 from fedkd.data.readers.cleaning import all_numeric, sort_class_names
 from fedkd.data.readers.conforming import similar_columns
 from fedkd.data.samples import format_truncated, unknown_name_error
-from fedkd.data.schema.cells import category_name
+from fedkd.data.schema.cells import is_missing
 from fedkd.data.schema.draft import infer_type
-from fedkd.errors import DataError, closest
+from fedkd.errors import DataError, Notice, closest
 
 Tables = Mapping[str, Columns]  # the columns of each file, by its name
 _NUM_PROBES = 200  # cells per file and column
@@ -55,8 +59,8 @@ def choose_text(tables: Tables, given: ColumnRoles, *, can_ask: bool) -> str:
 
 
 def choose_roles(
-    tables: Tables, given: ColumnRoles, *, can_ask: bool, confirm: bool
-) -> tuple[ColumnRoles, dict[str, str]]:
+    tables: Tables, given: ColumnRoles, *, can_ask: bool, confirm: bool, index: Collection[str] = ()
+) -> tuple[ColumnRoles, dict[str, str], list[Notice]]:
     """Decide which columns are the inputs, the label, the domain and the group.
 
     Args:
@@ -64,9 +68,10 @@ def choose_roles(
         given: The roles that options set.
         can_ask: Whether there is a terminal to prompt on.
         confirm: Whether to prompt even for the roles that seem clear.
+        index: The columns that are levels of a DataFrame's index, which are not guessed as inputs.
 
     Returns:
-        The roles, and why some usable columns are not inputs, by name.
+        The roles, why some usable columns are not inputs (by name), and warnings about guesses.
 
     Raises:
         DataError: If a question cannot be asked, a column is missing or the target is unsupported.
@@ -74,10 +79,14 @@ def choose_roles(
     columns = merge_columns(list(tables.values()))
     questions.refuse_several_targets(columns, given.label or "")
     _check_columns(tables, columns, given)
-    shared = {n: cells for n, cells in columns.items() if all(n in t for t in tables.values())}
+    everywhere = {n: cells for n, cells in columns.items() if all(n in t for t in tables.values())}
+    hidden = set(index) - {given.label, given.text}
+    columns = {name: cells for name, cells in columns.items() if name not in hidden}
+    shared = {name: cells for name, cells in everywhere.items() if name not in hidden}
+    notices: list[Notice] = []
     roles = infer_column_roles(shared, given)
-    if not roles.text:
-        questions.refuse_survival(shared, roles.label, given.label)
+    if not roles.text and given.label is None:
+        questions.refuse_survival(shared, roles.label)
     text_question = questions.text_question(shared, roles, given)
     if confirm or (can_ask and None in (roles.text, roles.label)):
         if text_question:
@@ -85,22 +94,27 @@ def choose_roles(
         roles = _confirm_roles(shared, roles)
     else:
         if text_question:
-            answer = _ask(text_question, [*shared, NO_COLUMN], can_ask=can_ask)
+            answer = _ask(text_question, [*shared, NO_COLUMN], notices, can_ask=can_ask)
             given = replace(given, text=to_column(answer))
             roles = infer_column_roles(shared, given)
         if given.label is None and (question := questions.label_question(shared, roles)):
-            label = _ask(question, shared, can_ask=can_ask)
+            label = _ask(question, shared, notices, can_ask=can_ask)
             roles = infer_column_roles(shared, replace(given, label=label))
     if roles.text is None or roles.label is None:
-        return roles, {}  # `profile_sources` asks for them.
-    questions.refuse_label_lists(roles.label, columns.get(roles.label, ()))
-    group = questions.find_group(shared, roles) if given.group is None else given.group
+        return roles, {}, notices  # `profile_sources` asks for them.
+    labels = columns.get(roles.label, ())
+    notices += questions.check_label_lists(roles.label, labels, is_chosen=bool(given.label))
+    declared = replace(roles, features=given.features or roles.features)
+    group = (
+        questions.find_group(everywhere, declared, index) if given.group is None else given.group
+    )
     if isinstance(group, Question):
-        group = to_column(_ask(group, [*shared, NO_COLUMN], can_ask=can_ask))
+        group = to_column(_ask(group, [*shared, NO_COLUMN], notices, can_ask=can_ask))
     roles = replace(roles, group=group or None)
     if roles.text or roles.input_type != "table" or not roles.features:
-        return roles, {}
-    return _choose_features(tables, columns, roles)
+        return roles, {}, notices
+    notices += questions.check_censoring(columns, str(roles.label))
+    return *_choose_features(tables, columns, roles), notices
 
 
 def _check_columns(tables: Tables, columns: Columns, given: ColumnRoles) -> None:
@@ -119,7 +133,6 @@ def _choose_features(
     tables: Tables, columns: Columns, roles: ColumnRoles
 ) -> tuple[ColumnRoles, dict[str, str]]:
     """Use the columns that at least half of the files have, unless they cannot help or leak."""
-    questions.refuse_survival(columns, roles.label, roles.label)
     usable = infer_column_roles(columns, ColumnRoles("", roles.label, roles.domain or "")).features
     left_out = {}
     for name in usable:
@@ -128,6 +141,8 @@ def _choose_features(
             left_out[name] = f"only in {format_truncated(holders)}"
             if twins := similar_columns(name, usable):
                 left_out[name] += f"; rename it if it is {twins[0]!r}"
+        elif matches(name, TABLE_NAMES["weight"]):
+            left_out[name] = "sample weights are not supported, so all rows count equally"
         elif _identifies_files(name, tables):
             left_out[name] = "one value per file, so it only names the site"
         elif _is_constant(name, tables):
@@ -169,7 +184,7 @@ def _conflicting_date_formats(name: str, tables: Tables) -> dict[str, str]:
 
 def _first_cells(cells: Iterable[Any]) -> list[Any]:
     """Return enough cells that are not missing to recognize a column's notation."""
-    return list(islice((cell for cell in cells if category_name(str(cell).strip())), _NUM_PROBES))
+    return list(islice((cell for cell in cells if not is_missing(cell)), _NUM_PROBES))
 
 
 def _identifies_files(name: str, tables: Tables) -> bool:
@@ -198,8 +213,8 @@ def explain_unused(tables: Tables, profile: DataProfile, skip: Collection[str]) 
 
 def choose_bins(
     tables: Tables, roles: ColumnRoles, num_bins: int | None, *, can_ask: bool
-) -> Bins | None:
-    """Return the bins of a continuous label, or None if it has classes.
+) -> tuple[Bins | None, list[Notice]]:
+    """Return the bins of a continuous label, or None if it has classes, and any warning.
 
     Args:
         tables: The columns of each file.
@@ -208,11 +223,15 @@ def choose_bins(
         can_ask: Whether there is a terminal to prompt on.
     """
     if num_bins == 0 or roles.label is None:
-        return None
+        return None, []
+    if num_bins is None and any(
+        isinstance(t.get(roles.label), Categorical) for t in tables.values()
+    ):
+        return None, []
     cells = [cell for table in tables.values() for cell in table.get(roles.label, ())]
     target = questions.read_target(cells, questions.target_schema(tables.values(), roles))
     if target is None and num_bins is None:
-        return None
+        return None, []
     if target is None or num_bins == 1:
         message = f"$key is $value, but it needs two or more bins and numbers in {roles.label!r}."
         raise DataError(message, key="--bins", value=num_bins, hint="Pass `--bins 0` for classes.")
@@ -223,34 +242,34 @@ def choose_bins(
         if is_continuous is None:
             text = f"Are the {len(set(target))} values of {roles.label!r} amounts, not class codes?"
             if not can_ask:
-                hint = f"Pass `--bins {num_bins}` if so, or else `--bins 0`."
-                raise DataError(text, key="--bins", code="undetected_target", hint=hint)
+                return None, [_describe_guess(Question(text, "--bins", (str(num_bins), "0"), "0"))]
             is_continuous = typer.confirm(text)
         if not is_continuous:
-            return None
-    return quantile_bins(target, num_bins)
+            return None, []
+    return quantile_bins(target, num_bins), []
 
 
-def choose_order(profile: DataProfile, order: str | None, *, can_ask: bool) -> dict[str, Decimal]:
-    """Return the positions of ordinal classes from ``--order``, their names or a prompt."""
+def choose_order(
+    profile: DataProfile, order: str | None, *, can_ask: bool
+) -> tuple[dict[str, Decimal], list[Notice]]:
+    """Return the positions of ordinal classes (given, inferred or asked for), and any warning."""
     names = sort_class_names(profile.class_counts)
     if order is None:
         if (inferred := infer_label_order(profile.label, names)) is not None:
-            return inferred
+            return inferred, []
         if not (can_ask or profile.text):  # In tables, numbers are usually class codes.
-            return {}
+            return {}, []
         question = f"Are the classes {', '.join(names)} ordered, like ratings?"
         if not can_ask:
-            hint = "Pass `--order numeric` if so, or else `--order none`."
-            raise DataError(question, key="--order", code="undetected_order", hint=hint)
+            return {}, [_describe_guess(Question(question, "--order", ("numeric", "none"), "none"))]
         order = "numeric" if typer.confirm(question) else "none"
     if order == "numeric" and all_numeric(names):
-        return {name: Decimal(name) for name in names}
+        return {name: Decimal(name) for name in names}, []
     listed = [] if order == "none" else [name.strip() for name in order.split(",")]
     if listed and sorted(listed) != sorted(names):
         message = f"$key is $value, but it must list each class once: {','.join(names)}."
         raise DataError(message, key="--order", value=order)
-    return {name: Decimal(index) for index, name in enumerate(listed)}
+    return {name: Decimal(index) for index, name in enumerate(listed)}, []
 
 
 def choose_transfer(
@@ -300,17 +319,35 @@ def choose_transfer(
     )
 
 
-def _ask(question: Question, names: Collection[str], *, can_ask: bool) -> str:
+def _ask(
+    question: Question, names: Collection[str], notices: list[Notice], *, can_ask: bool
+) -> str:
+    """Prompt for one of ``names``, or else take the guess and add a warning to ``notices``."""
     if can_ask:
         return _ask_column(question.text, names, question.choices[0])
-    options = (f"`{question.option} {shlex.quote(choice)}`" for choice in question.choices)
+    if question.guess is not None:
+        notices.append(_describe_guess(question))
+        return question.guess
     raise DataError(
         question.text,
         key=question.option,
         value=list(question.choices),
         code="ambiguous_column",
-        hint=f"Pass {' or '.join(options)}.",
+        hint=f"Pass {_format_options(question.option, question.choices)}.",
     )
+
+
+def _describe_guess(question: Question) -> Notice:
+    others = [choice for choice in question.choices if choice != question.guess]
+    text = (
+        f"{question.text} Assumed {_format_options(question.option, [str(question.guess)])}. "
+        f"To change that, pass {_format_options(question.option, others)}."
+    )
+    return Notice(text, code="guessed_role", option=question.option, guess=question.guess)
+
+
+def _format_options(option: str, choices: Iterable[str]) -> str:
+    return " or ".join(f"`{option} {shlex.quote(choice)}`" for choice in choices)
 
 
 def _confirm_roles(columns: Columns, inferred: ColumnRoles) -> ColumnRoles:

@@ -131,9 +131,15 @@ def _lacks_header(columns: Columns) -> bool:
     typical = *NAMES["text"], *TABLE_NAMES["label"][:2]
     if "0,1,2,3" in ",".join(columns) or any(matches(name, *typical) for name in columns):
         return False
+    counts = count_values(columns)
+    numeric = [
+        name for name, count in counts.items() if any(count) and all_numeric(filter(None, count))
+    ]
+    if any(parse_number(name) is None for name in numeric):  # A word above numbers is a header.
+        return False
     return any(
         count[to_class_name(name)] > 1 and len(count) <= MAX_CLASSES
-        for name, count in count_values(columns).items()
+        for name, count in counts.items()
     )
 
 

@@ -263,7 +263,9 @@ def _save_frames(values: Table) -> dict[str, str]:
     kind = data.get("input_type") or "text"
     saved = [*columns.values(), *inputs] if inputs or kind == "text" else None
     writer = FrameWriter(snapshot_dir(values), saved, is_table=kind == "table")
+    writer.index_columns = [*columns.values(), *inputs]
     if isinstance(schema, DataSchema):
+        writer.index_columns = [*writer.index_columns, *schema.names]
         data["schema"] = writer.save_schema(schema, "data.schema")
     if not data.get("labeled", True):
         clients.setdefault("count", 1)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any
@@ -31,7 +31,7 @@ from fedkd.data.readers.cleaning import all_numeric, sort_class_names, to_label,
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema import Column, DataSchema
 from fedkd.data.schema.draft import find_missing_codes, infer_type
-from fedkd.errors import DataError
+from fedkd.errors import DataError, Notice
 
 NO_COLUMN = "none"
 _MIN_GROUPS = 10  # Fewer distinct IDs are more likely a category.
@@ -52,11 +52,13 @@ class Question:
         text: The question, preceded by what was found.
         option: The command line option that answers it.
         choices: The plausible values of that option, most likely first.
+        guess: The choice to take, with a warning, if nobody can be asked. None if it is needed.
     """
 
     text: str
     option: str
     choices: tuple[str, ...]
+    guess: str | None = None
 
 
 def text_question(columns: Columns, roles: ColumnRoles, known: ColumnRoles) -> Question | None:
@@ -77,7 +79,7 @@ def text_question(columns: Columns, roles: ColumnRoles, known: ColumnRoles) -> Q
         f"The column {roles.text!r} holds text, but a text model would ignore "
         f"{format_truncated(features)}. Which is the text column, or {NO_COLUMN} for a table?"
     )
-    return Question(text, "--text", (NO_COLUMN, roles.text))
+    return Question(text, "--text", (NO_COLUMN, roles.text), guess=NO_COLUMN)
 
 
 def label_question(columns: Columns, roles: ColumnRoles) -> Question | None:
@@ -101,8 +103,16 @@ def label_question(columns: Columns, roles: ColumnRoles) -> Question | None:
     return Question(text, "--label", (label, *rivals))
 
 
-def find_group(columns: Columns, roles: ColumnRoles) -> str | Question | None:
-    """Return the column that clearly identifies people with several rows, or ask about others."""
+def find_group(
+    columns: Columns, roles: ColumnRoles, index: Collection[str] = ()
+) -> str | Question | None:
+    """Return the column that clearly identifies people with several rows, or ask about others.
+
+    Args:
+        columns: The cells of each column.
+        roles: The other roles. A guess never takes an input away, unless it is named like a person.
+        index: The columns that are levels of a DataFrame's index, and so identify something.
+    """
     counts = count_values(columns)
     taken = {roles.text, roles.label, roles.domain}
     if roles.input_type != "table":
@@ -115,8 +125,9 @@ def find_group(columns: Columns, roles: ColumnRoles) -> str | Question | None:
     people = [name for name in repeating if matches(name, NAMES["person"])]
     if len(people) == 1 and not counts[people[0]][""]:  # Rows without an ID would be dropped.
         return people[0]
-    candidates = people
-    if not people and not roles.text:
+    levels = [n for n in repeating if n in index and infer_type(n, columns[n]).kind != "date"]
+    candidates = people or levels
+    if not candidates and not roles.text:
         many = (name for name, size in repeating.items() if size >= _MIN_UNNAMED_GROUPS)
         labels = columns.get(str(roles.label), ())
         candidates = [
@@ -134,7 +145,9 @@ def find_group(columns: Columns, roles: ColumnRoles) -> str | Question | None:
         "rows. If it identifies a person, their rows must stay in one split, or the scores are too "
         f"high. Which column identifies a person, or {NO_COLUMN}?"
     )
-    return Question(text, "--group", (*candidates, NO_COLUMN))
+    is_named = bool(people) or matches(name, "id")
+    loses_data = counts[name][""] or (name in roles.features and not is_named)
+    return Question(text, "--group", (*candidates, NO_COLUMN), NO_COLUMN if loses_data else name)
 
 
 def _determines(ids: Sequence[Any], labels: Sequence[Any]) -> bool:
@@ -231,8 +244,11 @@ def refuse_several_targets(columns: Columns, label: str) -> None:
     raise DataError(message, key="--label", value=label, code="multi_label_target", hint=hint)
 
 
-def refuse_label_lists(label: str, cells: Sequence[Any]) -> None:
-    """Raise :class:`DataError` if many cells hold several labels, as lists or like "a|b"."""
+def check_label_lists(label: str, cells: Sequence[Any], *, is_chosen: bool) -> list[Notice]:
+    """Raise :class:`DataError` if many cells hold several labels, as lists or like "a|b".
+
+    Strings may also be the names of classes, so they only warn if the user chose the column.
+    """
     singles = {cell.strip() for cell in cells if isinstance(cell, str)}
 
     def has_several(cell: object) -> bool:
@@ -245,13 +261,20 @@ def refuse_label_lists(label: str, cells: Sequence[Any]) -> None:
         return len(parts) > 1 and singles.issuperset(parts) and not is_decimal
 
     count = sum(map(has_several, cells))
-    if count > _MIN_MULTI_LABEL_FRACTION * len(cells):
-        message = (
-            f"{count} of {len(cells)} rows have several labels in the column $value, but "
-            f"multi-label targets are not supported: {_ONE_LABEL}"
+    if count <= _MIN_MULTI_LABEL_FRACTION * len(cells):
+        return []
+    hint = "Make a yes/no column for each label, and create one scenario per column."
+    if is_chosen and singles:
+        text = (
+            f"{count} of {len(cells)} rows seem to have several labels in {label!r}, such as "
+            f"{next(filter(has_several, cells))!r}. Each combination is read as one class. {hint}"
         )
-        hint = "Make a yes/no column for each label, and create one scenario per column."
-        raise DataError(message, key="--label", value=label, code="multi_label_target", hint=hint)
+        return [Notice(text, code="multi_label_target", column=label)]
+    message = (
+        f"{count} of {len(cells)} rows have several labels in the column $value, but "
+        f"multi-label targets are not supported: {_ONE_LABEL}"
+    )
+    raise DataError(message, key="--label", value=label, code="multi_label_target", hint=hint)
 
 
 def find_survival_columns(columns: Columns) -> tuple[str, str] | None:
@@ -263,14 +286,24 @@ def find_survival_columns(columns: Columns) -> tuple[str, str] | None:
     return (times[0], events[0]) if times and events else None
 
 
-def refuse_survival(columns: Columns, guess: str | None, chosen: str | None) -> None:
-    """Raise :class:`DataError` if the label is a censored time, or was guessed beside one."""
+def refuse_survival(columns: Columns, guess: str | None) -> None:
+    """Raise :class:`DataError` if the label would be guessed beside a censored time."""
     pair = find_survival_columns(columns)
     if pair is None:
         return
     is_named = guess is not None and guess not in pair and matches(guess, *TABLE_NAMES["label"])
-    if chosen == pair[0] or (chosen is None and not is_named):
+    if not is_named:
         raise _survival_error(*pair)
+
+
+def check_censoring(columns: Columns, label: str) -> list[Notice]:
+    """Warn if the columns' names suggest that the label is a censored time."""
+    time, event = find_survival_columns(columns) or (None, None)
+    text = (
+        f"The label {time!r} is read as an exact value. If {event!r} says whether it is censored, "
+        "the predictions are biased: predict whether the event occurred within a fixed time."
+    )
+    return [Notice(text, code="survival_target", column=label)] if time == label else []
 
 
 def _survival_error(time: str, event: str) -> DataError:

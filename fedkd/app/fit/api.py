@@ -18,7 +18,8 @@ from fedkd.app.experiment.python_inputs import merge_settings, open_scenario, sn
 from fedkd.app.experiment.results import MAX_WARNINGS, RunResults
 from fedkd.app.fit.inference import InferredScenario, infer_scenario
 from fedkd.app.fit.messages import reword_errors, reword_warning, schema_required
-from fedkd.app.fit.sites import Site, read_sites
+from fedkd.app.fit.sites import Site, count_unused_splits, keep_string_codes, read_sites
+from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.callbacks import Callback
 from fedkd.data.bins import Bins
@@ -87,7 +88,7 @@ def fit(
         labels = subtable(changes, "labels")
         declared = _read_schema(data.get("schema", schema))
         binning = _read_bins(labels.get("bins", bins))
-        parts, label = read_sites(sites, _column(data.get("label_column", label), "label"))
+        parts, label, notices = read_sites(sites, _column(data.get("label_column", label), "label"))
         given = _given_roles(data, declared, label=label, text=text, group=group)
         writer = FrameWriter(snapshot_dir(changes), None, is_table=True, keys=paths)
         inferred = _infer(parts, writer, given, declared, binning, labels=labels)
@@ -98,7 +99,8 @@ def fit(
         with open_scenario(settings, overrides) as scenario:
             if scenario.plan.privacy.uses_dp:
                 _refuse_private_settings(inferred, has_public_bins=isinstance(binning, Bins))
-            warnings = [*inferred.notices, *make_plan(scenario).warnings[:MAX_WARNINGS]]
+            notices += count_unused_splits(parts, _other_splits(scenario))
+            warnings = [*notices, *inferred.notices, *make_plan(scenario).warnings[:MAX_WARNINGS]]
         for warning in warnings:
             print(reword_warning(warning, paths), file=sys.stderr)
         results = run(settings, overrides, fresh=fresh, callbacks=callbacks)
@@ -119,13 +121,27 @@ def _infer(
     labels: Mapping[str, Any],
 ) -> InferredScenario:
     """Infer from temporary files, so that unused columns such as names do not stay on disk."""
+    sites, codes = keep_string_codes(sites)
     writer.root.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(dir=writer.root) as folder:
         specs = [site.save(replace(writer, root=Path(folder))) for site in sites]
         for site, spec in zip(sites, specs, strict=True):
             if spec.startswith(folder):
                 writer.keys[spec] = site.key
-        return infer_scenario(sites, resolve_sources(specs), given, schema, bins, labels=labels)
+        return infer_scenario(
+            sites, resolve_sources(specs), given, schema, bins, labels=labels, codes=codes
+        )
+
+
+def _other_splits(scenario: AnyScenario) -> list[str]:
+    """Return the splits that a run reads besides the training split."""
+    assert isinstance(scenario, Scenario)  # `fit` trains classifiers.
+    splits = [scenario.plan.data.transfer.split]
+    if scenario.plan.data.test_size:
+        splits.append("test")
+    if scenario.server:
+        splits.append(scenario.server.from_)
+    return splits
 
 
 def _given_roles(

@@ -18,6 +18,7 @@ from fedkd.app.experiment.profile import (
 from fedkd.app.experiment.questions import target_schema
 from fedkd.app.experiment.scaffold import TransferChoice, draft_data_schema, scaffold_scenario
 from fedkd.app.fit.classes import check_classes
+from fedkd.app.fit.declarations import declared_order, label_dtypes
 from fedkd.app.fit.sites import Site
 from fedkd.data.bins import Bins
 from fedkd.data.labels import LabelSpec, label_type
@@ -25,6 +26,7 @@ from fedkd.data.readers.cleaning import sort_class_names, to_label
 from fedkd.data.readers.sources import ResolvedSource
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema import DataSchema
+from fedkd.data.schema.readings import describe_readings
 from fedkd.errors import ArgumentError, Notice, closest
 
 
@@ -53,6 +55,7 @@ def infer_scenario(
     bins: int | Bins | None,
     *,
     labels: Mapping[str, Any],
+    codes: Mapping[str, str],
 ) -> InferredScenario:
     """Infer the columns' roles, the classes and the schema, without asking questions.
 
@@ -63,6 +66,7 @@ def infer_scenario(
         schema: The user's schema, if any.
         bins: The bins of a continuous label, their number, 0 for classes, or None to infer them.
         labels: The overrides of the ``labels`` table.
+        codes: An example from each column of strings that was made categorical.
 
     Raises:
         DataError: If a role is ambiguous or a file is invalid.
@@ -70,12 +74,19 @@ def infer_scenario(
     """
     tables = {f"`{s.key}`": read_columns(source) for s, source in zip(sites, sources, strict=True)}
     columns = list(merge_columns(list(tables.values())))
-    roles, left_out = _choose_roles(tables, columns, given, sites[0].unnamed_shape)
+    index = [name for name in columns if any(name in site.index for site in sites)]
+    roles, left_out, notices = _choose_roles(tables, columns, given, sites[0].unnamed_shape, index)
+    unused_levels = (name for name in index if name not in (roles.label, roles.text, roles.group))
+    left_out |= dict.fromkeys(unused_levels, "in the index; `reset_index` makes it a column")
     label = str(roles.label)
     cells = {site.key: table[label] for site, table in zip(sites, tables.values(), strict=True)}
+    dtypes = label_dtypes([frame for site in sites for frame in site.frames.values()], label)
+    if dtypes and bins is None:
+        bins = 0
     if not isinstance(bins, Bins):
-        bins = interview.choose_bins(tables, roles, bins, can_ask=False)
-    notices = [] if bins else check_classes(cells, label, labels)
+        bins, guesses = interview.choose_bins(tables, roles, bins, can_ask=False)
+        notices += guesses
+    notices += [] if bins else check_classes(cells, label, labels)
     if given.features:
         roles = replace(roles, features=_declared_features(given.features, roles, columns))
         unused = (name for name in columns if name not in (*roles.features, label, roles.group))
@@ -85,7 +96,9 @@ def infer_scenario(
     profile = profile_sources(sources, columns, roles, bins, label_schema)
     left_out |= interview.explain_unused(tables, profile, skip=left_out)
     class_names = sort_class_names(profile.class_counts)
-    order = None if bins else infer_label_order(label, class_names)
+    positions, conflicts = declared_order([] if bins else dtypes, class_names)
+    notices += conflicts
+    order = None if bins else positions or infer_label_order(label, class_names)
     names = [site.name for site in sites]
     text = scaffold_scenario("fit", names, profile, order or {}, None, transfer=TransferChoice())
     settings = tomllib.loads(text)
@@ -98,6 +111,11 @@ def infer_scenario(
         settings["labels"]["original"] = _original_labels(sites, cells, label, class_names)
     used = [name for name in columns if name not in profile.unused]
     notices += _describe_choices(given, roles, left_out, bins)
+    if draft:
+        notices += describe_readings(draft, list(tables.values()))
+        notices += [
+            _describe_strings(name, codes[name]) for name in roles.features if name in codes
+        ]
     return InferredScenario(settings, used, draft, notices)
 
 
@@ -106,17 +124,20 @@ def _choose_roles(
     columns: Sequence[str],
     given: ColumnRoles,
     unnamed_shape: tuple[int, ...] | None,
-) -> tuple[ColumnRoles, dict[str, str]]:
-    """Return the roles, and why some columns are not inputs, by name."""
+    index: Collection[str],
+) -> tuple[ColumnRoles, dict[str, str], list[Notice]]:
+    """Return the roles, why some columns are not inputs (by name), and warnings about guesses."""
     if unnamed_shape is not None and (given.text or given.group):
         key = "text" if given.text else "group"
         hint = "Omit it, or pass DataFrames."
         raise ArgumentError("$key names a column, but X has no column names.", key=key, hint=hint)
     if unnamed_shape == ():
-        return ColumnRoles("text", given.label, None), {}
+        return ColumnRoles("text", given.label, None), {}, []
     if unnamed_shape:  # `predict` finds an array's columns by position, so all of them stay.
-        return ColumnRoles("", given.label, None, tuple(columns[:-1])), {}
-    roles, left_out = interview.choose_roles(tables, given, can_ask=False, confirm=False)
+        return ColumnRoles("", given.label, None, tuple(columns[:-1])), {}, []
+    roles, left_out, notices = interview.choose_roles(
+        tables, given, can_ask=False, confirm=False, index=index
+    )
     for key, name in (("label", roles.label), ("text", roles.text)):
         if name is None:
             shared = [column for column in columns if all(column in t for t in tables.values())]
@@ -129,7 +150,7 @@ def _choose_roles(
         message = f"$key share no input column, other than IDs and copies of the label: {found}."
         hint = "Use the same column names at all sites. For texts, name their column with `text=`."
         raise ArgumentError(message, key="sites", code="no_input_columns", hint=hint)
-    return roles, left_out
+    return roles, left_out, notices
 
 
 def _declared_features(
@@ -191,6 +212,14 @@ def _declared_classes(frame: Any, label: str) -> Collection[str]:
     """Return the names of a Dataset's ``ClassLabel`` column, whose cells are indices."""
     features = getattr(frame, "features", None)
     return getattr(features[label], "names", ()) if isinstance(features, Mapping) else ()
+
+
+def _describe_strings(name: str, example: str) -> Notice:
+    text = (
+        f"In the column {name!r}, the string {example!r} is read as a category. If it is a "
+        "quantity, convert it with `pd.to_numeric`."
+    )
+    return Notice(text, code="ambiguous_reading", column=name, example=example)
 
 
 def _describe_choices(

@@ -45,9 +45,9 @@ def _as_keyword(option: re.Match[str]) -> str:
 
 
 def reword_warning(warning: str, paths: Mapping[str, str]) -> str:
-    """Like :func:`reword`, but keep the code of a ``Notice``."""
+    """Like :func:`reword`, but keep the code and details of a ``Notice``."""
     text = reword(warning, paths)
-    return Notice(text, warning.code) if isinstance(warning, Notice) else text
+    return Notice(text, warning.code, **warning.details) if isinstance(warning, Notice) else text
 
 
 @contextmanager

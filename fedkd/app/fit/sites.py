@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -13,11 +13,12 @@ import pandas as pd
 from pandas.api.typing import DataFrameGroupBy
 
 from fedkd._utils.files import suggest_path
-from fedkd._utils.frames import to_pandas
+from fedkd._utils.frames import index_names, to_pandas, with_index_columns
+from fedkd.app.fit.declarations import find_string_codes, split_groups
 from fedkd.data.frames import FrameWriter, is_frame
 from fedkd.data.readers.sources import ResolvedSource, find_client_files, resolve_sources
 from fedkd.data.types.spec import column_names
-from fedkd.errors import ArgumentError, ArgumentTypeError, rescope_error_key
+from fedkd.errors import ArgumentError, ArgumentTypeError, Notice, rescope_error_key
 
 _SPLITS = {"train", "validation", "test"}
 _SPLIT_HINT = (
@@ -36,12 +37,20 @@ class Site:
         data: Its files, or its DataFrames or Datasets by split.
         unnamed_shape: The shape of one sample if ``X`` has no column names: () for a text, or
             (num_features,). Otherwise None.
+        index: The columns that were named levels of a DataFrame's index.
     """
 
     name: str
     key: str
     data: ResolvedSource | Mapping[str, Any]
     unnamed_shape: tuple[int, ...] | None = None
+    index: tuple[str, ...] = ()
+
+    @property
+    def frames(self) -> dict[str, pd.DataFrame]:
+        """Its DataFrames by split."""
+        splits = {} if isinstance(self.data, ResolvedSource) else self.data
+        return {split: part for split, part in splits.items() if isinstance(part, pd.DataFrame)}
 
     def save(self, writer: FrameWriter) -> str:
         """Return a ``data.source`` that has the site's name and changes with its content.
@@ -59,18 +68,19 @@ class Site:
         return writer.link(links, self.key, self.name)
 
 
-def read_sites(sites: Any, label: str | None) -> tuple[list[Site], str | None]:
+def read_sites(sites: Any, label: str | None) -> tuple[list[Site], str | None, list[Notice]]:
     """Check and name the sites.
 
     Returns:
-        The sites, and the name of the label column unless it remains to be inferred.
+        The sites, the name of the label column unless it remains to be inferred, and warnings.
 
     Raises:
         ValueError: If there are fewer than two sites, one is empty, or their shapes differ.
         TypeError: If a site has an unsupported type.
     """
+    notices: list[Notice] = []
     if isinstance(sites, DataFrameGroupBy):
-        sites = {"-".join(map(str, np.atleast_1d(name))): rows for name, rows in sites}
+        sites, notices = split_groups(sites)
     entries = _list_entries(sites)
     pairs = [data for data in entries.values() if _is_pair(data)]
     if pairs and label is None:
@@ -82,7 +92,46 @@ def read_sites(sites: Any, label: str | None) -> tuple[list[Site], str | None]:
         for name, (index, data) in zip(names, entries.items(), strict=True)
     ]
     _check_shapes(result)
-    return result, label
+    if any(_is_reordered(X, y) for X, y in pairs):
+        text = (
+            "X and y have the same index in different orders, but rows are matched by position. "
+            "To match them by index, pass `y.loc[X.index]`."
+        )
+        notices.append(Notice(text, code="reordered_labels"))
+    return result, label, notices
+
+
+def count_unused_splits(sites: Sequence[Site], read: Collection[str]) -> Iterator[Notice]:
+    """Count the rows of the splits in memory other than "train" and those ``read``."""
+    for site in sites:
+        splits = {} if isinstance(site.data, ResolvedSource) else site.data
+        for split in sorted(splits.keys() - {"train", *read}):
+            count = len(splits[split])
+            text = f"Left out the {count} rows of `{site.key}[{split!r}]`. Add them to 'train'."
+            yield Notice(text, code="unused_rows", count=count)
+
+
+def keep_string_codes(sites: Sequence[Site]) -> tuple[list[Site], dict[str, str]]:
+    """Make numbers that are stored as strings categorical, and return an example per column."""
+    named = [site for site in sites if site.unnamed_shape is None]
+    examples = find_string_codes([frame for site in named for frame in site.frames.values()])
+
+    def convert(site: Site) -> Site:
+        if isinstance(site.data, ResolvedSource) or not examples:
+            return site
+        frames = {
+            split: frame.astype({name: "category" for name in examples if name in frame})
+            for split, frame in site.frames.items()
+        }
+        return replace(site, data={**site.data, **frames})
+
+    return list(map(convert, sites)), {str(name): cell for name, cell in examples.items()}
+
+
+def _is_reordered(X: Any, y: Any) -> bool:
+    if not all(isinstance(part, pd.Series | pd.DataFrame) for part in (X, y)):
+        return False
+    return not X.index.equals(y.index) and set(X.index) == set(y.index)
 
 
 def _list_entries(sites: Any) -> dict[Any, Any]:
@@ -133,7 +182,10 @@ def _read_site(name: str, key: str, data: Any, label: str) -> Site:
         inputs, shape = _read_inputs(data[0], key)
         data = _add_labels(inputs, data[1], label, key)
     splits = data if isinstance(data, Mapping) and "train" in data else {"train": data}
-    return Site(name, key, {s: _check_frame(part, key) for s, part in splits.items()}, shape)
+    frames = {split: _check_frame(part, key) for split, part in splits.items()}
+    index = tuple(index_names(frames["train"]))
+    frames = {split: with_index_columns(frame, index) for split, frame in frames.items()}
+    return Site(name, key, frames, shape, index)
 
 
 def _check_frame(data: Any, key: str) -> Any:
@@ -178,7 +230,9 @@ def _add_labels(inputs: pd.DataFrame, y: Any, label: str, key: str) -> pd.DataFr
         message = "X of $key contains the label column $value."
         hint = "Drop it from X. If it is a feature, give y another name with `label`."
         raise ArgumentError(message, key=key, value=label, hint=hint)
-    return inputs.assign(**{label: labels.ravel()})
+    column = y.iloc[:, 0] if isinstance(y, pd.DataFrame) else y
+    is_categorical = isinstance(getattr(column, "dtype", None), pd.CategoricalDtype)
+    return inputs.assign(**{label: pd.Categorical(column) if is_categorical else labels.ravel()})
 
 
 def _check_shapes(sites: Sequence[Site]) -> None:

@@ -131,4 +131,5 @@ def check_output_dir(output_dir: str) -> None:
         )
     if not can_write(Path(output_dir), is_dir=True):
         message = "$key is $value, which is not a writable directory."
-        raise ScenarioError(message, key="run.output_dir", value=output_dir)
+        hint = "Set it to a directory in which you can create files."
+        raise ScenarioError(message, key="run.output_dir", value=output_dir, hint=hint)

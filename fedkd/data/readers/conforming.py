@@ -11,6 +11,7 @@ from fedkd.data.readers.sources import Source
 from fedkd.data.readers.tables import ColumnNames, Table
 from fedkd.data.samples import format_truncated, unknown_name_error
 from fedkd.data.schema import DataSchema, report_findings
+from fedkd.data.schema.readings import describe_readings
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows, infer_schema, to_data_schema
 from fedkd.errors import DataError, Notice
@@ -64,7 +65,7 @@ def conform_sources(
             except DataError as error:
                 errors.append(error)
         if spec is None and not results:
-            warnings += describe_inferred_types(schema)
+            warnings += describe_inferred_types(schema, _training_tables(sources))
         results.append(replace(source, tables=tables, warnings=tuple(warnings)))
     if errors:
         raise DataError.from_errors(errors)
@@ -109,10 +110,12 @@ def check_shared_columns(rows: TableRows, schema: DataSchema, origin: str) -> No
         )
 
 
-def describe_inferred_types(schema: DataSchema) -> list[Notice]:
-    """Say which columns were recognized as dates, amounts or free text without a declaration."""
-    notices = []
-    for column in schema.fields if schema.origin == "inferred" else ():
+def describe_inferred_types(schema: DataSchema, tables: Sequence[TableRows]) -> list[Notice]:
+    """Say which undeclared columns are ambiguous, or were taken for dates, amounts or free text."""
+    if schema.origin != "inferred":
+        return []
+    notices = describe_readings(schema, [rows.raw_cells or {} for rows in tables])
+    for column in schema.fields:
         if column.kind == "date":
             reading = "dates" if column.format == "default" else f"dates like {column.format}"
         elif column.kind == "text":
@@ -123,10 +126,15 @@ def describe_inferred_types(schema: DataSchema) -> list[Notice]:
             reading = f"numbers in {column.unit}"
         else:
             continue
-        parts = f"The column {column.name!r} is read as {reading}.", column.description
-        text = " ".join(filter(None, [*parts, "To change that, declare it in a schema."]))
+        text = f"The column {column.name!r} is read as {reading}. "
+        text += "To change that, declare it in a schema."
         notices.append(Notice(text, code="inferred_type", column=column.name))
     return notices
+
+
+def _training_tables(sources: Sequence[Source]) -> list[TableRows]:
+    inputs = (source.tables["train"].inputs for source in sources)
+    return [rows for rows in inputs if isinstance(rows, TableRows)]
 
 
 def _choose_schema(
@@ -135,8 +143,7 @@ def _choose_schema(
     if spec is not None:
         return to_data_schema(spec.schema) if spec.input_type == "table" else None
     declared = DataSchema.read(data.schema_) if data.schema_ else None
-    inputs = [source.tables["train"].inputs for source in sources]
-    tables = [rows for rows in inputs if isinstance(rows, TableRows)]
+    tables = _training_tables(sources)
     if not tables and declared and declared.fields:
         message = "$key declares columns, but the data is not read as a table."
         hint = "Set `data.input_type = 'table'`."

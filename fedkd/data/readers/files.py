@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import csv
 import json
 import re
@@ -17,7 +18,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from fedkd._utils.columns import Coded, concat_cells
+from fedkd._utils.columns import Categorical, Coded, concat_cells
 from fedkd.data.readers.arrow import has_row_of, read_regular_csv, scalar_cells, string_cells
 from fedkd.data.readers.images import METADATA_FILES, read_image_folder
 from fedkd.data.readers.tables import (
@@ -117,7 +118,7 @@ def _read_file(path: Path, origin: str, columns: ColumnNames, split: str = "trai
             return RawTable(tuple(values), values, inputs=data["inputs"])
         if suffix == ".parquet":
             file = pq.ParquetFile(path)
-            return _read_arrow(file.schema_arrow, file.read, origin, columns)
+            return _read_arrow(_written_schema(file), file.read, origin, columns)
         read = _read_json_lines if suffix in (".jsonl", ".json") else partial(_read_csv, path)
         with path.open(encoding=_encoding(path), newline="") as lines:
             return read(lines, origin, columns)
@@ -159,6 +160,16 @@ def _encoding(path: Path) -> str:
         return json.detect_encoding(file.read(4))
 
 
+def _written_schema(file: pq.ParquetFile) -> pa.Schema:
+    """Return a file's schema with its categorical types, which Arrow restores only for strings."""
+    schema = file.schema_arrow
+    stored = (file.metadata.metadata or {}).get(b"ARROW:schema")
+    if stored is None:
+        return schema
+    written = pa.ipc.read_schema(pa.py_buffer(base64.b64decode(stored)))
+    return written.with_metadata(schema.metadata or {}) if written.names == schema.names else schema
+
+
 def _read_arrow(
     schema: pa.Schema, read: Callable[[list[str]], pa.Table], origin: str, columns: ColumnNames
 ) -> RawTable:
@@ -168,6 +179,9 @@ def _read_arrow(
     for key, name in names.items():
         cells = scalar_cells(table.column(name)) if columns.input_type == "table" else None
         values[key] = cells or _python_values(table.column(name))
+        kind = schema.field(name).type
+        if pa.types.is_dictionary(kind) and not kind.ordered:
+            values[key] = Categorical.of(values[key])
     classes = _class_names(schema.metadata or {}, names.get("label"))
     return RawTable(tuple(schema.names), values, classes=classes)
 

@@ -27,10 +27,9 @@ def number_name(number: float) -> str:
     return "" if math.isnan(number) else repr(number).removesuffix(".0")
 
 
-def category_name(text: str) -> str:
-    """Normalize a category, so that "01" and "1.0" are "1", and "NA" is ""."""
-    number = parse_number(text)
-    return text if number is None else number_name(number)
+def is_missing(cell: object) -> bool:
+    """Return whether a cell is empty or a marker such as "NA"."""
+    return math.isnan(parse_number(str(cell).strip()) or 0)
 
 
 def split_amount(text: str) -> tuple[str, str] | None:

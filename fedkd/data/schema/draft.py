@@ -14,8 +14,9 @@ from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd._utils.columns import Coded
 from fedkd._utils.frames import to_columns
 from fedkd._utils.text import find_words, split_words
+from fedkd.data.schema.categories import CategoryMatcher
 from fedkd.data.schema.cells import (
-    category_name,
+    is_missing,
     number_name,
     parse_date,
     parse_number,
@@ -31,7 +32,8 @@ from fedkd.data.schema.model import (
     DataSchema,
     RelativeTo,
 )
-from fedkd.data.schema.validation import apply_schema, read_number
+from fedkd.data.schema.readings import are_categories, settle_decimal_marks
+from fedkd.data.schema.validation import apply_schema, is_plain_number, read_number
 
 MIN_CATEGORY_LIMIT = 100  # per column, however few rows it has
 MAX_WORDS = 200  # per column
@@ -78,9 +80,18 @@ def draft_schema(tables: Iterable[Any], columns: Sequence[str] | None = None) ->
     """
     parts = list(map(to_columns, tables))
     names = dict.fromkeys(name for part in parts for name in part) if columns is None else columns
-    cells = {name: Coded.concat(_cells_or_blanks(part, name) for part in parts) for name in names}
-    types = DataSchema(origin="inferred", fields=tuple(infer_type(n, cells[n]) for n in names))
+    by_table = {name: [_cells_or_blanks(part, name) for part in parts] for name in names}
+    cells = {name: Coded.concat(by_table[name]) for name in names}
+    fields = [infer_codes(name, by_table[name]) or infer_type(name, cells[name]) for name in names]
+    types = DataSchema(origin="inferred", fields=tuple(settle_decimal_marks(fields, by_table)))
+    cells |= {c.name: _spell_numbers(cells[c.name]) for c in fields if c.kind == "category"}
     return complete_schema(types, apply_schema(types, cells)[0])
+
+
+def _spell_numbers(cells: Coded) -> Coded:
+    """Give numbers the spelling of equal strings: pandas may have parsed "01" at one site only."""
+    matcher = CategoryMatcher(cell for cell in cells.values if isinstance(cell, str))
+    return cells.rename(matcher.match(cell) or "" for cell in cells.values)
 
 
 def _cells_or_blanks(table: Mapping[str, Any], name: str) -> Any:
@@ -152,7 +163,7 @@ def _draft_column(column: Column, values: AnyArray, *, is_inferred: bool) -> Col
         return _with_range(column, np.zeros(1))
     if is_inferred and column.kind == "number" and _are_integers(present):
         column = column.model_copy(update={"type": "integer"})
-        if are_codes(column.name, present):
+        if is_plain_number(column) and are_codes(column.name, present):
             codes = Coded.of(present)
             names = codes.rename(number_name(float(code)) for code in codes.values)
             return _with_categories(column, names.counter())
@@ -174,11 +185,28 @@ def _draft_difference(column: Column, difference: Column, arrays: Mapping[str, A
     return column.model_copy(update={"relative_to": column.relative_to.model_copy(update=update)})
 
 
+def infer_codes(name: str, parts: Sequence[Any]) -> Column | None:
+    """Return a categorical column if its dtype or spelling in some table rules out a quantity."""
+    if not are_categories(parts):
+        return None
+    cells = Coded.concat(parts)
+    if infer_type(name, cells).kind in ("date", "text"):  # The dtype may only save memory.
+        return None
+    kinds = {type(cell) for cell in cells.values if not is_missing(cell)}
+    if kinds == {bool}:
+        return None
+    if kinds <= {int, float}:  # A user's own models must still get numbers.
+        return Column(
+            name=name, type="number" if float in kinds else "integer", categories_ordered=False
+        )
+    return Column(name=name)
+
+
 def infer_type(name: str, cells: Sequence[Any]) -> Column:
     """Find a column's type, notation and missing-value codes, but no range or categories."""
     cells = Coded.of(cells)
     distinct = {str(cell).strip(): cell for cell in cells.values}
-    present = {text: cell for text, cell in sorted(distinct.items()) if category_name(text)}
+    present = {text: cell for text, cell in sorted(distinct.items()) if not is_missing(text)}
     words = [text for text in present if text.lower() in MISSING_WORDS]
     values = [cell for text, cell in present.items() if text not in words]
     column = _infer_number(name, values) or _infer_date(name, values)
@@ -258,7 +286,7 @@ def are_codes(name: str, numbers: Float64Array) -> bool:
 def is_free_text(cells: Coded) -> bool:
     """Return whether cells are mostly distinct and have several words each."""
     counts = cells.rename(map(str, cells.values)).counter()
-    distinct = [text for text in counts if category_name(text.strip())]
+    distinct = [text for text in counts if not is_missing(text)]
     num_present = sum(counts[text] for text in distinct)
     if len(distinct) <= min(num_present / 2, max_categories(num_present)):
         return False
@@ -294,6 +322,11 @@ def _infer_number(name: str, cells: Sequence[Any]) -> Column | None:
             column = column.model_copy(update={"bare_number": False, "unit": unit})
     if not _reads_most(len(amounts), cells) and not _reads_most(_num_read(column, cells), cells):
         return None
+    if all(any(mark in cell for cell in cells if isinstance(cell, str)) for mark in ".,"):
+        # The default notation would take both marks for decimals, as in "1.250" and "70,5".
+        continental = column.model_copy(update={"decimal_char": ",", "group_char": "."})
+        if _num_read(continental, cells) == len(cells) and _num_read(column, cells) == len(cells):
+            return continental
     notations = [{"decimal_char": decimal, "group_char": group} for decimal, group in _SEPARATORS]
     return _best_reader([column.model_copy(update=update) for update in notations], cells)
 
@@ -307,12 +340,7 @@ def _infer_date(name: str, cells: Sequence[Any]) -> Column | None:
         for pattern in _DATE_FORMATS
         if any(parse_date(cell, pattern) is not None for cell in probes[:_NUM_PROBES])
     ]
-    best = _best_reader(candidates, cells)
-    if best and best.format.startswith(("%m/%d", "%d-%m")):
-        swapped = best.format[3:5] + best.format[2] + best.format[:2] + best.format[5:]
-        if _num_read(best.model_copy(update={"format": swapped}), cells) == _num_read(best, cells):
-            return best.model_copy(update={"description": f"The format could also be {swapped}."})
-    return best
+    return _best_reader(candidates, cells)
 
 
 def _best_reader(candidates: Iterable[Column], cells: Sequence[Any]) -> Column | None:

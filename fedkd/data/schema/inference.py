@@ -10,8 +10,10 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.columns import Cells, Renamed, to_cells
-from fedkd.data.schema.cells import category_name, number_name, parse_number
+from fedkd.data.schema.categories import category_name
+from fedkd.data.schema.cells import number_name, parse_number
 from fedkd.data.schema.draft import MIN_PARSED_FRACTION, MISSING_WORDS
+from fedkd.data.schema.readings import has_codes
 
 _DECIMAL_COMMA = re.compile(r"-?\d+,(\d\d?|\d{4,})")
 
@@ -33,11 +35,13 @@ def parse_column(cells: Any, *, infer: bool = True) -> Float64Array | Cells:
         return np.asarray(cells, np.float64)
     column = to_cells(cells)
     if not infer:  # A schema usually replaces these names before anything reads them.
-        return Renamed(column, _category_name)
+        return Renamed(column, _record_name)
     numbers, rows, others = column.split_numbers(shortcuts=True)
     kinds = set(map(type, others.values))
     if any(issubclass(kind, list | tuple | dict | np.ndarray) for kind in kinds):
         raise TypeError("nested values")
+    if has_codes(column):
+        return Renamed(column, category_name).coded
     texts = set(map(_text, others.values))
     comma = "." if any(map(_DECIMAL_COMMA.fullmatch, texts)) else ","
     parsed = {text: parse_number(text.replace(",", comma)) for text in texts}
@@ -45,12 +49,7 @@ def parse_column(cells: Any, *, infer: bool = True) -> Float64Array | Cells:
     if _are_stray(texts - valid.keys(), column):
         numbers[rows] = others.apply(lambda cell: valid.get(_text(cell), math.inf), np.float64)
         return numbers
-
-    def name(text: str) -> str:
-        number = parsed[text] if text in parsed else float(text)
-        return text if number is None else number_name(number)
-
-    return column.coded.rename(map(name, map(_text, column.coded.values)))
+    return Renamed(column, category_name).coded
 
 
 def _are_stray(words: set[str], column: Cells) -> bool:
@@ -71,5 +70,7 @@ def _text(cell: object) -> str:
     return str(cell).strip()
 
 
-def _category_name(cell: object) -> str:
-    return category_name(_text(cell))
+def _record_name(cell: object) -> str:
+    """Normalize numbers, so that a privacy budget recognizes a record in any export of it."""
+    number = parse_number(_text(cell))
+    return _text(cell) if number is None else number_name(number)

@@ -110,6 +110,7 @@ class Column(_Descriptor):
         description: What the column means.
         constraints: Its range or categories.
         categories: Table Schema 2's alternative to ``constraints.enum``.
+        categories_ordered: If False, numbers are categories even without a list of them.
         missing_values: Cells that mean "missing", instead of those of the whole schema.
         bare_number: False if numbers have a symbol or unit around them, as in "$5" or "5%".
         decimal_char: The decimal separator.
@@ -125,7 +126,7 @@ class Column(_Descriptor):
         relative_to: A nearly equal column. Models then read the difference instead of the value.
     """
 
-    annotations = ("example", "rdfType", "categoriesOrdered")
+    annotations = ("example", "rdfType")
 
     name: str
     type: Literal["string", "number", "integer", "year", "boolean", "date", "datetime"] = "string"
@@ -134,6 +135,7 @@ class Column(_Descriptor):
     description: str = ""
     constraints: Constraints = Field(default_factory=Constraints)
     categories: Annotated[tuple[Value, ...], Field(min_length=1)] | None = None
+    categories_ordered: bool | None = None
     missing_values: Spellings | None = None
     bare_number: bool = True
     decimal_char: Literal[".", ","] = "."
@@ -165,7 +167,8 @@ class Column(_Descriptor):
             return "text"
         if self.type in ("date", "datetime"):
             return "date"
-        is_coded = self.levels is not None and self.type != "boolean"
+        has_categories = self.levels is not None or self.categories_ordered is False
+        is_coded = has_categories and self.type != "boolean"
         return "category" if self.type == "string" or is_coded else "number"
 
     @property

@@ -12,8 +12,8 @@ import numpy as np
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.columns import Cells, Coded, to_cells
 from fedkd._utils.frames import to_columns
+from fedkd.data.schema.categories import CategoryMatcher
 from fedkd.data.schema.cells import (
-    category_name,
     number_name,
     parse_date,
     parse_digits,
@@ -305,15 +305,14 @@ def _read_strings(
     column: Column, cells: Any, codes: set[str], *, repair: bool
 ) -> tuple[Coded, dict[FindingKind, AnyArray]]:
     levels = set(column.levels or ())
-    spellings = {category_name(level): level for level in column.levels or ()} | {"": ""}
-    code_names = set(map(category_name, codes)) - {""}
+    matcher = CategoryMatcher(column.levels or (), codes)
 
     def read(cell: object) -> str | None:
-        text = str(cell).strip()
-        if text in levels and isinstance(cell, str):  # even "NA", if it is a declared category
-            return text
-        name = category_name(text)
-        return None if name in code_names else spellings.get(name, name)
+        name = matcher.match(cell)
+        if not name or name in levels or column.type == "string" or name.isdecimal():
+            return name
+        number = parse_number(name)  # A numeric type allows any notation, such as "3.0e+00".
+        return name if number is None else matcher.match(number)
 
     coded = Coded.of(cells)
     names = list(map(read, coded.values))

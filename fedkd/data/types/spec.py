@@ -11,7 +11,7 @@ import numpy as np
 
 from fedkd._utils.columns import to_cells
 from fedkd._utils.files import read_json, write_json
-from fedkd._utils.frames import to_pandas
+from fedkd._utils.frames import to_pandas, with_index_columns
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs, Schema
 from fedkd.data.types.embedded import Embedded
@@ -106,7 +106,7 @@ def select_samples(data: Any, columns: Sequence[str], key: str, *, columnar: boo
         ValueError: If a column is missing or occurs twice.
         TypeError: If ``data`` is sparse, or not a collection of samples.
     """
-    data = to_pandas(data)
+    data = with_index_columns(to_pandas(data), columns)
     if hasattr(data, "toarray"):
         message = "$key is a sparse $value, but must be dense."
         hint = "Convert it with `.toarray()`."

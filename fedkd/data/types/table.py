@@ -27,9 +27,11 @@ from fedkd.data.schema import Column, DataSchema, Finding, sample_column
 from fedkd.data.schema.differences import from_differences, to_differences
 from fedkd.data.schema.draft import (
     find_missing_codes,
+    infer_codes,
     infer_type,
 )
 from fedkd.data.schema.inference import is_number_array, parse_column
+from fedkd.data.schema.readings import settle_decimal_marks
 from fedkd.data.schema.validation import is_plain_number, parse_columns
 from fedkd.data.types.base import Inputs, Schema, single_sample_error
 from fedkd.errors import ArgumentError, DataError
@@ -408,20 +410,25 @@ def infer_schema(tables: Sequence[TableRows]) -> DataSchema:
     """
     arrays = [table.cells() for table in tables]
     fields = []
+    unparsed = {}
     for name in dict.fromkeys(name for table in tables for name in table.columns):
         having = [i for i, table in enumerate(arrays) if name in table]
         parts = [arrays[i][name] for i in having]
         column = Column(name=name, type="number")
-        has_commas = any(_has_commas(tables[i].unparsed(name)) for i in having)
-        if has_commas or any(isinstance(part, Cells) for part in parts):
-            inferred = infer_type(name, Coded.concat(tables[i].unparsed(name) for i in having))
+        unparsed[name] = [tables[i].unparsed(name) for i in having]
+        has_strings = any(isinstance(part, Cells) for part in parts)
+        coded = infer_codes(name, unparsed[name]) if has_strings else None
+        if coded:
+            column = coded
+        elif has_strings or any(map(_has_commas, unparsed[name])):
+            inferred = infer_type(name, Coded.concat(unparsed[name]))
             first = next((part for part in parts if len(_present(part))), parts[0])
             # Words where an earlier file has numbers are a mistake, not further categories.
             column = inferred if inferred.is_numeric or isinstance(first, Cells) else column
         elif codes := find_missing_codes(np.concatenate(parts)):
             column = Column(name=name, type="number", missing_values=("", *codes))
         fields.append(column)
-    return DataSchema(origin="inferred", fields=tuple(fields))
+    return DataSchema(origin="inferred", fields=tuple(settle_decimal_marks(fields, unparsed)))
 
 
 def _has_commas(cells: AnyArray | Cells) -> bool:

@@ -13,6 +13,7 @@ from fedkd._utils.columns import Coded, row_blocks
 from fedkd._utils.imports import import_optional
 from fedkd._utils.text import find_words
 from fedkd.data.schema import Column, DataSchema
+from fedkd.data.schema.categories import CategoryMatcher
 from fedkd.data.schema.differences import from_differences, reference_indices, to_differences
 from fedkd.data.schema.draft import (
     MAX_INTEGER_CODES,
@@ -39,6 +40,7 @@ _INTERQUARTILE_WIDTH = 1.3489795
 _TYPICAL_WIDTH = 3.29  # from the 5th to the 95th percentile
 _RANGE_WIDTH = 4.0
 _SKEWED_RANGE_WIDTH = 20.0  # Most values then fall where arcsinh is nearly linear.
+_NO_STRING = r"[^\s\S]"  # for a category that differs from another only in surrounding spaces
 
 # These names must differ from those of PyTorch operators, such as "mean", in the merged graph.
 _NUMERIC_GRAPH = """
@@ -54,9 +56,6 @@ _NUMERIC_GRAPH = """
     coded = Gather<axis = 1>(values, code_columns)  is_code = Equal(coded, code_values)
     code_flags = Cast<to = 1>(is_code)
     numbers_features = Concat<axis = 1>(imputed, indicators, code_flags)"""
-_CATEGORICAL_GRAPH = """
-    repeated = Gather<axis = 1>(categories, source)  matches = Equal(repeated, names)
-    categories_features = Cast<to = 1>(matches)"""
 
 
 class TableEncoder(BaseModel, frozen=True):
@@ -197,7 +196,7 @@ class TableEncoder(BaseModel, frozen=True):
         return np.arcsinh(z) if squash else z, np.hstack([is_missing[:, self.incomplete], is_code])
 
     def probe_rows(self, count: int = 64) -> TableRows:
-        """Return random rows with missing values and unseen categories, to verify an export."""
+        """Return random raw cells, some missing, unseen or respelled, to verify an export."""
         rng = np.random.default_rng(0)
         std = [1 / (scale or 1) for scale in self.scale]
         numbers = rng.normal(self.center, std, (count, len(std)))
@@ -207,7 +206,8 @@ class TableEncoder(BaseModel, frozen=True):
         cells = []
         for name, known in self.categories.items():
             texts = [f"See {word}, x{word}." for word in self.words.get(name, ())]
-            cells.append(rng.choice([*known, *texts, "", "unseen"], count))
+            respelled = [f"0{value}" if value.isdecimal() else f" {value} " for value in known]
+            cells.append(rng.choice([*known, *respelled, *texts, "", "NA", "unseen"], count))
         strings = tuple(Coded.of_strings(column.tolist()) for column in cells)
         schema = DataSchema.from_dict(self.data_schema) if self.data_schema else None
         numbers = from_differences(numbers, schema)
@@ -216,7 +216,6 @@ class TableEncoder(BaseModel, frozen=True):
     def to_onnx(self) -> Any:
         """Express :meth:`transform` as an ONNX model of ``numbers`` and ``categories``."""
         onnx = import_optional("onnx", "export")
-        known = list(self.categories.values())
         inputs = {}
         body = ""
         constants: dict[str, Any] = {}
@@ -232,11 +231,9 @@ class TableEncoder(BaseModel, frozen=True):
             constants["incomplete"] = np.array(self.incomplete, np.int64)
             constants["code_columns"] = np.array([index for index, _ in self.codes], np.int64)
             constants["code_values"] = np.array([code for _, code in self.codes], np.float64)
-        if known:
-            inputs["categories"] = f"string[rows, {len(known)}]"
-            body += _CATEGORICAL_GRAPH
-            constants["source"] = [index for index, names in enumerate(known) for _ in names]
-            constants["names"] = np.concatenate(known, dtype=object)
+        if self.categories:
+            inputs["categories"] = f"string[rows, {len(self.categories)}]"
+            body += self._category_graph()
         outputs = [f"{name}_features" for name in inputs]
         opsets = '"" : 20'
         attributes: dict[str, dict[str, Any]] = {}
@@ -256,6 +253,23 @@ class TableEncoder(BaseModel, frozen=True):
         for name, value in constants.items():
             model.graph.initializer.append(onnx.numpy_helper.from_array(np.asarray(value), name))
         return model
+
+    def _category_graph(self) -> str:
+        """Return ONNX nodes that one-hot encode the raw strings in ``categories``."""
+        schema = to_data_schema(self.spec.schema)
+        nodes = []
+        matches: list[str] = []
+        for index, (name, known) in enumerate(self.categories.items()):
+            nodes.append(f"position_{index} = Constant<value_ints = [{index}]>()")
+            nodes.append(f"cells_{index} = Gather<axis = 1>(categories, position_{index})")
+            patterns = CategoryMatcher(known, schema.missing_codes(schema[name])).patterns()
+            for value in known:
+                quoted = patterns.get(value, _NO_STRING).replace("\\", "\\\\").replace('"', '\\"')
+                output = f"is_category_{len(matches)}"
+                nodes.append(f'{output} = RegexFullMatch<pattern = "{quoted}">(cells_{index})')
+                matches.append(output)
+        nodes.append(f"matches = Concat<axis = 1>({', '.join(matches)})")
+        return " ".join(["", *nodes, "categories_features = Cast<to = 1>(matches)"])
 
     def _missing_graph(self) -> tuple[str, dict[str, Any]]:
         """Return ONNX nodes and constants that find NaN and missing-value codes in ``numbers``."""
@@ -334,7 +348,8 @@ def _known_values(column: Column, cells: Coded) -> list[str]:
 def _feature_indices(cells: Coded, known: list[str], start: int) -> AnyArray:
     """Return each category's feature, from ``start``, or -1 if unknown, shape (num_samples,)."""
     indices = {value: index for index, value in enumerate(known, start)}
-    return cells.apply(lambda value: indices.get(value, -1), np.int32)
+    matcher = CategoryMatcher(known)
+    return cells.apply(lambda value: indices.get(matcher.match(value) or "", -1), np.int32)
 
 
 def _bag_of_words(texts: Coded, words: list[str]) -> Any:

@@ -1,0 +1,87 @@
+"""Matching of cells to categories, which keep their spelling: "0389" is not "389"."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable
+
+from fedkd._utils.text import NA_MARKERS
+
+MISSING_SPELLINGS = ("", "?", ".", "n/a", *sorted(NA_MARKERS))
+_DECIMAL = re.compile(r"([-+]?)([0-9]+)(\.[0-9]*|,[0-9]{0,2})?")  # "1,000" may be a thousand
+_BOOLEANS = {"false": "0", "true": "1"}
+
+
+def category_name(cell: object) -> str:
+    """Return a cell as it is spelled, or "" if it is missing.
+
+    Example:
+        >>> [category_name(cell) for cell in (" 01", "250.0", 250.0, "NA")]
+        ['01', '250.0', '250', '']
+    """
+    text = str(cell).strip()
+    if text in MISSING_SPELLINGS:
+        return ""
+    return text if isinstance(cell, str) else text.removesuffix(".0")
+
+
+class CategoryMatcher:
+    """Finds a cell's category: by its spelling, or else as the only one with its numeric value.
+
+    Args:
+        levels: The known categories. Even "NA" is one if it is listed.
+        missing_codes: Further cells that mean "missing".
+
+    Example:
+        >>> matcher = CategoryMatcher(["01", "0389", "389"], ["-9"])
+        >>> [matcher.match(cell) for cell in (1, "0389", "00389", -9.0)]
+        ['01', '0389', '00389', None]
+    """
+
+    def __init__(self, levels: Iterable[str], missing_codes: Iterable[str] = ()) -> None:
+        self._by_spelling: dict[str, str | None] = dict.fromkeys(missing_codes)
+        self._by_spelling |= dict.fromkeys(MISSING_SPELLINGS, "")
+        self._by_spelling |= {level.strip(): level for level in levels}
+        equal = defaultdict(set)
+        for spelling, level in self._by_spelling.items():
+            if pattern := _number_pattern(spelling):
+                equal[pattern].add(level)
+        self._by_value = {key: found.pop() for key, found in equal.items() if len(found) == 1}
+
+    def match(self, cell: object) -> str | None:
+        """Return the category, "" if missing, None for a missing code, or else the cell's name."""
+        text = cell.strip() if isinstance(cell, str) else category_name(cell)
+        if text in self._by_spelling:
+            return self._by_spelling[text]
+        return self._by_value.get(_number_pattern(text), text)
+
+    def patterns(self) -> dict[str, str]:
+        """Return an RE2 expression for the strings that match each category, and "" (missing)."""
+        options = defaultdict(list)
+        for spelling, level in self._by_spelling.items():
+            options[level or ""].append(re.escape(spelling))
+        for pattern, level in self._by_value.items():
+            options[level or ""].append(pattern)
+        return {level: rf"[\s\pZ]*({'|'.join(own)})[\s\pZ]*" for level, own in options.items()}
+
+
+def _number_pattern(text: str) -> str:
+    """Return an expression for all spellings of a number or boolean, or "" for other text.
+
+    Equal numbers have equal expressions. Unlike floats, these tell codes of any length apart.
+    """
+    match = _DECIMAL.fullmatch(_BOOLEANS.get(text.lower(), text))
+    if not match:
+        return ""
+    sign = "-" if match[1] == "-" else r"\+?"
+    whole = match[2].lstrip("0") or "0"
+    fraction = (match[3] or "")[1:].rstrip("0")
+    endings = [rf"\.{fraction}0*"]
+    if len(fraction) <= 2:
+        endings.append(f",{fraction}" + "0?" * (2 - len(fraction)))
+    pattern = f"{sign}0*{whole}({'|'.join(endings)})"
+    if fraction:
+        return pattern
+    words = [f"(?i:{word})" for word, digit in _BOOLEANS.items() if digit == whole and sign != "-"]
+    return "|".join([f"{pattern}?", *words])

@@ -1,0 +1,120 @@
+"""Categories keep their spelling, and an ambiguous column says how it was read."""
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import fedkd
+from fedkd.data.readers.sources import read_table
+from fedkd.data.readers.tables import ColumnNames
+from fedkd.data.schema import DataSchema, apply_schema, draft_schema
+from fedkd.data.schema.readings import describe_readings
+from fedkd.data.types.table import TableRows, infer_schema
+from fedkd.models.tabular.preprocessing import TableEncoder
+
+
+@pytest.fixture(params=["drafted", "inferred"])
+def schema_of(request):
+    if request.param == "drafted":
+        return lambda table: draft_schema([table])
+    return lambda table: infer_schema([TableRows.from_columns(table, "rows", None)])
+
+
+def read(schema, cells):
+    return apply_schema(schema, {"x": cells})[0]["x"].tolist()
+
+
+@pytest.mark.parametrize(
+    "codes",
+    [
+        ["0389", "389", "V103"],
+        ["01", "1", "2"],
+        ["250", "250.0", "250.00", "1E3", "1000", "V1"],
+        ["900000000000000001", "900000000000000002"],
+        [*(f"{n:03}" for n in range(40)), "V1"],
+    ],
+)
+def test_codes_keep_their_spelling(schema_of, codes):
+    assert read(schema_of({"x": codes * 5}), codes) == codes
+
+
+def test_integer_codes_may_have_any_notation():
+    cells = ["3.0e+00", "6.0", "7"]
+    assert read(draft_schema([{"x": cells * 5}]), cells) == ["3", "6", "7"]
+
+
+def test_padded_amounts_stay_numbers(schema_of):
+    assert read(schema_of({"x": [f"{n:05}" for n in range(99)]}), ["00012"]) == [12]
+
+
+def test_numbers_at_one_site_join_the_spelled_categories_of_another():
+    schema = draft_schema([{"x": ["01", "ICU"] * 5}, {"x": [1.0, None] * 5}])
+    assert schema["x"].levels == ("01", "ICU")
+
+
+def test_onnx_matches_raw_cells_as_python_does(schema_of):
+    from onnxruntime import InferenceSession
+
+    levels = ["01", "0389", "389", "2.5", 'a "b" \\ (é)#', ""]
+    table = {"x": levels * 5}
+    schema = schema_of(table).model_copy(update={"missing_values": ("", "-9")})
+    encoder = TableEncoder.fit(TableRows.from_columns(table, "rows", None).apply(schema)[0])
+    cells = {level: level for level in levels} | dict.fromkeys(["00389", "10", "1,000", "2x5"])
+    cells |= {"1": "01", "1.0": "01", " 389 ": "389", "2,50": "2.5", "NA": "", "-9.0": ""}
+    expected = [[known == level for known in encoder.categories["x"]] for level in cells.values()]
+    session = InferenceSession(encoder.to_onnx().SerializeToString())
+    (served,) = session.run(None, {"categories": np.array(list(cells), object)[:, None]})
+    np.testing.assert_array_equal(served, expected)
+    np.testing.assert_array_equal(encoder.transform({"x": list(cells)}), expected)
+
+
+@pytest.mark.parametrize(
+    ("table", "example", "chosen", "alternative"),
+    [
+        ({"x": ["950", "1.250"]}, "1.250", 1.25, 1250),
+        ({"x": ["950", "1.250"], "kg": ["70,5", "81"]}, "1.250", 1250, 1.25),
+        ({"x": ["950 €", "1.250 €"]}, "1.250 €", 1.25, 1250),
+        ({"x": ["950", "1,250"]}, "1,250", 1250, 1.25),
+        ({"x": ["950", "1,250"], "kg": ["70,5", "81"]}, "1,250", 1.25, 1250),
+        ({"x": ["01/01/1970", "02/01/1970"]}, "02/01/1970", 31, 1),
+        ({"x": ["01", "02"] * 5}, "01", "01", 1),
+        ({"x": ["250.1", "250.10"]}, "250.10", 250.1, "250.10"),
+    ],
+)
+def test_ambiguous_column_offers_a_field_with_the_other_reading(
+    schema_of, table, example, chosen, alternative
+):
+    schema = schema_of(table)
+    (found,) = (n.details for n in describe_readings(schema, [table]) if "example" in n.details)
+    assert (found["column"], found["example"]) == ("x", example)
+    assert read(schema, [example]) == [chosen]
+    assert read(DataSchema.from_dict({"fields": [found["field"]]}), [example]) == [alternative]
+
+
+def test_clear_columns_get_no_notice(schema_of):
+    table = {"a": ["1.250", "0.125"], "b": [1.125, 950], "c": ["1.125", "2.375"], "d": ["1", "x"]}
+    assert describe_readings(schema_of(table), [table]) == []
+
+
+def test_two_digit_years_and_unseen_cycles_are_pointed_out(schema_of):
+    table = {"x": ["03/14/50", "03/14/99"]}
+    century, cycles = describe_readings(schema_of(table), [table])
+    assert century.details["example"] == "03/14/50" and "2050" in century
+    assert (cycles.code, cycles.details) == ("time_without_cycles", {"columns": ["x"]})
+
+
+def test_categorical_integers_survive_parquet_and_stay_integers_for_own_models(tmp_path):
+    pd.DataFrame({"x": pd.Categorical(range(20))}).to_parquet(file := tmp_path / "a.parquet")
+    rows = read_table(file, "rows", ColumnNames(input_type="table"))[0].inputs
+    rows, _ = rows.apply(infer_schema([rows]))
+    assert rows.categorical == ("x",) and rows.to_python().x.tolist() == list(range(20))
+
+
+def test_distilled_student_tells_categorical_integers_apart():
+    rows = pd.DataFrame({"x": pd.Categorical(list(range(40)) * 5), "y": 1.0})
+
+    def teacher(samples):
+        return np.eye(2)[np.asarray(samples)[:, 0].astype(int) % 2]
+
+    student = fedkd.distill([teacher], rows, input_column=["x", "y"], method="kd")
+    assert student.score(rows, np.arange(200) % 2) == 1
