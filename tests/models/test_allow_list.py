@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 
 import pytest
@@ -70,6 +71,12 @@ def test_unlisted_module_is_refused(tmp_path, change):
         ("config.json", {"configuration_files": ["config.1.0.json"]}),
         ("config.json", {"architecture": "hf-hub:someone/model"}),
         ("config.json", {"model_args": {"checkpoint_path": "other"}}),
+        ("config.json", {"attribute_map": {"alias": "other"}}),
+        ("config.json", {"label2id": KERNEL}),
+        ("tokenizer.json", {"model": {"vocab": os.devnull}}),
+        ("special_tokens_map.json", {"tokenizer_file": os.devnull}),
+        ("tokenizer_config.json", {"merges": os.devnull}),
+        ("tokenizer_config.json", {"init_inputs": ["other"]}),
         ("tokenizer_config.json", {"tokenizer_class": "AutoModel"}),
         ("part_tokenizer/tokenizer_config.json", {"auto_map": {"AutoTokenizer": ["a.B"]}}),
         ("model.safetensors.index.json", {"weight_map": {"bias": "other.txt"}}),
@@ -86,6 +93,23 @@ def test_unlisted_option_is_refused_at_any_depth(tmp_path, file, values):
     edit(tmp_path / file, values)
     with raises(ModelError, code="unlisted_option"):
         check_model_dir(tmp_path, "model", as_encoder=True)
+
+
+def test_directory_that_cannot_be_listed_is_refused(tmp_path, monkeypatch):
+    def deny(path):
+        raise PermissionError
+
+    with monkeypatch.context() as patch, raises(ModelError, code="unreadable_file"):
+        patch.setattr(os, "listdir", deny)  # Permissions would not stop root.
+        patch.setattr(os, "scandir", deny)
+        check_model_dir(tmp_path, "model")
+
+
+def test_tokenizer_paths_that_are_never_read_are_accepted(tmp_path):
+    paths = {"name_or_path": str(tmp_path), "tokenizer_file": __file__, "vocab_file": "/stale/file"}
+    edit(tmp_path / "tokenizer_config.json", paths | {"init_inputs": []})
+    edit(tmp_path / "tokenizer.json", {"model": {"vocab": {"init_inputs": 1}}})
+    check_model_dir(tmp_path, "model")
 
 
 def test_base_model_of_an_adapter_is_checked(tmp_path):

@@ -6,6 +6,7 @@ kernels, other files and the loaders' own arguments, such as whether pickles are
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -93,7 +94,12 @@ _LOADER: Options = {
     "model_args|backbone_kwargs": {r"(?!pretrained|checkpoint|cache)\w+": _WORD},
     "(configuration|fast_tokenizer)_files|transformers_weights|gguf_file|audio_tokenizer": _UNSET,
     "weights_only|kernel_config|allow_all_kernels": _UNSET,
+    "attribute_map": _UNSET,  # It would give any of these keys another name.
 }
+# Tokenizers open these arguments as paths. Many checkpoints have stale ones, which are harmless.
+_TOKENIZER_PATH = re.compile(r"vocab|merges|init_inputs|\w+_(file|spm|path|dir)")
+_IGNORED_PATHS = ("name_or_path", "cache_dir", "tokenizer_file", "special_tokens_map_file")
+_TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json")
 _CONFIG_FILE = re.compile(
     r"((tokenizer|processor|(video_)?preprocessor)_)?config\.json|special_tokens_map\.json"
 )
@@ -154,7 +160,7 @@ def _check_modules(folder: Path, name: str) -> list[Path]:
         kind = str(module.get("type")).rpartition(".")[2]
         if kind in _LAYERS:
             _check_file(directory / "config.json", _LAYERS[kind], name)
-        for settings in directory.glob("*"):
+        for settings in _list_files(directory, name):
             if re.fullmatch(r"sentence_.*_config\.json", settings.name.casefold()):
                 _check_file(settings, _TRANSFORMER, name)
         directories.append(directory)
@@ -165,11 +171,13 @@ def _check_directory(folder: Path, name: str, *, is_student: bool, is_nested: bo
     """Check the files of one directory. Other models than students may have any unused files."""
     # Composite tokenizers do not pass `trust_remote_code` on to their parts.
     options = {**_LOADER, "auto_map": _UNSET} if is_nested else _LOADER
-    for file in filter(Path.is_file, folder.glob("*")):
+    for file in _list_files(folder, name):
         file_name = file.name.casefold()  # Some file systems ignore case.
         is_hidden = file_name.startswith(".")
         if is_student and not is_hidden and file.suffix not in _STUDENT_SUFFIXES:
             raise _refusal(name, file, "has a type that a student may not contain", "unlisted_file")
+        if file_name in _TOKENIZER_FILES:
+            _check_tokenizer_paths(file, name)
         if file_name in _FILES:
             _check_file(file, _FILES[file_name], name)
         elif _CONFIG_FILE.fullmatch(file_name):
@@ -177,6 +185,33 @@ def _check_directory(folder: Path, name: str, *, is_student: bool, is_nested: bo
                 _check_count(file, key, value, name)
                 if any(re.fullmatch(pattern, key) for pattern in options):
                     _check_value(file, "", {key: value}, options, name)
+
+
+def _list_files(folder: Path, name: str) -> list[Path]:
+    """List a directory's files. If that is forbidden, a loader could still open them by name."""
+    try:
+        return [file for file in folder.iterdir() if file.is_file()]
+    except FileNotFoundError:  # A module without settings needs no directory.
+        return []
+    except OSError as error:
+        reason = f"the directory {folder.name} cannot be listed ({error.strerror})"
+        raise model_load_error(name, reason, code="unreadable_file") from error
+
+
+def _check_tokenizer_paths(file: Path, name: str) -> None:
+    """Refuse to read a local file as a vocabulary, since every student would contain a copy."""
+    arguments = _read(file, name)
+    if file.name.casefold() == "tokenizer.json":
+        model = arguments.get("model")
+        entries = model.items() if isinstance(model, dict) else ()
+        arguments = {key: value for key, value in entries if isinstance(value, str)}
+    elif file.name.casefold() == "tokenizer_config.json":
+        arguments = {key: value for key, value in arguments.items() if key not in _IGNORED_PATHS}
+    for key, value in _walk(arguments):
+        if _TOKENIZER_PATH.fullmatch(key):
+            is_positional = key == "init_inputs" and bool(value)
+            if is_positional or (isinstance(value, str) and os.path.lexists(value)):
+                raise _unlisted_option(name, file, key, value)
 
 
 def _check_file(file: Path, options: Options, name: str) -> None:
@@ -219,7 +254,13 @@ def _walk(document: Any) -> Iterator[tuple[str, Any]]:
             pending += node
         elif isinstance(node, dict):
             yield from node.items()
-            pending += (value for key, value in node.items() if key not in ("label2id", "id2label"))
+            pending += (value for key, value in node.items() if not _is_class_index(key, value))
+
+
+def _is_class_index(key: str, value: object) -> bool:
+    if key != "label2id" or not isinstance(value, dict):
+        return False
+    return all(str(index).isdigit() for index in value.values())
 
 
 def _read(file: Path, name: str) -> Any:
