@@ -95,6 +95,22 @@ def test_table_has_no_categories_of_the_rows_that_stay(transfer, count):
     assert found == count
 
 
+@pytest.mark.parametrize(
+    ("options", "overrides", "keys"),
+    [
+        ("a.csv b.csv --text text", [], []),
+        ("a.csv b.csv --text text", ["server.max_samples=40"], ["server.from"]),
+        ("a.csv b.csv --text text", ["server.source='public.csv'"], ["server.source"]),
+        ("table.csv --clients 2", [], ["data.schema"]),
+    ],
+)
+def test_job_names_what_reveals_the_rows_that_stay(options, overrides, keys):
+    rows("canary")[["size", "label"]].assign(ward=[*"vwxyz"] * 20).to_csv("table.csv", index=False)
+    scenario = read_scenario(init(f"{options} --label label"), overrides)
+    status = prepare_job(Path("server").resolve(), dump_scenario(scenario))
+    assert (status.shared, status.indirect) == ({}, keys)
+
+
 def test_only_the_declared_images_are_sent():
     write_folder(Path("photos"), 120)
     assert submit(init("photos --clients 2 --public-samples 60"))[0] == {"data.source": 60}

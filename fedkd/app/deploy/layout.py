@@ -18,6 +18,7 @@ from fedkd.app.experiment.prepare import write_scenario, write_server_files
 from fedkd.app.scenario.config import AnyScenario, TopicScenario
 from fedkd.app.scenario.load import dump_scenario
 from fedkd.app.tasks.task_type import get_task
+from fedkd.data.types.spec import InputSpec
 from fedkd.errors import DataError, DeployError
 from fedkd.federation.protocol.client_config import check_transfer_size
 from fedkd.federation.protocol.job import JOB_FILE, MAX_SAMPLED, MAX_SEEDS, Job
@@ -115,6 +116,15 @@ def count_shared_samples(job: Job, scenario: AnyScenario) -> dict[str, int]:
         shared[transfer_key].update(original.content_keys())
         shared[labeled_key].update(public.labeled.content_keys())
     return {key: len(samples) for key, samples in shared.items() if samples}
+
+
+def find_indirect_disclosures(job: Job, scenario: AnyScenario) -> list[str]:
+    """Return the settings through which clients learn about rows that they do not receive."""
+    specs = (InputSpec.of(public.transfer) for public in job.public.values())
+    keys = ["data.schema"] if any(spec.schema_origin == "drafted" for spec in specs) else []
+    if not isinstance(scenario, TopicScenario) and scenario.server:
+        keys.append("server.source" if scenario.server.source else "server.from")
+    return keys
 
 
 def _write_client_list(folder: Path, run_dir: RunDirectory, roster: Roster) -> None:

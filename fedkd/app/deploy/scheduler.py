@@ -317,6 +317,7 @@ def prepare_job(folder: Path, text: str) -> JobStatus:
         quorum=scenario.clients.required_replies(len(clients), deployed=True),
         timeout=scenario.run.timeout,
         shared=layout.count_shared_samples(job, scenario),
+        indirect=layout.find_indirect_disclosures(job, scenario),
     )
 
 

@@ -63,6 +63,7 @@ class JobStatus(BaseModel):
         finish: Whether the next attempt does without a quorum.
         rounds: The rounds that have ended, of all seeds in order.
         shared: Number of distinct samples that every client receives, by the key of their dataset.
+        indirect: The settings through which clients learn about other rows.
     """
 
     id: str
@@ -82,13 +83,20 @@ class JobStatus(BaseModel):
     finish: bool = False
     rounds: list[RoundMetrics] = []
     shared: dict[str, int] = {}
+    indirect: list[str] = []
 
     @property
     def disclosure(self) -> str:
-        """A sentence that says what leaves the server with the job."""
+        """A description of what leaves the server with the job."""
         parts = [f"{count:,} distinct rows of `{key}`" for key, count in self.shared.items()]
         rows = " and ".join(parts) or "no rows"
-        return f"Every client receives the settings, class names, any schema, and {rows}."
+        sent = f"Every client receives the settings, class names, any schema, and {rows}."
+        caveats = {
+            "data.schema": "The schema has categories, words and ranges from private rows.",
+            "server.source": "The student can reveal rows of `server.source`.",
+            "server.from": "The student can reveal the rows of `data.source` that `[server]` uses.",
+        }
+        return " ".join([sent, *(text for key, text in caveats.items() if key in self.indirect)])
 
     @property
     def is_open(self) -> bool:
