@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int32Array, Int64Array
+from fedkd._utils.text import MISSING_SPELLINGS
 
 _PLAIN_NUMBER = r"^-?[0-9]+(\.[0-9]*)?([eE][-+]?[0-9]{1,3})?$"
 _NUM_PROBES = 200  # cells that are cast before a whole column is, since a failing cast is slow
@@ -155,13 +156,19 @@ class Coded(Cells):
 
 
 class Categorical(Coded):
-    """A column whose source declares unordered categories, even if they look like numbers."""
+    """A column whose source declares categories, even if they look like numbers or like "NA"."""
 
     @staticmethod
     def of(cells: Iterable[Any]) -> Categorical:
         """Encode any cells, as :meth:`Coded.of` does."""
         coded = Coded.of(cells)
         return Categorical(coded.values, coded.codes)
+
+    @property
+    def has_na_category(self) -> bool:
+        """Whether a category is spelled like a missing value, as "None" or "NA" are."""
+        texts = (cell.strip() for cell in self.values if isinstance(cell, str))
+        return any(text and text in MISSING_SPELLINGS for text in texts)
 
     def select(self, indices: Int64Array) -> Categorical:
         """Return the cells at ``indices``, shape (num_selected,), with only their own values."""
@@ -265,14 +272,22 @@ def to_cells(cells: Iterable[Any]) -> Cells:
     if isinstance(cells, Cells):
         return cells
     dtype = getattr(cells, "dtype", None)
-    if not getattr(dtype, "ordered", True):  # Ordered numbers keep their order as a quantity.
-        return Categorical.of(cells)
+    ordered = getattr(dtype, "ordered", None)
+    if ordered is not None:
+        return categorical_cells(cells, ordered=ordered)
     if hasattr(cells, "iloc") and isinstance(dtype, np.dtype) and dtype.kind in "biuf":
         import pyarrow as pa  # noqa: PLC0415  # slow import
 
         array = np.array(cells, np.float64 if dtype.kind == "f" else dtype.newbyteorder("="))
         return ArrowCells(pa.chunked_array([array]))
     return Coded.of(cells)
+
+
+def categorical_cells(cells: Iterable[Any], *, ordered: bool) -> Coded:
+    """Wrap the cells of a categorical dtype. Ordered numbers keep their order as a quantity."""
+    column = Categorical.of(cells)
+    may_be_quantity = ordered and not column.has_na_category
+    return Coded(column.values, column.codes) if may_be_quantity else column
 
 
 def concat_cells(parts: Sequence[Sequence[Any]]) -> Sequence[Any]:

@@ -26,6 +26,7 @@ _ASCII_TOKEN = re.compile(r"\w+|[^\w\s]")  # the same on ASCII, but faster
 _ASCII_WORD = re.compile(r"\w+")
 _INSERTED_SPACE = regex.compile(rf"(?<=[{_UNSPACED}]) | (?=[{_UNSPACED}])")
 NA_MARKERS = frozenset({"nan", "NaN", "None", "null", "NULL", "NA", "N/A", "<NA>", "NaT", "#N/A"})
+MISSING_SPELLINGS = ("", "?", ".", "n/a", *sorted(NA_MARKERS))
 _THOUSANDS = re.compile(r"-?[1-9]\d{0,2},\d{3}")
 
 

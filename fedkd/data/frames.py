@@ -150,4 +150,7 @@ def _to_arrow(column: Any, name: str, key: str, *, is_table: bool) -> Any:
     if not (is_range or (is_table and all(map(pd.api.types.is_scalar, column)))):
         message = "The column $value of $key mixes types that cannot be saved together."
         raise ArgumentError(message, key=key, value=name, hint="Convert it with `.astype(str)`.")
-    return pa.array([None if pd.isna(cell) else str(cell) for cell in column], pa.string())
+    texts = [None if pd.isna(cell) else str(cell) for cell in column]
+    if isinstance(column.dtype, pd.CategoricalDtype):
+        return pa.array(pd.Categorical(texts, ordered=bool(column.dtype.ordered)))
+    return pa.array(texts, pa.string())

@@ -26,7 +26,7 @@ from fedkd.data.coverage.findings import Summary
 from fedkd.data.labels import LabelSpec, pos_label_index
 from fedkd.data.types.base import Inputs, single_sample_error
 from fedkd.data.types.spec import InputSpec, select_samples
-from fedkd.distillation.inputs import read_inputs
+from fedkd.distillation.inputs import read_inputs, read_labels
 from fedkd.distillation.masking import TableMasker
 from fedkd.distillation.students import ModuleClassifier
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice
@@ -151,7 +151,7 @@ class TrainedClassifier:
         Raises:
             ValueError: If ``y`` has another shape, or only one of ``y`` and ``classes_`` is text.
         """
-        y = np.asarray(y)
+        y = read_labels(y)
         if len(y) and isinstance(y.flat[0], str) != (self.classes_.dtype == object):
             message = "$key must have labels of the same type as `classes_`, which is $value."
             raise ArgumentError(message, key="y", value=self.classes_.tolist())

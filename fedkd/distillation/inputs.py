@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Sequence
+from datetime import date
 from typing import Any
 
 import numpy as np
+import pandas as pd
 from torch import Tensor
 
 from fedkd._utils.array_checks import as_array
+from fedkd._utils.arrays import AnyArray
 from fedkd._utils.frames import has_categoricals
 from fedkd.data.readers.conforming import describe_inferred_types
 from fedkd.data.schema import DataSchema, report_findings
@@ -42,6 +45,15 @@ def read_inputs(data: Any, columns: Sequence[str], key: str) -> Any:
     if np.isinf(array).any() or (array.size and np.isnan(array).all()):  # NaN marks a missing value
         raise ArgumentError("$key contains infinity or only NaN.", key=key, code="not_finite")
     return array[:, None] if array.ndim == 1 else array
+
+
+def read_labels(y: Any) -> AnyArray:
+    """Return labels as an object array, with intervals and dates as the names of their classes."""
+    labels = np.array(y, object)
+    for index, label in np.ndenumerate(labels):
+        if isinstance(label, pd.Interval | pd.Period | date):
+            labels[index] = str(label)
+    return labels
 
 
 def read_typed(data: Any, columns: list[str], key: str) -> tuple[Inputs, InputSpec]:

@@ -13,6 +13,7 @@ import numpy as np
 from fedkd._utils.arrays import Int64Array
 from fedkd.data.samples import Samples
 from fedkd.distillation.classifier import TrainedClassifier
+from fedkd.distillation.inputs import read_labels
 from fedkd.errors import ArgumentError, Notice
 from fedkd.models import parse_teacher
 from fedkd.models.base import EstimatorModel, TrainableModel
@@ -126,7 +127,7 @@ def _class_indices(student: TrainedClassifier, y: Any) -> Int64Array:
     names = student.class_names
     indices = {name: index for index, name in enumerate(names)}
     indices |= {label: index for index, label in enumerate(student.labels.decode(names).tolist())}
-    labels = np.asarray(y, object).ravel().tolist()
+    labels = read_labels(y).ravel().tolist()
     unknown = sorted({str(label) for label in labels if label not in indices})
     if unknown:
         message = f"$key has the labels $value, but the student's classes are {', '.join(names)}."

@@ -10,7 +10,9 @@ from fedkd.data.readers.tables import ColumnNames
 from fedkd.data.schema import DataSchema, apply_schema, draft_schema
 from fedkd.data.schema.readings import describe_readings
 from fedkd.data.types.table import TableRows, infer_schema
+from fedkd.errors import ModelError
 from fedkd.models.tabular.preprocessing import TableEncoder
+from tests.errors import raises
 
 
 @pytest.fixture(params=["drafted", "inferred"])
@@ -118,3 +120,39 @@ def test_distilled_student_tells_categorical_integers_apart():
 
     student = fedkd.distill([teacher], rows, input_column=["x", "y"], method="kd")
     assert student.score(rows, np.arange(200) % 2) == 1
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.parametrize("names", [["None", "mild"], ["NA", "n/a", "EU"], ["None", 1, 2], ["NA"]])
+def test_declared_categories_are_not_missing_values(schema_of, names, ordered):
+    cells = [*names, None]
+    schema = schema_of({"x": pd.Series(cells * 5, dtype=pd.CategoricalDtype(names, ordered))})
+    assert read(schema, cells) == [*map(str, names), ""]
+    assert read(schema_of({"x": ["NA", "EU"] * 5}), ["NA"]) == [""]
+
+
+def test_a_saved_student_tells_a_category_called_none_from_a_missing_value(tmp_path):
+    y = np.arange(120) % 3
+    rows = pd.DataFrame({"x": pd.Categorical.from_codes(y - 1, ["None", "NA"]), "z": range(120)})
+    student = fedkd.distill([np.eye(3)[y]], rows, input_column=["x", "z"], class_names=[0, 1, 2])
+    student.save(tmp_path / "student")
+    assert fedkd.load_student(tmp_path / "student").score(rows.astype(object), y) == 1
+
+
+@pytest.mark.parametrize("classes", [pd.interval_range(0, 2), pd.date_range("2020", periods=2)])
+def test_labels_match_the_classes_that_are_named_after_them(classes):
+    codes = np.arange(40) % 2
+    texts = ["low", "high"] * 20
+    y = pd.Series(pd.Categorical.from_codes(codes, classes))
+    student = fedkd.distill([np.eye(2)[codes]], texts, class_names=list(map(str, classes)))
+    assert fedkd.personalize(student, texts, y, teacher=None).score(texts, y) == 1
+
+
+def test_only_models_with_free_text_need_the_tokenizer_that_they_were_saved_with():
+    notes = {"name": "notes", "type": "string", "freeText": True, "vocabulary": ["pain"]}
+    encoder = TableEncoder.from_schema(DataSchema.from_dict({"fields": [notes]}))
+    assert TableEncoder.load(encoder.model_dump()) == encoder
+    old = encoder.model_dump(exclude={"tokenizer_version"})
+    with raises(ModelError, code="other_tokenizer", value=["notes"]):
+        TableEncoder.load(old)
+    assert TableEncoder.load(old | {"words": {}}).columns == ["notes"]

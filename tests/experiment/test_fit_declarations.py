@@ -164,3 +164,12 @@ def test_texts_may_be_categorical_and_have_an_index():
     frames = sites(text=pd.Categorical([f"note on day {n}" for n in ROWS]), user_id=CODES)
     result = fedkd.fit([frame.set_index("user_id")[["text", "label"]] for frame in frames])
     assert result.plan.scenario.data.group_column == "user_id"
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+def test_categories_may_be_spelled_like_missing_values(ordered):
+    names = {"pain": ["None", "mild"], "region": ["NA", "null"], "doses": ["None", 1]}
+    columns = {n: pd.Categorical.from_codes(ROWS % 3 - 1, c, ordered) for n, c in names.items()}
+    schema = DataSchema.read(fedkd.fit(sites(**columns)).plan.scenario.data.schema_)
+    for name, categories in names.items():
+        assert set(schema[name].levels) == set(map(str, categories))

@@ -18,7 +18,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from fedkd._utils.columns import Categorical, Coded, concat_cells
+from fedkd._utils.columns import Coded, categorical_cells, concat_cells
 from fedkd.data.readers.arrow import has_row_of, read_regular_csv, scalar_cells, string_cells
 from fedkd.data.readers.images import METADATA_FILES, read_image_folder
 from fedkd.data.readers.tables import (
@@ -180,8 +180,8 @@ def _read_arrow(
         cells = scalar_cells(table.column(name)) if columns.input_type == "table" else None
         values[key] = cells or _python_values(table.column(name))
         kind = schema.field(name).type
-        if pa.types.is_dictionary(kind) and not kind.ordered:
-            values[key] = Categorical.of(values[key])
+        if pa.types.is_dictionary(kind):
+            values[key] = categorical_cells(values[key], ordered=kind.ordered)
     classes = _class_names(schema.metadata or {}, names.get("label"))
     return RawTable(tuple(schema.names), values, classes=classes)
 

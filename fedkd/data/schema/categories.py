@@ -6,9 +6,8 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable
 
-from fedkd._utils.text import NA_MARKERS
+from fedkd._utils.text import MISSING_SPELLINGS
 
-MISSING_SPELLINGS = ("", "?", ".", "n/a", *sorted(NA_MARKERS))
 _DECIMAL = re.compile(r"([-+]?)([0-9]+)(\.[0-9]*|,[0-9]{0,2})?")  # "1,000" may be a thousand
 _BOOLEANS = {"false": "0", "true": "1"}
 

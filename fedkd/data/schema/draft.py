@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array
-from fedkd._utils.columns import Coded
+from fedkd._utils.columns import Categorical, Coded
 from fedkd._utils.frames import to_columns
 from fedkd._utils.text import find_words, split_words
 from fedkd.data.schema.categories import CategoryMatcher
@@ -192,6 +192,8 @@ def infer_codes(name: str, parts: Sequence[Any]) -> Column | None:
     cells = Coded.concat(parts)
     if infer_type(name, cells).kind in ("date", "text"):  # The dtype may only save memory.
         return None
+    if any(isinstance(part, Categorical) and part.has_na_category for part in parts):
+        return Column(name=name, categories_ordered=False)
     kinds = {type(cell) for cell in cells.values if not is_missing(cell)}
     if kinds == {bool}:
         return None

@@ -110,7 +110,8 @@ class Column(_Descriptor):
         description: What the column means.
         constraints: Its range or categories.
         categories: Table Schema 2's alternative to ``constraints.enum``.
-        categories_ordered: If False, numbers are categories even without a list of them.
+        categories_ordered: If False, numbers are categories even without a list of them. So are
+            strings such as "NA" in a column of the type "string".
         missing_values: Cells that mean "missing", instead of those of the whole schema.
         bare_number: False if numbers have a symbol or unit around them, as in "$5" or "5%".
         decimal_char: The decimal separator.

@@ -12,6 +12,7 @@ import numpy as np
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.columns import Cells, Coded, to_cells
 from fedkd._utils.frames import to_columns
+from fedkd._utils.text import MISSING_SPELLINGS
 from fedkd.data.schema.categories import CategoryMatcher
 from fedkd.data.schema.cells import (
     number_name,
@@ -305,7 +306,10 @@ def _read_strings(
     column: Column, cells: Any, codes: set[str], *, repair: bool
 ) -> tuple[Coded, dict[FindingKind, AnyArray]]:
     levels = set(column.levels or ())
-    matcher = CategoryMatcher(column.levels or (), codes)
+    known = column.levels
+    if known is None and column.type == "string" and column.categories_ordered is False:
+        known = tuple(text for text in MISSING_SPELLINGS if text not in codes)
+    matcher = CategoryMatcher(known or (), codes)
 
     def read(cell: object) -> str | None:
         name = matcher.match(cell)

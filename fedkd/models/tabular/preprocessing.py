@@ -33,6 +33,7 @@ MAX_Z_SCORE = 1e6  # keeps extreme values finite in float32
 # let a job under DP make one record change the time of every step.
 MAX_DENSE_INDICATORS = 64
 MIN_WORD_COUNT = 3  # in distinct public texts
+TOKENIZER_VERSION = 2  # Increase it whenever `find_words` splits some text differently.
 _MIN_SCALING_ROWS = 100  # to overrule a declared range
 _MIN_TYPICAL_SHARE = 1 / 3  # of a declared range. A smaller one says little about the scale.
 # Widths in standard deviations of a normal distribution.
@@ -73,6 +74,7 @@ class TableEncoder(BaseModel, frozen=True):
         categories: The known values of each column of strings. Others are encoded as zeros.
         words: The words whose presence is a feature, for each column of free text.
         data_schema: The descriptor of the schema that rows are read with, if there is one.
+        tokenizer_version: The tokenizer that found ``words``. The first did not record itself.
 
     Example:
         >>> age = {"name": "age", "type": "integer", "constraints": {"minimum": 0, "maximum": 90}}
@@ -89,6 +91,7 @@ class TableEncoder(BaseModel, frozen=True):
     categories: dict[str, list[str]]
     words: dict[str, list[str]]
     data_schema: dict[str, Any] | None
+    tokenizer_version: int = 1
 
     @classmethod
     def from_schema(cls, schema: DataSchema) -> Self:
@@ -131,17 +134,28 @@ class TableEncoder(BaseModel, frozen=True):
                 texts = cells.coded.values
                 found = frequent_words(texts, MIN_WORD_COUNT) if declared is None else declared
                 words[name] = list(found)
-        state |= {"categories": categories, "words": words}
+        state |= {"categories": categories, "words": words, "tokenizer_version": TOKENIZER_VERSION}
         return cls(columns=list(rows.columns), data_schema=rows.schema.get("data_schema"), **state)
 
     @classmethod
     def load(cls, values: Any) -> Self:
         """Restore the encoder from a saved model's metadata, or raise :class:`ModelError`."""
         try:
-            return cls.model_validate(values)
+            encoder = cls.model_validate(values)
         except ValidationError as error:
             message = "The model's preprocessing is damaged or from another version of fedkd."
             raise ModelError(message, code="bad_preprocessing", hint="Train it again.") from error
+        # No vocabulary is safe: the first tokenizer also found "pain" in "chest_pain".
+        text_columns = [name for name, words in encoder.words.items() if words]
+        if text_columns and encoder.tokenizer_version != TOKENIZER_VERSION:
+            raise ModelError(
+                "The model is from a version of fedkd that split the free text in $value into "
+                "other words, so its predictions could change.",
+                value=text_columns,
+                code="other_tokenizer",
+                hint="Train it again, or load it with the version that saved it.",
+            )
+        return encoder
 
     @property
     def dim(self) -> int:
