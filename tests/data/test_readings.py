@@ -11,6 +11,7 @@ from fedkd.data.schema import DataSchema, apply_schema, draft_schema
 from fedkd.data.schema.readings import describe_readings
 from fedkd.data.types.table import TableRows, infer_schema
 from fedkd.errors import ModelError
+from fedkd.generators import TableKind
 from fedkd.models.tabular.preprocessing import TableEncoder
 from tests.errors import raises
 
@@ -156,3 +157,9 @@ def test_only_models_with_free_text_need_the_tokenizer_that_they_were_saved_with
     with raises(ModelError, code="other_tokenizer", value=["notes"]):
         TableEncoder.load(old)
     assert TableEncoder.load(old | {"words": {}}).columns == ["notes"]
+
+
+def test_statistics_count_a_declared_category_called_na():
+    schema = DataSchema.from_dict({"fields": [{"name": "x", "categories": ["NA", "EU"]}]})
+    rows, _ = TableRows.from_columns({"x": ["NA", "EU", None]}, "rows", None).apply(schema)
+    assert TableKind(2, schema).encode(rows).ravel().tolist() == [0, 1, 2]

@@ -182,6 +182,10 @@ class TableRows(Inputs):
         """
         if schema == self.schema:
             return self if self.raw_cells is None else replace(self, raw_cells=None)
+        names = {"columns": list(self.columns), "categorical": list(self.categorical)}
+        if self.data_schema and schema == names:
+            # Parsing the cells again without their schema would lose a category such as "NA".
+            return replace(self, data_schema=None, raw_cells=None)
         rows, findings = self.apply(to_data_schema(schema))
         for finding in findings:
             name = finding.column
