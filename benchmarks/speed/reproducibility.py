@@ -1,10 +1,10 @@
-"""Check that two versions of fedkd give bitwise identical results on eight small scenarios.
+"""Check that two versions of fedkd give bitwise identical results on a small run of each protocol.
 
     python -m benchmarks.speed.reproducibility record OUTPUT [--checkout DIR] [--only NAME ...]
     python -m benchmarks.speed.reproducibility compare OUTPUT OTHER
 
 ``record`` runs the scenarios through the CLI of the checkout in DIR (default: this one). It writes
-the runs and ``bits.json``, with prediction hashes, student hashes and metrics, to OUTPUT.
+the runs and ``bits.json``, with hashes, metrics and the ledger's totals, to OUTPUT.
 ``compare`` prints the differences and exits with status 1 if there are any. Results depend on the
 hardware, so record both versions on the same machine. To record an earlier commit, use
 ``git worktree add ../before COMMIT`` and pass ``--checkout ../before``.
@@ -54,7 +54,41 @@ POLICIES: list[dict[str, Any]] = [
     {"mechanism": {"name": "none"}},
     *({"epsilon": 8, "mechanism": {"name": name}} for name in ("dp-sgd", "pate")),
 ]
+MLP = {"model": "mlp", "hidden_sizes": [32], "learning_rate": 0.01, "max_steps": 40}
+ANCHORED = {
+    "data": {"source": "generated:clusters", "max_samples": 800, "transfer": {"max_samples": 300}},
+    "labels": {},
+    "clients": {"count": 4, "partition": {"by": "dirichlet", "alpha": 0.5}},
+    "teacher": MLP,
+    "student": MLP,
+    "method": [{"name": "knot"}],
+    "run": {"chunk_size": 200, "baselines": False},
+}
+TOPIC_WORDS = {
+    "data": {"source": "generated:topics"},
+    "labels": {},
+    "clients": {"count": 3},
+    "topics": {"teacher": {"num_topics": 6}, "student": {"num_topics": 6}},
+    "method": {},
+    "run": {"baselines": False},
+}
+SECURE = {"privacy": {"secure_aggregation": True}}
 SCENARIOS: dict[str, dict[str, Any]] = {
+    "anchored": ANCHORED,
+    "anchored-secure": ANCHORED | SECURE,
+    "anchored-mixed": ANCHORED
+    | {
+        "rounds": {"bounded": True, "clients_per_round": 2},
+        "release": {"encoding": "uint8"},
+        "teacher": MLP | {"override": [{"clients": [1], "hidden_sizes": [8]}]},
+        "privacy": {"override": [{"clients": [0], "allow_anchored_rounds": False}]},
+    },
+    "anchored-private": ANCHORED | {"rounds": {"count": 2}, "privacy": {"epsilon": 8}},
+    "one-shot-secure": ANCHORED | SECURE | {"rounds": {"protocol": "one-shot"}},
+    "consensus": ANCHORED | {"rounds": {"protocol": "consensus", "count": 2}},
+    "consensus-secure": ANCHORED | SECURE | {"rounds": {"protocol": "consensus", "count": 2}},
+    "topic-words": TOPIC_WORDS,
+    "topic-words-secure": TOPIC_WORDS | SECURE,
     "probabilities": {
         "teacher": BOW | {"override": [{"clients": [1], "hidden_size": 8}]},
         "method": [
@@ -156,7 +190,7 @@ def command(checkout: Path, folder: Path, *arguments: object) -> None:
 
 
 def collect_fingerprints(folder: Path) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield a run identifier with its hashes, metrics and upload sizes for each result file."""
+    """Yield a run identifier with its hashes, metrics and ledger totals for each result file."""
     # Configuration hashes change with every new key, so identify runs by sweep trial index.
     points = {
         point["config_hash"]: index
@@ -166,12 +200,22 @@ def collect_fingerprints(folder: Path) -> Iterator[tuple[str, dict[str, Any]]]:
     for file in sorted(folder.rglob("result.json")):
         result = json.loads(file.read_text(encoding="utf-8"))
         fields = {key: result[key] for key in ("hashes", "methods", "baselines")}
-        up = {client: count["up"] for client, count in result["bytes"].items()}
         *parents, configuration, seed = file.parent.relative_to(folder).parts
         yield (
             "/".join([*parents, str(points.get(configuration, 0)), seed]),
-            fields | {"bytes up": up},
+            fields | {"ledger": ledger_totals(file.with_name("ledger.jsonl"))},
         )
+
+
+def ledger_totals(file: Path) -> dict[str, dict[str, float]]:
+    """Return each client's number of answered queries and its ε, which no wire format changes."""
+    totals: dict[str, dict[str, float]] = {}
+    for entry in map(json.loads, file.read_text(encoding="utf-8").splitlines()):
+        own = totals.setdefault(entry["client"], {"queries": 0, "epsilon": 0})
+        start, stop = entry["row_range"] or (0, 0)
+        own["queries"] += stop - start
+        own["epsilon"] = max(own["epsilon"], entry["epsilon_spent"] or 0)
+    return totals
 
 
 def record(folder: Path, checkout: Path, only: list[str]) -> None:
