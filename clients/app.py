@@ -41,8 +41,6 @@ from fedkd.federation.protocol.sampling import GENERATOR_FIELD
 from fedkd.federation.requests import REQUESTS, request_kind
 from fedkd.models.training.checkpoints import checkpointing
 
-from .anchoring import RoundState
-from .classification.anchored import AnchoredClient
 from .classification.client import ClassifierClient
 from .classification.follow_up import store_consensus
 from .classification.private_teacher import PrivateTeacher
@@ -50,9 +48,11 @@ from .classification.secure_aggregation import release_masked
 from .classification.student import store_student_chunk
 from .client import Client, load_client
 from .gate import open_gate
+from .inputs import receive_input
 from .private_rounds import PrivateRound
 from .public_sets import accept_generator
 from .refusals import check_refusals, refusal_message
+from .runtime import serve_step
 from .secure_aggregation import SecureAggregationClient
 from .statistics import release_statistic
 
@@ -162,6 +162,20 @@ def describe(client: Client, fields: Fields) -> RecordDict:
     return description_content(client.describe())
 
 
+@app.train("send")
+@gated
+def send(client: Client, fields: Fields) -> RecordDict:
+    """Store a chunk of an input of the algorithm's steps."""
+    return metrics_content(receive_input(client, fields))
+
+
+@app.train("step")
+@gated
+def step(client: Client, fields: Fields) -> Release | RecordDict:
+    """Take a step of the algorithm's schedule, and return its release."""
+    return serve_step(client, fields)
+
+
 @app.train("teacher")
 @gated
 def train(client: Client, fields: Fields) -> RecordDict:
@@ -188,28 +202,6 @@ def learn_from_consensus(client: Client, fields: Fields) -> RecordDict:
         return description_content(
             {name: " ".join(text.split()) for name, text in refusal.items() if text}
         )
-
-
-@app.train("round_student")
-@gated
-def receive_round_student(client: Client, fields: Fields) -> RecordDict:
-    """Store a chunk of the student that an anchored round starts from."""
-    state = RoundState.from_request(client, fields)
-    return metrics_content(AnchoredClient(state).receive_student(fields))
-
-
-@app.train("anchored")
-@gated
-def train_anchored(client: Client, fields: Fields) -> RecordDict:
-    """Train a teacher on what the round's student gets wrong on the private data."""
-    return metrics_content(AnchoredClient(RoundState.from_request(client, fields)).train(fields))
-
-
-@app.query("anchored")
-@gated
-def predict_anchored(client: Client, fields: Fields) -> Release:
-    """Release an anchored teacher's probabilities for a chunk of its round's queries."""
-    return AnchoredClient(RoundState.from_request(client, fields)).release_predictions(fields)
 
 
 @app.train("private_student")

@@ -22,6 +22,7 @@ from fedkd._utils.files import (
     write_arrays,
 )
 from fedkd._utils.seeds import derive_seed, seed_material, teacher_seed
+from fedkd.algorithms import client_schedule
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import StoredDataset, fingerprint, load_dataset
 from fedkd.errors import DataError, ReleaseError
@@ -34,9 +35,7 @@ from fedkd.federation.privacy.keystream import (
 )
 from fedkd.federation.privacy.mechanisms.base import TeacherSetup
 from fedkd.federation.privacy.policy import (
-    accepts_anchored_rounds,
     accepts_private_rounds,
-    accepts_validation,
     check_accepts,
     read_policy,
 )
@@ -46,6 +45,7 @@ from fedkd.federation.protocol.receipts import EntrySigner, receipt_signer
 from fedkd.federation.protocol.release import RowRange
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 from fedkd.federation.run_directory import ROUNDS_DIR, RunDirectory, run_name
+from fedkd.federation.schedule import Schedule
 from fedkd.generators.perturbation import Perturbation
 from fedkd.models import is_pretrained, is_trainable, parse_model, parse_teacher
 from fedkd.models.base import ModelConfig
@@ -174,7 +174,7 @@ class Client:
     def num_teacher_samples(self) -> int | None:
         """Public size of the teacher's training set, or None if it is unknown.
 
-        If the client sends a generator's statistics or validates students, the size of its private
+        If the client sends a generator's statistics or takes any step, the size of its private
         data stands in for a pretrained teacher's, since the server checks these sums against it.
         """
         if self.config.declared_samples is not None:
@@ -182,7 +182,7 @@ class Client:
         if not is_pretrained(self.config.teacher.model):
             return self.num_samples
         size: int | None = self.config.teacher.settings.get("num_train_samples")
-        if size is None and (self._sends_generator_statistic or self.validates):
+        if size is None and (self._sends_generator_statistic or self.schedule):
             return self.num_samples if (self.folder / "private.jsonl").is_file() else None
         return size
 
@@ -292,19 +292,11 @@ class Client:
         )
 
     @property
-    def validates(self) -> bool:
-        """Whether the client validates each round's student, and thus holds out samples."""
-        if self.config.anchored is None or not (self.folder / "private.jsonl").is_file():
-            return False
-        return accepts_validation(self.policy, deployed=self.config.deployed)
-
-    @property
-    def anchors(self) -> bool:
-        """Whether the client also trains anchored teachers."""
-        config = self.config
-        if not (config.has_anchored_rounds and self.validates):
-            return False
-        return accepts_anchored_rounds(self.policy, config.teacher, deployed=config.deployed)
+    def schedule(self) -> Schedule:
+        """The steps that the client takes. Without private data, there are none."""
+        if self.config.algorithm is None or not (self.folder / "private.jsonl").is_file():
+            return Schedule()
+        return client_schedule(self.config, self.policy)
 
     @property
     def teaches_privately(self) -> bool:
@@ -314,28 +306,15 @@ class Client:
             return False
         return accepts_private_rounds(self.policy, config.teacher, deployed=config.deployed)
 
-    @property
-    def starts_from_student(self) -> bool:
-        """Whether an anchored teacher continues the student, rather than learning a correction."""
-        assert self.config.anchored is not None
-        student = parse_model(self.config.anchored.student, "student")
-        return has_same_architecture(parse_teacher(self.config.teacher, "teacher"), student)
-
     def describe(self) -> dict[str, Scalar]:
         """Return the client's metadata for the server. An unknown sample count is sent as 0."""
         policy = self.policy
         mechanism = get_mechanism(policy)
         sampling = self.config.sampling
         declines = sampling is not None and sampling.statistic != policy.generator_statistic
-        anchoring: dict[str, Scalar] = {}
-        if self.anchors:
-            anchoring["anchoring"] = "student" if self.starts_from_student else "correction"
-        elif self.validates:
-            anchoring["anchoring"] = "validation"
-        elif self.teaches_privately:
-            anchoring["anchoring"] = "private"
         return {
-            **anchoring,
+            **self._describe_steps(),
+            **({"private_rounds": 1} if self.teaches_privately else {}),
             **({"sends_statistics": 0} if declines else {}),
             **(mechanism.parameters if mechanism.protection == "noisy-sums" else {}),
             "client": self.config.name,
@@ -345,13 +324,25 @@ class Client:
             **({"pretrains": int(self.pretrains)} if self.config.pretrain_teacher else {}),
         }
 
+    def _describe_steps(self) -> dict[str, Scalar]:
+        schedule = self.schedule
+        if not schedule:
+            return {}
+        fields: dict[str, Scalar] = {"steps": " ".join(schedule.kinds)}
+        if any(step.trains and step.uses_student for step in schedule):
+            assert self.config.algorithm is not None
+            student = parse_model(self.config.algorithm.student, "student")
+            teacher = parse_teacher(self.config.teacher, "teacher")
+            fields["student_architecture"] = int(has_same_architecture(teacher, student))
+        return fields
+
     def load_private_data(self, name: str, *, with_held_out: bool = False) -> StoredDataset:
         """Load the columns of the "private" training set or of the optional local "test" set.
 
         Unless ``with_held_out``, the training set lacks the samples that are kept for validation.
         """
         data = self._load(name)
-        if name != "private" or with_held_out or not self.validates:
+        if name != "private" or with_held_out or not self.schedule.holds_out:
             return data
         train, _ = self._as_local_data(data).split
         return _select(data, train)
@@ -364,8 +355,8 @@ class Client:
         inputs: Inputs = drop_rare_features(model, data["inputs"], minimum, groups)
         return data | {"inputs": inputs}
 
-    def anchored_data(self) -> LocalData:
-        """Load all private samples for anchored rounds, including those that are held out."""
+    def local_data(self) -> LocalData:
+        """Load all private samples for a step, including any that are held out."""
         return self._as_local_data(self._load("private"))
 
     def _load(self, name: str) -> StoredDataset:
@@ -378,10 +369,17 @@ class Client:
 
     def _as_local_data(self, data: StoredDataset) -> LocalData:
         perturbation = self.perturbation
-        assert perturbation is not None, "a client with DP declines anchored rounds"
+        assert perturbation is not None, "a client with DP declines steps that see all samples"
         labels = np.array(data["label"], np.int64)
         groups = data.get("group", ())
-        return LocalData(data["inputs"], labels, perturbation, groups, self.min_document_frequency)
+        return LocalData(
+            data["inputs"],
+            labels,
+            perturbation,
+            groups,
+            self.min_document_frequency,
+            holds_out=self.schedule.holds_out,
+        )
 
     def public_inputs(self, name: str) -> Inputs:
         """Return the samples of a public set, "transfer" or "test"."""

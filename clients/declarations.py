@@ -19,6 +19,7 @@ from fedkd.federation.releases import ARRAY_RELEASES
 from fedkd.federation.releases.base import ArrayRelease, ArraySpec, Declaration, Protections
 from fedkd.federation.releases.predictions import Masked, PrivateProbabilities
 from fedkd.federation.requests import REQUESTS, RequestKind
+from fedkd.federation.schedule import Schedule
 
 
 def check_scalars(kind: RequestKind, content: RecordDict, policy: PrivacyPolicy) -> None:
@@ -34,21 +35,26 @@ def check_scalars(kind: RequestKind, content: RecordDict, policy: PrivacyPolicy)
         raise _undeclared(kind, error.key) from error
 
 
-def check_release_kind(kind: RequestKind, release: Release, policy: PrivacyPolicy) -> None:
+def check_release_kind(kind: RequestKind, release: Release, declared: type[Declaration]) -> None:
     """Refuse a release that is not a declared reply to this kind of request."""
-    if not issubclass(_find_declaration(release.kind, policy), REQUESTS[kind].releases):
+    if not issubclass(declared, REQUESTS[kind].releases):
         raise _undeclared(release.kind, "kind")
 
 
 def check_arrays(
-    release: Release, policy: PrivacyPolicy, num_classes: int
+    release: Release, declared: type[Declaration], policy: PrivacyPolicy, num_classes: int
 ) -> Mapping[str, ArraySpec]:
     """Refuse arrays that are undeclared, or that the policy's mechanism does not cover.
+
+    Args:
+        release: The outgoing release.
+        declared: The declaration of its kind.
+        policy: The client's policy.
+        num_classes: The number of classes.
 
     Returns:
         The declared arrays that still have to pass through the mechanism.
     """
-    declared = _find_declaration(release.kind, policy)
     mechanism = get_mechanism(policy)
     _check_protection(release.kind, declared.protected_by, mechanism)
     if declared is PrivateProbabilities:
@@ -84,9 +90,13 @@ def check_layout(declared: ArrayRelease, release: Release) -> None:
         raise _undeclared(release.kind, error.key) from error
 
 
-def _find_declaration(kind: str, policy: PrivacyPolicy) -> type[Declaration]:
+def find_declaration(kind: str, policy: PrivacyPolicy, schedule: Schedule) -> type[Declaration]:
+    """Return the declaration of a kind of release, or raise ``ReleaseError`` if it has none."""
     if kind in ARRAY_RELEASES:
         return ARRAY_RELEASES[kind]
+    step = schedule.kinds.get(kind)
+    if step and step.release:
+        return type(step.release)
     statistics = policy.served_statistics
     if kind not in statistics:
         raise _undeclared(kind, "kind")

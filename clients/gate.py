@@ -45,13 +45,14 @@ from fedkd.federation.protocol.messages import (
 from fedkd.federation.protocol.receipts import attach_receipt
 from fedkd.federation.protocol.release import PrivacyCost, Release, RowRange
 from fedkd.federation.releases import NOISY_VALIDATION
+from fedkd.federation.releases.base import Declaration
 from fedkd.federation.releases.predictions import PrivateProbabilities, Probabilities
 from fedkd.federation.requests import REQUESTS, RequestKind
 
 from .accounting import ClientAccountant, teacher_origin
 from .client import Client
 from .combination import claim_data
-from .declarations import check_arrays, check_release_kind, check_scalars
+from .declarations import check_arrays, check_release_kind, check_scalars, find_declaration
 from .evaluation import bind_test_set
 
 
@@ -118,7 +119,7 @@ class Gate:
         name = self.client.config.name
         policy = self.policy or PrivacyPolicy()
         if isinstance(reply, Release):
-            check_release_kind(kind, reply, policy)
+            check_release_kind(kind, reply, self._declaration(reply))
             content, entry = self._prepare_release(reply, request)
             self._check_max_queries(
                 reply.row_range, repeated=self.budget.ledger.has_released(entry)
@@ -177,7 +178,8 @@ class Gate:
         """
         policy = self.policy or PrivacyPolicy()
         mechanism = get_mechanism(policy)
-        pending = check_arrays(release, policy, len(self.client.config.class_names))
+        num_classes = len(self.client.config.class_names)
+        pending = check_arrays(release, self._declaration(release), policy, num_classes)
         release = replace(release, applied_mechanism=mechanism.name)
         if not mechanism.perturbs_predictions:
             origin = release.origin or teacher_origin(self.client.last_trained)
@@ -230,6 +232,9 @@ class Gate:
             return draw(stream)
 
         return self.client.release_once(purpose, mechanism.name, draw_within_budget)
+
+    def _declaration(self, release: Release) -> type[Declaration]:
+        return find_declaration(release.kind, self.policy or PrivacyPolicy(), self.client.schedule)
 
     def _encode(self, release: Release) -> Release:
         is_plain = release.kind in (Probabilities.kind, PrivateProbabilities.kind)

@@ -24,10 +24,13 @@ from fedkd._utils.files import read_json, write_secret
 from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.secure_aggregation import masking
+from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.privacy.secure_aggregation.sharing import ShareCheck, deal
+from fedkd.federation.privacy.secure_aggregation.sizes import verify_sizes
 from fedkd.federation.privacy.secure_aggregation.terms import Committee, Terms, signed_keys
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.release import Release
+from fedkd.federation.protocol.roster import read_roster
 from fedkd.federation.protocol.signatures import NODE_KEY_FILE, PEERS_DIR, sign, verify_signature
 from fedkd.federation.releases.predictions import PrivateProbabilities
 
@@ -56,8 +59,8 @@ class SecureAggregationClient:
         if not client.config.secure_aggregation:
             raise ReleaseError("$key is not enabled on this client.", key="secure_aggregation")
         terms = Terms.parse(str(fields["terms"]))
-        statistics = client.policy.served_statistics
-        subjects = "|".join(["transfer", "test", PrivateProbabilities.kind, *statistics])
+        names = [*client.policy.served_statistics, *client.schedule.kinds]
+        subjects = "|".join(["transfer", "test", PrivateProbabilities.kind, *names])
         if not re.fullmatch(rf"({subjects})-[0-9a-f]{{12}}(-round-\d{{1,4}})?", terms.session):
             raise ReleaseError("Invalid session ID $value.", key="session", value=terms.session)
         if client.config.deployed and not terms.masked:
@@ -179,6 +182,15 @@ class SecureAggregationClient:
             if held.get(owner)
         }
         return {"messages": json.dumps(shares)}
+
+    def verified_size(self, size: int, weighting: SumWeighting) -> int:
+        """Check the sizes behind the total, and return this client's, capped by the roster."""
+        roster = read_roster(self.client.root.parent)
+        agreed = {name: member.num_samples for name, member in roster.active.items()}
+        sizes = verify_sizes(self.terms.settings, weighting, self.terms.members, agreed)
+        if sizes[self._name] != min(size, agreed[self._name]):
+            raise ReleaseError("$key misstates this client's number of samples.", key="sizes")
+        return sizes[self._name]
 
     def stored(
         self, name: str, create: Callable[[], Any] | None = None, *, per_job: bool = False

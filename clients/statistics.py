@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -10,7 +11,6 @@ import numpy as np
 
 from fedkd._utils.arrays import GenericArray, Int64Array
 from fedkd._utils.files import read_json, write_json
-from fedkd.calibration.validation import ValidationSums
 from fedkd.errors import DataError, PolicyError, ReleaseError
 from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.budget_split import share_noise
@@ -22,7 +22,7 @@ from fedkd.federation.privacy.policy import check_statistics
 from fedkd.federation.protocol.client_config import TOPIC_CONFIG_FILE
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.release import PrivacyCost, Release, check_field
-from fedkd.federation.releases import EVALUATION, NOISY_VALIDATION, VALIDATION
+from fedkd.federation.releases import EVALUATION, NOISY_VALIDATION
 from fedkd.federation.releases.generators import GeneratorStatistic, Words
 from fedkd.federation.releases.statistic import (
     STATISTIC_ROWS,
@@ -32,7 +32,6 @@ from fedkd.federation.releases.statistic import (
     TopicTeacher,
 )
 
-from .anchoring import RoundState
 from .client import Client
 from .declarations import check_layout
 from .evaluation import bind_test_set, check_evaluation, load_test_data
@@ -52,7 +51,6 @@ class StatisticRequest:
     statistic: Statistic
     query: Query
     public_id: str
-    validation: ValidationSums | None = None
     budget_share: float = 1.0
     round: int = 0  # of a validation under DP, which has several
 
@@ -69,9 +67,6 @@ class StatisticRequest:
         parameters = {key: fields[key] for key in statistic.parameter_names if key in fields}
         if name == EVALUATION:
             check_evaluation(client, parameters.get("sha256"))
-        validation = None
-        if name == VALIDATION:
-            validation = RoundState.from_request(client, fields).validation(fields["sha256"])
         public_id = str(fields["transfer_id"])
         num_classes = len(client.config.class_names)
         sampling = client.config.sampling
@@ -84,7 +79,7 @@ class StatisticRequest:
         share = claim_share(client, name, float(fields.get("budget_share", 1)))
         index = validation_pass(client, fields) if name == NOISY_VALIDATION else 0
         # No other statistic depends on the round, so naming another must not draw new noise.
-        return cls(client.at_round(0), statistic, query, public_id, validation, share, index)
+        return cls(client.at_round(0), statistic, query, public_id, share, index)
 
     @property
     def header(self) -> Release:
@@ -106,7 +101,7 @@ class StatisticRequest:
         self.statistic.declare(self.query)
         if not mechanism.unit:
             self.statistic.check_exact(self.query)
-        if client.config.deployed and self.validation is None:  # Each round pins its own student.
+        if client.config.deployed:
             if not (mechanism.unit or self.statistic.allows_query_per_seed):
                 self._pin_query(client.folder.parent)
             self._pin_query(client.folder)
@@ -156,9 +151,6 @@ class StatisticRequest:
             return load_test_data(client)
         if self.statistic.name == NOISY_VALIDATION:
             return load_validation_data(client)
-        if self.validation is not None:
-            no_labels = np.empty(0, np.int64)
-            return PrivateData((), no_labels, client.config.teacher, validation=self.validation)
         sampling = client.config.sampling
         # Held-out samples must not shape student 0. A user's own statistic describes all of them.
         is_for_generator = isinstance(self.statistic, GeneratorStatistic | Words)
@@ -236,25 +228,50 @@ def contribute_statistic(
         ReleaseError: If the query differs from the one that the peers agreed on.
     """
     request = StatisticRequest.parse(session.client, fields)
-    client = request.client
     terms = session.terms
-    share = _noise_share(request, session)
+    sensitivity = request.statistic.sent_sensitivity(request.query)
+    share = agreed_noise(session, NoiseShare(request.noise_multiplier, sensitivity))
     for name, digest in request.statistic.parameter_digests(request.query).items():
         if digest != terms.settings.get(name):
             raise ReleaseError("$key differs from the one that the peers agreed on.", key=name)
     request.admit()
+    subject = terms.session if request.round else request.statistic.name
+    return add_noise_share(session, request.header, subject, share, request.compute)
+
+
+def add_noise_share(
+    session: SecureAggregationClient,
+    header: Release,
+    subject: str,
+    share: NoiseShare,
+    compute: Callable[[], Int64Array],
+) -> tuple[Release, GenericArray]:
+    """Compute a client's term of a secure sum once, with its share of any noise.
+
+    Args:
+        session: The sum.
+        header: The release, without arrays.
+        subject: Tells the release from the others of the run.
+        share: The result of :func:`agreed_noise`.
+        compute: Returns the exact integers, shape (num_values,).
+
+    Returns:
+        The header with its privacy cost, and the values to mask, shape (1, num_values).
+    """
+    client = session.client.at_round(0)
+    terms = session.terms
 
     def draw(stream: NoiseStream) -> dict[str, GenericArray]:
-        exact = request.compute()
+        exact = compute()
         return {"values": share.add_to(exact, stream) if share.noise_multiplier else exact}
 
-    has_rounds = request.validation is not None or request.round
-    subject = terms.session if has_rounds else request.statistic.name
     purpose = (subject, client.run_name, terms.members, terms.tolerance, share)
     arrays, origin = client.release_once(repr(purpose), "noise share", draw)
     session.pin("noise", origin)  # New noise under the same masks would reveal the difference.
     name = get_mechanism(client.policy).name
-    header = replace(request.header, mechanism="exact", origin=origin, applied_mechanism=name)
+    header = replace(
+        header, mechanism="exact", origin=origin or header.origin, applied_mechanism=name
+    )
     if share.noise_multiplier:
         trust = asdict(terms.tolerance) | {"num_honest": share.num_honest}
         cost = PrivacyCost(parameters=trust, event=share.event.to_dict())
@@ -262,15 +279,14 @@ def contribute_statistic(
     return header, arrays["values"][None]
 
 
-def _noise_share(request: StatisticRequest, session: SecureAggregationClient) -> NoiseShare:
+def agreed_noise(session: SecureAggregationClient, own: NoiseShare) -> NoiseShare:
     """Return the noise in the signed terms. Peers rely on it, even if this client needs less."""
     terms = session.terms
-    required = request.noise_multiplier
+    required = own.noise_multiplier
     noise = float(terms.settings.get("noise_multiplier", 0))
     if not noise >= required:
         message = "The sum's $key is below the $value that this client's budget requires."
         raise PolicyError(message, key="noise_multiplier", value=required)
-    sensitivity = request.statistic.sent_sensitivity(request.query)
-    share = NoiseShare(noise, sensitivity, terms.tolerance.num_honest)
-    share.check_range(sensitivity, len(terms.members))
+    share = NoiseShare(noise, own.sensitivity, terms.tolerance.num_honest)
+    share.check_range(own.sensitivity, len(terms.members))
     return share

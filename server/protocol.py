@@ -12,7 +12,8 @@ from flwr.app import RecordDict
 
 from fedkd._utils.files import read_json_or_none
 from fedkd.errors import Notice, ReleaseError
-from fedkd.federation.protocol.fields import REFUSED, REFUSED_CODE, REFUSED_KEY, Scalar
+from fedkd.federation.protocol.fields import REFUSED, REFUSED_CODE, REFUSED_KEY, Fields, Scalar
+from fedkd.federation.protocol.inputs import chunk_bytes, iter_chunks
 from fedkd.federation.protocol.messages import Failure, Metrics, parse_description, parse_metrics
 from fedkd.federation.protocol.release import check_field
 from fedkd.federation.run_directory import RunDirectory
@@ -63,8 +64,7 @@ def discover_clients(
             dispatcher.folder.warn(Notice(text, code="pretraining_skipped", clients=[name]))
         if fields.get("sends_statistics") == 0:
             dispatcher.without_statistics.add(name)
-        if "anchoring" in fields:
-            dispatcher.anchoring[name] = str(fields["anchoring"])
+        dispatcher.descriptions[name] = fields
         dispatcher.nodes[name] = nodes[request.client]
         dispatcher.folder.log("wire", {"alias": request.client, "client": name})
 
@@ -102,6 +102,42 @@ def cap_sample_counts(folder: RunDirectory, sample_counts: Mapping[str, int]) ->
             )
             folder.warn(Notice(message, code="sample_count_capped", client=client))
     return capped
+
+
+def send_value(
+    dispatcher: RequestDispatcher,
+    requests: Sequence[Request],
+    data: bytes,
+    title: str,
+    first_fields: Fields | None = None,
+) -> list[str]:
+    """Send bytes in chunks, and return the clients that received all of them.
+
+    Args:
+        dispatcher: Sends the requests.
+        requests: One request per client; each chunk is added to it.
+        data: The value.
+        title: Progress label.
+        first_fields: Further fields of the first request.
+    """
+    active = [request.client for request in requests]
+    size = chunk_bytes(len(requests))
+
+    def accept(request: Request, content: RecordDict) -> None:
+        sent = min(int(request.fields["start"]) + size, len(data))
+        check_field("bytes", parse_metrics(content).get("bytes"), sent)
+
+    for fields in iter_chunks(data, size):
+        start = fields["start"]
+        if not start:
+            fields.update(first_fields or {})
+        chunks = [
+            replace(r, request_id=f"{r.request_id}/{start}", fields=r.fields | fields)
+            for r in requests
+            if r.client in active
+        ]
+        active = dispatcher.send(chunks, accept, title)
+    return active
 
 
 def collect_chunks(

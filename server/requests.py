@@ -117,8 +117,8 @@ class RequestDispatcher:
         out_of_budget: Clients that have exhausted their privacy budget.
         without_statistics: Clients that decline the statistics of a synthetic transfer set.
         without_size: Clients that report no training set size, since their teacher is pretrained.
-        anchoring: For each client that receives students, whether its teacher starts from the
-            "student" or learns a "correction", or it only takes part in "validation".
+        descriptions: What each client has said about itself.
+        reveals: Describes the releases of the current step, for the ledger.
         title_prefix: Starts every progress label, to name the round of co-distillation.
     """
 
@@ -135,7 +135,8 @@ class RequestDispatcher:
     out_of_budget: set[str] = field(default_factory=set)
     without_statistics: set[str] = field(default_factory=set, init=False)
     without_size: set[str] = field(default_factory=set, init=False)
-    anchoring: dict[str, str] = field(default_factory=dict, init=False)
+    descriptions: dict[str, dict[str, Scalar]] = field(default_factory=dict, init=False)
+    reveals: str = field(default="", init=False)
     title_prefix: str = field(default="", init=False)
 
     def __post_init__(self) -> None:
@@ -327,7 +328,7 @@ class RequestDispatcher:
         receipt = None if self.registry is None else detach_receipt(content)
         content = decompress_reply(content, request.max_reply_bytes)
         check_reply(content)
-        entry = ledger_entry(request, content)
+        entry = ledger_entry(request, content, self.reveals)
         if self.registry is not None and receipt is not None:
             run = run_name(self.folder.root)
             self.registry.verify(entry["client"], comparable_fields(entry), receipt, run)
@@ -383,14 +384,14 @@ def parse_round_index(request_id: str) -> int:
     return int(found[1]) if found else 0
 
 
-def ledger_entry(request: Request, content: RecordDict) -> LedgerEntry:
+def ledger_entry(request: Request, content: RecordDict, reveals: str = "") -> LedgerEntry:
     """Build the ledger entry for a decompressed reply, matching the one in the client's ledger.
 
     Raises:
         ReleaseError: If the reply's privacy cost is malformed.
     """
     if METADATA in content.config_records:
-        release = parse_release(content, request.request_id)
+        release = replace(parse_release(content, request.request_id), reveals=reveals)
         try:
             if release.privacy_cost.event is not None:
                 PrivacyEvent.from_dict(release.privacy_cost.event)

@@ -33,6 +33,7 @@ from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.release import Release, RowRange
 from fedkd.federation.releases.base import ArrayRelease
 from fedkd.federation.releases.predictions import Masked, MaskedPredictions
+from fedkd.federation.requests import STEP
 from fedkd.federation.run_directory import RunDirectory
 
 from .requests import Request, RequestDispatcher, require_quorum
@@ -207,7 +208,7 @@ class SecureAggregationServer:
             requests = [
                 Request(
                     client,
-                    "query.secagg_masked",
+                    STEP if "step" in self.fields else "query.secagg_masked",
                     f"masked/{protocol.terms.session}/{client}/{start}-{stop}",
                     {**self.fields, **fields, "start": start, "stop": stop},
                 )

@@ -22,7 +22,8 @@ from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.protocol.messages import parse_release
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases import EVALUATION
-from fedkd.federation.releases.statistic import STATISTIC_ROWS, Query, Statistic
+from fedkd.federation.releases.statistic import STATISTIC_ROWS, AdditiveRelease, Query
+from fedkd.federation.requests import STEP
 from fedkd.generators.perturbation import COUNT_NOISE
 
 from .protocol import discover_clients
@@ -83,7 +84,7 @@ def discover_contributors(context: AnyContext) -> dict[str, int]:
 
 def collect(
     context: AnyContext,
-    statistic: Statistic,
+    statistic: AdditiveRelease,
     query: Query,
     sizes: Mapping[str, int],
     *,
@@ -99,8 +100,8 @@ def collect(
 
     Args:
         context: The run.
-        statistic: One of the scenario's statistics.
-        query: Its public inputs and parameters.
+        statistic: One of the scenario's statistics, or the sums of a step.
+        query: Its public inputs and parameters, which for a step are its request's fields.
         sizes: Training set size of each client to ask, by name. Without noise, clients unmask all
             sums of a job only for the same survivors, so leave out those that an earlier sum lacks.
         secure: Whether to use secure aggregation. The clients then share the noise that the
@@ -122,8 +123,9 @@ def collect(
     if secure:
         return _collect_masked(context, statistic, query, sizes, fields, given=given or {})
     limit = statistic.max_reply_bytes(query)
+    message_type = STEP if "step" in fields else "query.statistic"
     requests = [
-        Request(client, "query.statistic", f"{statistic.name}/{client}", fields, limit)
+        Request(client, message_type, f"{statistic.name}/{client}", fields, limit)
         for client in sizes
     ]
     with TemporaryFile(dir=context.folder.root) as file:
@@ -143,7 +145,7 @@ class _Replies:
     """The unmasked replies to one query, on disk. See :func:`collect` for the attributes."""
 
     context: AnyContext
-    statistic: Statistic
+    statistic: AdditiveRelease
     query: Query
     sizes: Mapping[str, int]
     budget_share: float
@@ -292,7 +294,7 @@ def _drop_noisy_clients(
 
 def _collect_masked(
     context: AnyContext,
-    statistic: Statistic,
+    statistic: AdditiveRelease,
     query: Query,
     sizes: Mapping[str, int],
     fields: Mapping[str, Scalar],
@@ -381,7 +383,11 @@ def _stddev(share: NoiseShare) -> float:
 
 
 def _decode(
-    statistic: Statistic, query: Query, values: Float64Array, stddev: float, clients: list[str]
+    statistic: AdditiveRelease,
+    query: Query,
+    values: Float64Array,
+    stddev: float,
+    clients: list[str],
 ) -> Total:
     """Convert a sum of shape (num_values,) and its noise level from fixed point."""
     resolution = statistic.resolution(query)

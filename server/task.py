@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Generic, Protocol, TypeVar
 
@@ -15,6 +16,7 @@ from fedkd.federation.progress import RoundReporter
 from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.run_directory import RunDirectory
 
+from .protocol import discover_clients
 from .requests import RequestDispatcher
 from .store import PublicSet
 
@@ -55,6 +57,25 @@ class Context(Generic[PlanT_co]):
         test = folder.public_inputs("test") if plan.data.has_test_set else self.transfer.inputs[:0]
         self.test = PublicSet("test", test, run.chunk_size)
         self.dispatcher = RequestDispatcher(grid, folder, run.max_retries, run.timeout, run.backoff)
+
+    @contextmanager
+    def in_round(self, index: int, stage: str, *, reveals: str = "") -> Iterator[None]:
+        """Time a stage, and tag its requests with a round and with what their replies reveal.
+
+        Raises:
+            QuorumError: If no client can be reached.
+        """
+        dispatcher = self.dispatcher
+        if not dispatcher.nodes:  # A resumed run may not have contacted any client yet.
+            discover_clients(dispatcher, self.clients, 1, self.label_id)
+        dispatcher.folder = self.folder.at_round(index)
+        dispatcher.reveals = reveals
+        try:
+            with dispatcher.folder.stage(stage, shown=False):
+                yield
+        finally:
+            dispatcher.folder = self.folder
+            dispatcher.reveals = ""
 
 
 AnyContext = Context[BasePlan]

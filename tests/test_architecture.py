@@ -22,7 +22,8 @@ from fedkd.models import MODELS
 ROOT = Path(__file__).resolve().parents[1]
 APPS = ("clients", "server")
 # Everything else under `fedkd/` is the library, layer 0. The two Flower apps come last.
-LAYERS = {"federation": 1, "app": 2, "fedkd": 2, "__main__": 2, "clients": 3, "server": 3}
+LAYERS = {"federation": 1, "algorithms": 2, "clients": 4, "server": 4}
+LAYERS |= dict.fromkeys(("app", "flower", "fedkd", "__main__"), 3)
 
 
 def source_files(*packages: str) -> list[Path]:

@@ -83,7 +83,11 @@ SCENARIOS: dict[str, dict[str, Any]] = {
         "teacher": MLP | {"override": [{"clients": [1], "hidden_sizes": [8]}]},
         "privacy": {"override": [{"clients": [0], "allow_anchored_rounds": False}]},
     },
-    "anchored-private": ANCHORED | {"rounds": {"count": 2}, "privacy": {"epsilon": 8}},
+    "private": {
+        "data": MOODS["data"] | {"transfer": {"max_samples": 150}},
+        "rounds": {"count": 2},
+        "privacy": {"epsilon": 8},
+    },
     "one-shot-secure": ANCHORED | SECURE | {"rounds": {"protocol": "one-shot"}},
     "consensus": ANCHORED | {"rounds": {"protocol": "consensus", "count": 2}},
     "consensus-secure": ANCHORED | SECURE | {"rounds": {"protocol": "consensus", "count": 2}},

@@ -59,9 +59,9 @@ def validation_indices(folder: Path) -> Int64Array:
     data = client.load_private_data("private")
     setup = replace(client.teacher_setup, groups=data.get("group", ()))
     early_stopping = get_mechanism(client.policy).validation_indices(setup, data["inputs"])
-    if not client.validates:
+    if not client.schedule.holds_out:
         return early_stopping
-    train, held_out = client.anchored_data().split
+    train, held_out = client.local_data().split
     return np.union1d(held_out, train[early_stopping])
 
 

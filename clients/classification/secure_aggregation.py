@@ -21,42 +21,33 @@ from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.config import get_mechanism, sends_only_statistics
 from fedkd.federation.privacy.secure_aggregation.fixed_point import (
     MIN_SIZE_WEIGHT,
-    SumWeighting,
     quantize,
     weighted_contribution,
 )
-from fedkd.federation.privacy.secure_aggregation.sizes import verify_sizes
-from fedkd.federation.privacy.secure_aggregation.terms import Terms, session_name
+from fedkd.federation.privacy.secure_aggregation.terms import session_name
 from fedkd.federation.protocol.encoding import decode
 from fedkd.federation.protocol.fields import Fields
-from fedkd.federation.protocol.messages import ROUND
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.protocol.request_fields import TERM_SETTINGS, CheckedFields
-from fedkd.federation.protocol.roster import read_roster
-from fedkd.federation.releases import NOISY_VALIDATION, VALIDATION
+from fedkd.federation.releases import NOISY_VALIDATION
 from fedkd.federation.releases.predictions import MaskedPredictions, PrivateProbabilities
 
-from ..anchoring import RoundState
 from ..client import Client
 from ..gate import get_gate
 from ..private_rounds import PrivateRound, last_round, validation_pass
 from ..public_sets import PUBLIC_SETS, public_fingerprint
 from ..secure_aggregation import SecureAggregationClient
 from ..statistics import contribute_statistic
-from .anchored import AnchoredClient
 from .client import ClassifierClient
 from .codistillation import consensus_history
 from .open_set import fit_class_scales, has_open_set, weigh_locally
 from .private_teacher import PrivateTeacher
-
-_SIZE_SETTINGS = {"sizes", "server_size", "total_samples"}
 
 
 def release_masked(
     client: Client,
     fields: Fields,
     teacher_type: type[ClassifierClient] = ClassifierClient,
-    anchored_type: type[AnchoredClient] = AnchoredClient,
 ) -> Release:
     """Release the client's masked contribution to a chunk of a masked sum.
 
@@ -64,7 +55,6 @@ def release_masked(
         client: The client.
         fields: The request, which names a statistic or a chunk of a public set.
         teacher_type: The class that provides the client's predictions.
-        anchored_type: The same in anchored rounds.
 
     Raises:
         PolicyError: If the client has no teacher.
@@ -76,10 +66,7 @@ def release_masked(
         return teacher.release_masked(session, fields)
     public_id = str(fields["transfer_id"])
     subject = str(fields["statistic"] if "statistic" in fields else fields["set"])
-    is_anchored = client.config.anchored is not None and bool(fields.get(ROUND))
-    if is_anchored and subject == (VALIDATION if "statistic" in fields else "transfer"):
-        index = RoundState.from_request(client, fields).index
-    elif subject == NOISY_VALIDATION:
+    if subject == NOISY_VALIDATION:
         index = validation_pass(client, fields)
         last = last_round(client)
         last.check_terms(session.terms, last.student_hash)
@@ -90,46 +77,12 @@ def release_masked(
         raise ReleaseError(message, key="session")
     if "statistic" in fields:
         return session.mask(*contribute_statistic(session, fields))
-    if is_anchored and index:
-        return _mask_anchored(session, anchored_type(RoundState(client, index)), fields)
     policy = client.policy
     has_no_teacher = policy.generator_statistic and "train" not in policy.effective_requests
     if has_no_teacher or sends_only_statistics(policy):
         raise PolicyError("This client releases statistics and no predictions.", key="request")
     chunk, values = _weighted_predictions(session, teacher_type(session.client), fields)
     return session.mask(replace(chunk, kind=MaskedPredictions.kind), values)
-
-
-def _mask_anchored(
-    session: SecureAggregationClient, teacher: AnchoredClient, fields: Fields
-) -> Release:
-    """Mask an anchored teacher's probabilities, if all peers agree on its student and queries."""
-    chunk = teacher.release_predictions(fields)
-    expected = {"consensus": teacher.digest, "transfer_id": chunk.transfer_id}
-    settings = session.terms.settings
-    if {name: value for name, value in settings.items() if name not in _SIZE_SETTINGS} != expected:
-        raise ReleaseError("This client has another $key than its peers.", key="student")
-    _check_share(session, teacher.total_samples)
-    probs = np.asarray(chunk.arrays["probs"], np.float64)
-    weighted = np.column_stack([probs, np.ones(len(probs))])
-    values = quantize(weighted, len(session.terms.members), "uniform")
-    name = get_mechanism(session.client.policy).name
-    return session.mask(replace(chunk, kind=MaskedPredictions.kind, applied_mechanism=name), values)
-
-
-def _check_share(session: SecureAggregationClient, total_samples: int) -> None:
-    """Refuse a teacher unless it was trained for the members' total size, in every round alike.
-
-    A share is at most 1, so two low totals would weight the largest client differently from all
-    others, and the two sums could be solved for it. A huge total would round the others away.
-    """
-    client = session.client
-    if session.terms.settings.get("total_samples") != total_samples:
-        raise ReleaseError("This teacher was trained for another $key.", key="total_samples")
-    if client.config.deployed:  # A simulation has no roster.
-        _verified_size(client, session.terms, client.num_teacher_samples or 0, SumWeighting())
-    if not client.config.sum_weighting.allows_absentees:
-        session.pin("total_samples", total_samples, per_job=True)
 
 
 def _weighted_predictions(
@@ -147,7 +100,7 @@ def _weighted_predictions(
         own = public_fingerprint(client.folder, client.config, "transfer")
         if session.terms.settings.get("transfer_id") != own:
             raise ReleaseError("This client has another $key than its peers.", key="generator")
-    scheme, strength, fraction = _parse_settings(client, session.terms, set_name)
+    scheme, strength, fraction = _parse_settings(session, set_name)
     total = session.terms.settings["total_samples"] if scheme == "size" else None
     session.pin(f"weights-{set_name}", [scheme, strength, total], per_job=True)
     teacher.train()
@@ -181,10 +134,11 @@ def _weighted_predictions(
 
 
 def _parse_settings(
-    client: Client, terms: Terms, set_name: str
+    session: SecureAggregationClient, set_name: str
 ) -> tuple[WeightingScheme, float, float]:
     """Check the terms against the job; return the scheme, prior strength and size-based weight."""
-    settings = CheckedFields(terms.settings, TERM_SETTINGS)
+    client = session.client
+    settings = CheckedFields(session.terms.settings, TERM_SETTINGS)
     if "noise_multiplier" in settings:  # The peers would count on noise that is never added.
         raise PolicyError("This client's $key adds no distributed noise.", key="mechanism")
     approved = client.config.sum_weighting
@@ -203,7 +157,7 @@ def _parse_settings(
     if size is None:
         raise ReleaseError("Weighting by size requires $key.", key="teacher.num_train_samples")
     if client.config.deployed:  # A simulation has no roster.
-        size = _verified_size(client, terms, size, approved)
+        size = session.verified_size(size, approved)
     smallest_total = max(size, 1) if approved.max_client_weight == 1 else 1
     if not total >= smallest_total:
         raise ReleaseError("$key is smaller than this client's dataset.", key="total_samples")
@@ -211,17 +165,6 @@ def _parse_settings(
         message = "$key is so large that this client's predictions would be rounded away."
         raise ReleaseError(message, key="total_samples")
     return scheme, strength, approved.size_weight(size, total)
-
-
-def _verified_size(client: Client, terms: Terms, size: int, weighting: SumWeighting) -> int:
-    """Check the sizes behind the total, and return this client's, capped by the roster."""
-    roster = read_roster(client.root.parent)
-    agreed = {name: member.num_samples for name, member in roster.active.items()}
-    sizes = verify_sizes(terms.settings, weighting, terms.members, agreed)
-    name = client.config.name
-    if sizes[name] != min(size, agreed[name]):
-        raise ReleaseError("$key misstates this client's number of samples.", key="sizes")
-    return sizes[name]
 
 
 def _class_scales(teacher: ClassifierClient) -> list[float]:

@@ -14,6 +14,7 @@ import numpy as np
 from fedkd._utils.arrays import GenericArray
 from fedkd._utils.cache.keys import fields_except
 from fedkd._utils.files import write_array
+from fedkd.algorithms import ALGORITHMS
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.protocol.client_config import LABELED_FILE
 from fedkd.federation.protocol.messages import Metrics
@@ -25,7 +26,7 @@ from .pretrained import few_shot_examples, get_pretrained_teacher
 
 # Settings that never change a teacher's raw outputs, and those that only apply after training.
 _UNRELATED = (
-    "anchored",
+    "algorithm",
     "public_dir",
     "plugins",
     "student",
@@ -50,22 +51,21 @@ def cached_teacher(client: Client, fit: Callable[[], Metrics], *inputs: object) 
     return client.cache.run("teachers", [key, inputs], client.round_dir, ["teacher"], fit)
 
 
-def cached_anchored_teacher(
-    client: Client, folder: Path, output: str, teach: Callable[[], None], *inputs: object
-) -> None:
-    """Restore an anchored teacher's predictions, or call ``teach`` to write them.
+def cached_step(client: Client, file: Path, compute: Callable[[], None], digest: str) -> None:
+    """Restore the result of a step that keeps no state, or compute it.
 
     Args:
         client: The client.
-        folder: The round's directory.
-        output: Name of the file in it that ``teach`` writes.
-        teach: Trains the teacher and saves its predictions.
-        inputs: Whatever else they depend on, such as the student's hash.
+        file: The file that ``compute`` writes.
+        compute: Takes the step.
+        digest: The hash of the step's name, round, inputs and queries.
     """
-    public_id = public_fingerprint(client.folder, client.config, "transfer")
-    settings = _settings(client, *_AFTER_TRAINING), client.config.anchored
-    key = [settings, client.folder / "private.jsonl", public_id, inputs]
-    client.cache.run("teachers", key, folder, [output], teach)
+    job = client.config.algorithm
+    assert job is not None
+    algorithm = ALGORITHMS.parse(job.settings, "algorithm")  # A plugin's key includes its code.
+    settings = _settings(client, *_AFTER_TRAINING), algorithm, job.student
+    key = [settings, client.folder / "private.jsonl", digest]
+    client.cache.run("teachers", key, file.parent, [file.name], compute)
 
 
 def cached_outputs(
@@ -103,7 +103,7 @@ def _settings(client: Client, *ignored: str) -> object:
     is_custom = teacher.model not in MODELS.builtin_paths or teacher.model == "callable"
     return (
         (teacher, config.code_version if is_custom or config.plugins else None, client.round),
-        client.validates,  # and thus holds out samples
+        client.schedule.holds_out,
         fields_except(config, "teacher", "runtime", "code_version", *_UNRELATED, *ignored),
         fields_except(policy, *_LIMITS, "mechanism", "epsilon", "delta"),
         (mechanism, policy.epsilon, policy.delta) if mechanism.trains_teacher else mechanism.name,

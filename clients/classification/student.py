@@ -6,8 +6,6 @@ weights into an architecture that it builds itself. Metrics leave only as an add
 
 from __future__ import annotations
 
-import base64
-import hashlib
 import shutil
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
@@ -20,11 +18,11 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.disk import is_disk_error
-from fedkd._utils.files import file_lock, list_files, read_json_or_none, write_json
+from fedkd._utils.files import file_lock, list_files
 from fedkd._utils.runtime import use_runtime
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
-from fedkd.errors import FedkdError, PolicyError, ReleaseError
+from fedkd.errors import FedkdError, ReleaseError
 from fedkd.federation.privacy.budget import LOCK_FILE
 from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.federation.protocol.fields import Fields
@@ -38,6 +36,7 @@ from fedkd.models.safe_load import check_architecture, load_untrusted_weights
 from fedkd.models.training import trainer
 
 from ..client import Client, load_client
+from ..downloads import Download, check_size
 from ..evaluation import STUDENT_METRICS_FILE, check_receives_student, save_predictions
 from ..public_sets import accept_generator
 from ..refusals import ERROR_LOG_FILE, log_error
@@ -76,7 +75,7 @@ def store_fetched_student(folder: Path, download: Callable[[int], Fields]) -> Pa
     """
     client = load_client(folder)
     config = client.config
-    rounds = config.anchored or config.private_rounds
+    rounds = config.algorithm or config.private_rounds
     spec = config.student or (rounds.student if rounds else None)
     if spec is None:
         message = "This job sends no students to clients."
@@ -90,7 +89,7 @@ def store_fetched_student(folder: Path, download: Callable[[int], Fields]) -> Pa
         fields = CheckedFields(download(index))
         if fields["start"] != received or not fields["block"]:  # or the download might never end
             raise ReleaseError("The student's chunks are empty or out of order.", key="start")
-        _check_size(int(fields["size"]), model)
+        check_size(int(fields["size"]), max_student_bytes(model))
         with file_lock(client.root / LOCK_FILE), use_runtime(config.runtime):
             if GENERATOR_FIELD in fields:
                 accept_generator(folder, config, fields)
@@ -119,36 +118,16 @@ def receive_student(
         evaluate: Called once the student is complete. Its result is stored with the student's hash.
         template: An earlier student of the same job, whose architecture need not be built again.
     """
-    sha256 = str(fields["sha256"])
-    size = int(fields["size"])
-    try:
-        chunk = base64.b64decode(str(fields["block"]), validate=True)
-    except ValueError as error:
-        raise ReleaseError("The student weights are not valid base64.", key="block") from error
-    stop = int(fields["start"]) + len(chunk)
-    metrics_file = folder / STUDENT_METRICS_FILE
-    existing = read_json_or_none(metrics_file)
-    if existing is None:
-        folder.mkdir(parents=True, exist_ok=True)
-        file = folder / f"{STUDENT_DIR}.part"
-        _check_size(size, model)
-        _write_chunk(file, chunk, stop - len(chunk), size)
-        if stop == size:
-            try:
-                _build_student(client, model, file, fields, template)
-                # The server chose the weights, so it could make them slow for one sample.
-                with flush_denormals() if client.policy.protected_unit else nullcontext():
-                    metrics = evaluate()
-                write_json(metrics_file, {"sha256": sha256, **metrics})
-            except Exception as error:
-                if not is_disk_error(error):
-                    file.unlink()
-                raise
-            file.unlink()  # Only the final chunk is sent again after a crash or a full disk.
-    elif existing["sha256"] != sha256:
-        message = "This client accepts only one student per seed, configuration and round."
-        raise PolicyError(message, key="student")
-    return {"bytes": stop}
+
+    def accept(weights: bytes) -> Mapping[str, object]:
+        _build_student(
+            client, model, folder, weights, structure=fields["structure"], template=template
+        )
+        # The server chose the weights, so it could make them slow for one sample.
+        with flush_denormals() if client.policy.protected_unit else nullcontext():
+            return evaluate()
+
+    return Download(folder, STUDENT_DIR).receive(fields, max_student_bytes(model), accept)
 
 
 def _student_config(client: Client) -> TrainableModel:
@@ -158,39 +137,25 @@ def _student_config(client: Client) -> TrainableModel:
     return parse_model(client.config.student, "student")
 
 
-def _check_size(size: int, model: TrainableModel) -> None:
-    """Refuse more weights than the approved student can have, before storing any."""
+def max_student_bytes(model: TrainableModel) -> int:
+    """Return the most weights that the approved student can have, in bytes."""
     limit = MAX_STUDENT_BYTES
     if model.is_fine_tuned:  # A half-precision checkpoint doubles in size when it is trained.
         limit += 2 * sum(file.stat().st_size for file in list_files(model.files()).values())
-    if not 0 < size <= limit:
-        raise ReleaseError(
-            f"The student's $key must be 1 to {limit} bytes.", key="size", value=size
-        )
-
-
-def _write_chunk(file: Path, chunk: bytes, start: int, size: int) -> None:
-    received = file.stat().st_size if file.is_file() else 0
-    if not 0 <= start <= min(received, size - len(chunk)):
-        raise ReleaseError(
-            f"Student weight chunk at byte $value is out of range ({received}/{size} received).",
-            key="start",
-            value=start,
-        )
-    with file.open("r+b" if received else "wb") as part:
-        part.seek(start)
-        part.truncate()
-        part.write(chunk)
+    return limit
 
 
 def _build_student(
-    client: Client, model: TrainableModel, file: Path, fields: Fields, template: Path | None
+    client: Client,
+    model: TrainableModel,
+    folder: Path,
+    data: bytes,
+    *,
+    structure: object,
+    template: Path | None,
 ) -> None:
-    """Build the student from the local settings, and save it with the weights beside ``file``."""
-    data = file.read_bytes()
-    if hashlib.sha256(data).hexdigest() != fields["sha256"]:
-        raise ReleaseError("The student weights do not match the announced hash.", key="sha256")
-    staging = file.with_name(f".{STUDENT_DIR}.new")
+    """Build the student from the local settings, and save it with these weights in ``folder``."""
+    staging = folder / f".{STUDENT_DIR}.new"
     try:
         with single_thread():
             if template is None:
@@ -198,10 +163,10 @@ def _build_student(
                 InputSpec.of(client.public_inputs("transfer")).save(staging)
             else:
                 shutil.copytree(template, staging, dirs_exist_ok=True)
-            check_architecture(staging, fields["structure"])
+            check_architecture(staging, structure)
             load_untrusted_weights(staging, data, model.vocab_weight_names, client.cache_dir)
-        shutil.rmtree(file.with_name(STUDENT_DIR), ignore_errors=True)
-        staging.rename(file.with_name(STUDENT_DIR))
+        shutil.rmtree(folder / STUDENT_DIR, ignore_errors=True)
+        staging.rename(folder / STUDENT_DIR)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
 

@@ -8,27 +8,30 @@ purpose.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import asdict
+from functools import partial
 from typing import Any
 
 import numpy as np
-from flwr.app import RecordDict
 
-from fedkd._utils.arrays import Float32Array, GenericArray
+from fedkd._utils.arrays import Float32Array, Float64Array, GenericArray
 from fedkd._utils.cache.keys import digest
 from fedkd.calibration.validation import ValidationSums
 from fedkd.federation.misbehavior import read_misbehavior
 from fedkd.federation.protocol.encoding import probability_dtype
 from fedkd.federation.protocol.fields import Fields
-from fedkd.federation.protocol.messages import metrics_content
+from fedkd.federation.protocol.inputs import flatten_arrays, unpack_arrays
 from fedkd.federation.protocol.release import Release
+from fedkd.federation.releases.steps import Predictions
+from fedkd.federation.requests import STEP
 from fedkd.methods.subclass.query import FollowUpQuery
 
-from ..anchoring import RoundState
 from ..app import gated
-from ..classification.anchored import AnchoredClient
 from ..classification.client import ClassifierClient
 from ..classification.secure_aggregation import release_masked
 from ..client import Client
+from ..runtime import serve_step
+from ..site import LocalSite
 from .attacks import Attack
 
 
@@ -76,29 +79,24 @@ class Adversary(ClassifierClient):
         return self._cached(f"{name}-{digest(self.attack)}", compute)
 
 
-class AnchoredAdversary(AnchoredClient):
-    """The same client in an anchored round."""
+class AdversarySite(LocalSite):
+    """The same client in the steps of an algorithm."""
 
-    def _validation_sums(self) -> ValidationSums:
-        honest = super()._validation_sums()
-        rounds = self.state.client.config.anchored
-        assert rounds is not None
-        progress = (self.state.index - 1) / max(rounds.count, 1)
-        return Adversary(self.state.client).attack.poison_validation(honest, progress)
-
-    def _probabilities(self) -> GenericArray:
-        honest = np.asarray(super()._probabilities(), np.float64)
-        attack = Adversary(self.state.client).attack
-        return attack.poison_probabilities(honest, f"round {self.state.index}", self._queries)
-
-
-def _receive_round_student(client: Client, fields: Fields) -> RecordDict:
-    state = RoundState.from_request(client, fields)
-    return metrics_content(AnchoredAdversary(state).receive_student(fields))
-
-
-def _predict_anchored(client: Client, fields: Fields) -> Release:
-    return AnchoredAdversary(RoundState.from_request(client, fields)).release_predictions(fields)
+    def values(self) -> Float64Array:
+        """Poison any predictions and validation sums, shape (num_values,)."""
+        honest = super().values()
+        step = self.step
+        attack = Adversary(self.client).attack
+        if isinstance(step.release, Predictions):
+            probs = honest.astype(np.float32).astype(np.float64).reshape(step.num_queries, -1)
+            return attack.poison_probabilities(probs, f"round {step.round}", self.queries).ravel()
+        shapes = ValidationSums.shapes(self.facts.num_classes)
+        if step.release is None or step.release.shapes != shapes:
+            return honest
+        rounds = list(self.client.schedule.by_name[step.name])
+        progress = rounds.index(step.round) / max(len(rounds) - 1, 1)
+        sums = ValidationSums(**unpack_arrays(honest.tobytes(), shapes))
+        return flatten_arrays(asdict(attack.poison_validation(sums, progress)), shapes)
 
 
 def _predict(client: Client, fields: Fields) -> Release:
@@ -117,14 +115,13 @@ def _follow_up(client: Client, fields: Fields) -> Release:
 
 
 def _predict_masked(client: Client, fields: Fields) -> Release:
-    return release_masked(client, fields, Adversary, AnchoredAdversary)
+    return release_masked(client, fields, Adversary)
 
 
 # They replace the handlers of these message types in `clients.app`.
 ADVERSARY_HANDLERS = {
     "query.predict": gated(_predict),
-    "train.round_student": gated(_receive_round_student),
-    "query.anchored": gated(_predict_anchored),
+    STEP: gated(partial(serve_step, site_type=AdversarySite)),
     "query.bias": gated(_release_bias),
     "query.follow_up": gated(_follow_up),
     "query.secagg_masked": gated(_predict_masked),

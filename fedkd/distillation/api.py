@@ -47,7 +47,7 @@ from fedkd.distillation.inputs import (
 )
 from fedkd.distillation.options import FollowUp, label_space, local_follow_up, parse_method
 from fedkd.distillation.querying import query_teachers
-from fedkd.distillation.rounds import AnchoredRounds, run_locally
+from fedkd.distillation.rounds import FederatedRounds, run_locally
 from fedkd.distillation.students import (
     ModuleClassifier,
     parse_student,
@@ -167,7 +167,7 @@ def distill(
     embeddings: Any = None,
     head_weights: Any = None,
     follow_up: FollowUp | None = None,
-    rounds: AnchoredRounds | None = None,
+    rounds: FederatedRounds | None = None,
     num_augmented: int = 0,
     epochs: int | None = None,
     learning_rate: float | None = None,

@@ -15,25 +15,25 @@ from fedkd.models import Classifier
 from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
 from fedkd.models.serialization import read_weights, write_weights
 from fedkd.pipeline.fitting import StudentSetup
-from fedkd.pipeline.queries import QuerySource, draw_queries
-from fedkd.pipeline.rounds import Anchoring, RoundStudent, choose_first_round
+from fedkd.pipeline.queries import QuerySource
+from fedkd.pipeline.rounds import Rounds, RoundStudent
 from fedkd.pipeline.run import Collector, LocalTrainer, Outcome, run_pipeline
-from fedkd.pipeline.settings import PipelineSettings, RoundSettings
+from fedkd.pipeline.settings import PipelineSettings
 from fedkd.pipeline.student import TrainedStudent, refit_student
 from fedkd.transport.ground_cost import LabelSpace
 
 
 @dataclass(frozen=True)
-class AnchoredRounds:
-    """The anchored rounds of one call to ``distill``.
+class FederatedRounds:
+    """The rounds of one call to ``distill``.
 
     Attributes:
-        settings: Their number, and any bound.
-        clients: Who takes part, and how to reach them.
+        clients: The algorithm and its connection to the clients.
+        has_teachers: Whether the predictions are independent teachers', not the generator's.
     """
 
-    settings: RoundSettings
-    clients: Anchoring
+    clients: Rounds
+    has_teachers: bool
 
 
 @dataclass(frozen=True)
@@ -101,13 +101,13 @@ def run_locally(
     settings: PipelineSettings,
     collector: Collector[ArrayEnsemble],
     setup: StudentSetup,
-    rounds: AnchoredRounds | None,
+    rounds: FederatedRounds | None,
 ) -> Outcome[ArrayEnsemble, TrainedStudent]:
     """Run the pipeline in this process. The students of the rounds are deleted afterward.
 
     Args:
         source: The transfer set, and any fitted generator.
-        settings: The method and its aggregation settings, without ``rounds``.
+        settings: The method and its aggregation settings.
         collector: The predictions that student 0 learns from.
         setup: The student's model and data.
         rounds: The anchored rounds, if any.
@@ -116,10 +116,7 @@ def run_locally(
         return run_pipeline(source, settings, collector, LocalTrainer(setup))
     if isinstance(setup.model, ModuleConfig):
         setup = ModuleSetup(**vars(setup))
-    queries = draw_queries(source, collector)
-    settings = replace(settings, rounds=rounds.settings)
-    has_generator = queries.generator is not None
-    settings = choose_first_round(settings, rounds.clients.roster, has_generator=has_generator)
+    settings = replace(settings, has_teachers=rounds.has_teachers)
     with TemporaryDirectory() as folder:
         anchored = (rounds.clients, LocalRoundTrainer(setup, Path(folder)))
-        return run_pipeline(queries, settings, collector, LocalTrainer(setup), anchored)
+        return run_pipeline(source, settings, collector, LocalTrainer(setup), anchored)

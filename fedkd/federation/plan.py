@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Sized
 from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
@@ -16,20 +16,22 @@ from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.server_config import ServerConfig
 from fedkd.errors import Notice
+from fedkd.federation.algorithm import Algorithm
 from fedkd.federation.privacy.config import PrivacyConfig, sends_only_statistics
 from fedkd.federation.privacy.secure_aggregation.plan import (
     SecureAggregationPlan,
     adapt_to_secure_aggregation,
     plan_secure_aggregation,
 )
-from fedkd.federation.protocol.client_config import Sampling
+from fedkd.federation.protocol.client_config import Facts, Sampling
 from fedkd.federation.protocol.config import ReleaseConfig
 from fedkd.federation.rounds import RoundsConfig
+from fedkd.federation.schedule import Schedule
 from fedkd.generators.base import GeneratorKind
 from fedkd.methods import Method, parse_methods
 from fedkd.methods.spec import MethodSpec
 from fedkd.models.spec import ModelSpec, TeacherSpec
-from fedkd.pipeline.settings import PipelineSettings, RoundSettings, needs_independent_teachers
+from fedkd.pipeline.settings import PipelineSettings
 from fedkd.topics.config import TopicsConfig
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -140,6 +142,7 @@ class Plan(BasePlan):
     """The plan of a classification ``Scenario``.
 
     Attributes:
+        algorithm: What the runtime runs, if the scenario's protocol is an ``Algorithm``.
         anchored: The ``[rounds]`` table if clients validate students, in one or more rounds.
         private_rounds: The same if teachers may share the DP budget of the generator's statistics.
             ``has_teachers`` is then false, since there are no independent ones. Whether they do
@@ -161,6 +164,7 @@ class Plan(BasePlan):
     student: ModelSpec
     server: ServerConfig | None
     release: ReleaseConfig
+    algorithm: Algorithm | None
     anchored: RoundsConfig | None
     private_rounds: RoundsConfig | None
     requires_teachers: bool
@@ -172,14 +176,6 @@ class Plan(BasePlan):
     def tables(self) -> dict[str, BaseConfig]:
         """The tables that can differ from the scenario's, by name."""
         return super().tables | {"rounds": self.anchored or self.private_rounds or self.rounds}
-
-    @property
-    def starts_from_statistics(self) -> bool:
-        """Whether anchored rounds skip the independent teachers, if all clients accept them."""
-        if self.anchored is None or self.anchored.count == 1 or self.aggregation.robust != "none":
-            return False
-        needs_teachers = needs_independent_teachers(parse_methods(self.method))
-        return self.generator is not None and not needs_teachers
 
     @cached_property
     def instance_weights(self) -> bool:
@@ -211,31 +207,29 @@ class Plan(BasePlan):
             return methods
         return adapt_to_secure_aggregation(methods, self.aggregation, self.secure_sum)
 
-    def pipeline(
-        self, spaces: Mapping[str, LabelSpace], positive: int | None, seed: int
-    ) -> PipelineSettings:
+    def facts(self, class_names: Sequence[str], transfer: Sized) -> Facts:
+        """Return what a schedule may depend on. A sampled ``transfer`` set need not exist yet."""
+        num_queries = self.sampling.num_samples if self.sampling else len(transfer)
+        return Facts.of(class_names, transfer, num_queries)
+
+    def schedule(self, class_names: Sequence[str], transfer: Sized) -> Schedule:
+        """Return the steps of any algorithm, for the arguments of :meth:`facts`."""
+        if self.algorithm is None:
+            return Schedule()
+        return self.algorithm.checked_schedule(self.facts(class_names, transfer))
+
+    def pipeline(self, spaces: Mapping[str, LabelSpace], positive: int | None) -> PipelineSettings:
         """Return the settings of :func:`fedkd.pipeline.run.run_pipeline`.
 
         Args:
             spaces: The classes and ground cost for each geometry.
             positive: Index of ``labels.pos_label``, if it is set.
-            seed: The run's seed, for sampling clients.
         """
         methods = self.methods
-        rounds = None
-        if self.anchored is not None:
-            rounds = RoundSettings(
-                self.anchored.count,
-                bounded=bool(self.anchored.bounded),
-                starts_from_statistics=self.starts_from_statistics,
-                num_sampled=self.anchored.num_sampled(self.clients.count),
-                seed=seed,
-            )
         return PipelineSettings(
             methods,
             self.aggregation,
             {m.key: spaces[m.requirements.geometry or self.labels.geometry] for m in methods},
             has_teachers=self.has_teachers,
             positive=positive,
-            rounds=rounds,
         )

@@ -1,9 +1,7 @@
 """The kinds of request that the server can send to a client, and their properties.
 
-Policies, ledgers, secure aggregation and the server all use this table. To add a kind, declare its
-reply in :mod:`fedkd.federation.releases`, extend :data:`RequestKind` and :data:`REQUESTS`, and
-implement the handler in ``clients/app.py`` and the sender in ``server/``.
-A new additive statistic needs none of this.
+Policies, ledgers, secure aggregation and the server all use this table. Add no kind to it: an
+:class:`~fedkd.federation.algorithm.Algorithm` needs only "send" and "step".
 """
 
 from __future__ import annotations
@@ -22,13 +20,17 @@ from fedkd.federation.releases.predictions import (
     Probabilities,
     Subclasses,
 )
+from fedkd.federation.releases.steps import Sums
 from fedkd.federation.releases.topics import TopicOutputs, TopicSummary, WordCounts
 
+SEND = "train.send"
+STEP = "train.step"
 RequestKind = Literal[
     "describe",
     "train",
     "codistill",
-    "anchor",
+    "send",
+    "step",
     "private_round",
     "predict_transfer",
     "predict_private",
@@ -94,10 +96,15 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         releases=(replies.CodistillationMetrics,),
         protected_by=replies.CodistillationMetrics.protected_by,
     ),
-    "anchor": RequestSpec(
-        ("train.round_student", "train.anchored"),
-        releases=(replies.AnchoredReceipt,),
-        protected_by=replies.AnchoredReceipt.protected_by,
+    "send": RequestSpec(
+        (SEND,), releases=(replies.InputReceipt,), protected_by=replies.InputReceipt.protected_by
+    ),
+    # The schedule decides which of these a step releases, and whether it may be sent unmasked.
+    "step": RequestSpec(
+        (STEP,),
+        releases=(Probabilities, MaskedPredictions, Sums, replies.StepReceipt),
+        protected_by=replies.InputReceipt.protected_by,
+        public_set="transfer",
     ),
     "private_round": RequestSpec(
         ("train.private_student", "train.private_teacher"),
@@ -105,7 +112,7 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         protected_by=replies.PrivateRoundReceipt.protected_by,
     ),
     "predict_transfer": RequestSpec(
-        ("query.predict", "query.anchored", "query.topics", "query.vocabulary"),
+        ("query.predict", "query.topics", "query.vocabulary"),
         releases=(Probabilities, TopicOutputs, TopicSummary, WordCounts),
         protected_by=Probabilities.protected_by,
         public_set="transfer",

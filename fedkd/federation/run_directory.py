@@ -208,7 +208,7 @@ class RunDirectory:
 
     @property
     def validation(self) -> Path:
-        """File with the clients' validation of the student that an anchored round starts from."""
+        """File with the clients' validation of the last student of rounds under DP."""
         return self.round_dir / "validation.npz"
 
     @property

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import astuple, dataclass, replace
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import asdict, astuple, dataclass, field
 from typing import Any, TypeVar
 
 import numpy as np
@@ -12,32 +12,25 @@ from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict
 from fedkd._utils.array_checks import as_array, as_non_negative, check_distributions
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.compression import compress
+from fedkd._utils.spool import LazySequence
 from fedkd.aggregation.config import AggregationConfig
+from fedkd.algorithms.anchored import TEACHING, VALIDATION, AnchoredRounds, Roster
 from fedkd.calibration.validation import ValidationSums
 from fedkd.callbacks import RoundMetrics
-from fedkd.distillation.rounds import AnchoredRounds
+from fedkd.distillation.rounds import FederatedRounds
 from fedkd.errors import ArgumentError, Notice, ReleaseError
+from fedkd.federation.algorithm import Member, Opening, Part, Total
+from fedkd.federation.protocol.client_config import Facts
+from fedkd.federation.releases.base import Arrays
+from fedkd.federation.releases.steps import Values
 from fedkd.flower.replies import Reply as TeacherReply
 from fedkd.flower.replies import check_count, check_task, content_key, logger, read_array
 from fedkd.generators.perturbation import COUNT_NOISE
 from fedkd.methods import Method
 from fedkd.models.safe_load import architecture_hash, pack_weights
 from fedkd.models.serialization import METADATA_FILE
-from fedkd.pipeline.rounds import (
-    Anchoring,
-    Reply,
-    Roster,
-    RoundStudent,
-    Validation,
-    check_roster,
-    choose_first_round,
-)
-from fedkd.pipeline.settings import (
-    DEFAULT_NUM_ROUNDS,
-    PipelineSettings,
-    RoundSettings,
-    needs_independent_teachers,
-)
+from fedkd.pipeline.rounds import Distiller, RoundsResult, RoundStudent
+from fedkd.pipeline.settings import DEFAULT_NUM_ROUNDS, query_range
 
 MESSAGE_TYPE = "train.anchored"
 # Names of records: a node's consent, and a request's step, current student and student 0.
@@ -77,7 +70,7 @@ class Offer:
 
 @dataclass
 class NodeRounds:
-    """Implements :class:`fedkd.pipeline.rounds.AnchoredCollector` with Flower nodes.
+    """Implements :class:`fedkd.federation.algorithm.Federation` for the steps of ``AnchoredNode``.
 
     Each request carries the students that it needs, so a node that misses one can answer the next.
     Replies are sorted by content, since rounding depends on their order and node IDs are random.
@@ -88,6 +81,9 @@ class NodeRounds:
         num_classes: Number of classes.
         offers: The nodes that take part, by ID.
         on_round_end: Receives the outcome of each round.
+        algorithm: The settings of the rounds.
+        members: Those nodes and the independent teachers of the others, by name.
+        seed: Unused, since every node teaches in every round.
     """
 
     exchange: Exchange
@@ -95,46 +91,76 @@ class NodeRounds:
     num_classes: int
     offers: Mapping[int, Offer]
     on_round_end: Callable[[RoundMetrics], None]
+    algorithm: AnchoredRounds
+    members: Mapping[str, Member]
+    seed: int = 0
+    facts: Facts = field(init=False)
+    distiller: Distiller = field(init=False)
 
     def __post_init__(self) -> None:
         self._students: list[ConfigRecord] = []  # student 0, and then the latest
-        self._nodes = {_name(node): node for node in self.offers}
 
-    def validate(self, index: int, student: RoundStudent) -> Validation:
-        """Send student ``index`` to the nodes, and return the sums of those that reply."""
-        record = _student_record(student)
-        self._students = [*self._students[:1], record]
+    def run(self, distiller: Distiller) -> RoundsResult:
+        """Call the algorithm's server function."""
+        self.distiller = distiller
+        self.facts = Facts(self.num_classes, next(iter(distiller.starts.values())).num_samples)
+        return self.algorithm.run(self)
+
+    def send(self, name: str, index: int, value: Mapping[str, Any] | RoundStudent) -> None:
+        """Keep the student for the next requests."""
+        assert isinstance(value, RoundStudent)
+        self._students = [*self._students[:1], _student_record(value)]
+
+    def sum(self, name: str, index: int, among: Collection[str] | None = None) -> Total:
+        """Have all nodes validate the latest student, or teach from it."""
+        return self._validate(index - 1) if name == VALIDATION else self._teach(index)
+
+    def gather(
+        self, name: str, index: int, among: Collection[str] | None = None
+    ) -> dict[str, Values]:
+        """Return each node's part of :meth:`sum`."""
+        return {part.clients[0]: part.arrays for part in self.sum(name, index, among).parts}
+
+    def once(self, key: str, compute: Callable[[], Arrays]) -> Arrays:
+        """Compute arrays. A strategy never resumes, so they need not be stored."""
+        return compute()
+
+    def report(self, event: RoundMetrics | Notice) -> None:
+        """Pass the outcome of a round to the strategy, or write a warning to Flower's log."""
+        if isinstance(event, RoundMetrics):
+            self.on_round_end(event)
+        else:
+            logger.warning("%s", event)
+
+    def _validate(self, index: int) -> Total:
         content = RecordDict({STEP: ConfigRecord({"name": "validate", "round": index})})
-        content[STUDENT] = record
+        content[STUDENT] = self._students[-1]
         if index:
             content[FIRST_STUDENT] = self._students[0]
         sums = self.exchange(MESSAGE_TYPE, dict.fromkeys(self.offers, content), self._read_sums)
         ordered = sorted(sums, key=lambda node: [a.tobytes() for a in astuple(sums[node])])
-        return {_name(node): sums[node] for node in ordered}
+        parts = [Part((_name(node),), asdict(sums[node])) for node in ordered]
+        return Total(tuple(map(_name, ordered)), parts)
 
-    def teach(self, index: int, sizes: Mapping[str, int], rows: range) -> Iterator[Reply]:
-        """Have nodes train on the latest student, and predict these queries."""
-        total = sum(sizes.values())
+    def _teach(self, index: int) -> Total:
+        rows = query_range(index, self.facts.num_queries)
+        total = sum(offer.size for offer in self.offers.values())
         contents = {}
-        for name, size in sizes.items():
-            step = ConfigRecord({"name": "teach", "round": index, "share": size / total})
-            contents[self._nodes[name]] = RecordDict({STEP: step, STUDENT: self._students[-1]})
+        for node, offer in self.offers.items():
+            step = ConfigRecord({"name": "teach", "round": index, "share": offer.size / total})
+            contents[node] = RecordDict({STEP: step, STUDENT: self._students[-1]})
 
         def check(reply: Message) -> Message:
             self._read_probs(reply, len(rows))
             return reply  # It stays compressed until it is added to the sum.
 
         replies = self.exchange(MESSAGE_TYPE, contents, check)
-        for node in sorted(replies, key=lambda node: content_key(replies[node])):
-            yield Reply([_name(node)], self._read_probs(replies[node], len(rows)))
 
-    def report(self, metrics: RoundMetrics) -> None:
-        """Pass the outcome of a round to the strategy."""
-        self.on_round_end(metrics)
+        def read(node: int) -> Part:
+            return Part((_name(node),), {"probs": self._read_probs(replies[node], len(rows))})
 
-    def warn(self, notice: Notice) -> None:
-        """Write to Flower's log."""
-        logger.warning("%s", notice)
+        ordered = sorted(replies, key=lambda node: content_key(replies[node]))
+        return Total(tuple(map(_name, ordered)), LazySequence(read, ordered))
 
     def _read_sums(self, reply: Message) -> ValidationSums:
         check_task(reply, self.task)
@@ -183,20 +209,17 @@ class RoundPlanner:
         if not (bounded is None or isinstance(bounded, bool)):
             message = "$key must be True, False or None, got $value."
             raise ArgumentError(message, key="bounded", value=bounded)
-        is_robust = aggregation.robust != "none"
         self.offers: dict[int, Offer] = {}
-        self._pipeline = PipelineSettings([method], aggregation, {})
+        self._method = method
+        self._aggregation = aggregation
         self._is_portable = is_portable
-        # One node can falsify the statistics, which would bypass a robust rule.
-        self._needs_teachers = is_robust or needs_independent_teachers([method])
-        is_bounded = is_robust if bounded is None else bounded
-        self._settings = RoundSettings(DEFAULT_NUM_ROUNDS, bounded=is_bounded)
+        self._is_bounded = aggregation.robust != "none" if bounded is None else bounded
+        self._max_rounds = DEFAULT_NUM_ROUNDS
 
     def begin(self, max_rounds: int) -> None:
         """Forget all offers. With ``max_rounds`` = 0, no new ones are recorded."""
         self.offers = {}
-        can_skip = max_rounds > 1 and not self._needs_teachers
-        self._settings = replace(self._settings, count=max_rounds, starts_from_statistics=can_skip)
+        self._max_rounds = max_rounds
 
     def noting_offers(self, read: Callable[[Message], T]) -> Callable[[Message], T]:
         """Extend a reader of statistics or predictions to record the offer of each valid reply."""
@@ -204,7 +227,7 @@ class RoundPlanner:
         def read_and_note(reply: Message) -> T:
             result = read(reply)
             offer = Offer.read(reply)
-            if offer is not None and self._settings.count:
+            if offer is not None and self._max_rounds:
                 self.offers[reply.metadata.src_node_id] = offer
             return result
 
@@ -213,15 +236,12 @@ class RoundPlanner:
     @property
     def is_one_shot(self) -> bool:
         """Whether nodes have offered rounds, but have too few samples to validate them."""
-        return bool(self.offers) and not self._roster([]).can_judge
+        return bool(self.offers) and not Roster.of(self._members([])).can_judge
 
     def needs_teachers(self, nodes: Sequence[int]) -> bool:
         """Return whether to ask for independent teachers, once the statistics have arrived."""
-        roster = self._roster([_name(node) for node in nodes if node not in self.offers])
-        if self._obstacle(roster):
-            return True
-        settings = replace(self._pipeline, rounds=self._settings)
-        return choose_first_round(settings, roster, has_generator=True).has_teachers
+        members = self._members([_name(node) for node in nodes if node not in self.offers])
+        return bool(self._obstacle(members)) or self._opening(members).asks_teachers
 
     def plan(
         self,
@@ -230,7 +250,7 @@ class RoundPlanner:
         task: ConfigRecord,
         num_classes: int,
         on_round_end: Callable[[RoundMetrics], None],
-    ) -> AnchoredRounds | None:
+    ) -> FederatedRounds | None:
         """Return the anchored rounds, or None and a logged reason if the offers cannot be used.
 
         Args:
@@ -244,29 +264,45 @@ class RoundPlanner:
             return None
         # `distill` names the teachers by their position.
         others = [str(k) for k, reply in enumerate(teachers) if reply.node_id not in self.offers]
-        roster = self._roster(others)
+        members = self._members(others)
         has_label_sets = any(reply.groups is not None for reply in teachers)
-        obstacle = "a node has its own label set" if has_label_sets else self._obstacle(roster)
+        obstacle = "a node has its own label set" if has_label_sets else self._obstacle(members)
         if obstacle:
             logger.warning("There are no anchored rounds, because %s.", obstacle)
             return None
-        for notice in check_roster(roster, replace(self._pipeline, rounds=self._settings)):
+        opening = self._opening(members)
+        for notice in opening.notices:
             logger.warning("%s", notice)
-        collector = NodeRounds(exchange, task, num_classes, self.offers, on_round_end)
-        settings = replace(self._settings, starts_from_statistics=not teachers)
-        return AnchoredRounds(settings, Anchoring(roster, collector))
+        if not opening.runs:
+            return None
+        nodes = NodeRounds(
+            exchange, task, num_classes, self.offers, on_round_end, self._algorithm, members
+        )
+        return FederatedRounds(nodes, has_teachers=bool(teachers))
 
-    def _roster(self, others: Sequence[str]) -> Roster:
-        sizes = {_name(node): offer.size for node, offer in self.offers.items()}
-        return Roster(sizes, others, any(offer.is_correction for offer in self.offers.values()))
+    @property
+    def _algorithm(self) -> AnchoredRounds:
+        return AnchoredRounds(count=self._max_rounds, bounded=self._is_bounded)
 
-    def _obstacle(self, roster: Roster) -> str:
+    def _members(self, others: Sequence[str]) -> dict[str, Member]:
+        offering = {
+            _name(node): Member(offer.size, (VALIDATION, TEACHING), not offer.is_correction)
+            for node, offer in self.offers.items()
+        }
+        return offering | dict.fromkeys(others, Member(0))
+
+    def _opening(self, members: Mapping[str, Member]) -> Opening:
+        return self._algorithm.opening(
+            members, [self._method], self._aggregation, has_generator=True
+        )
+
+    def _obstacle(self, members: Mapping[str, Member]) -> str:
         """Return why these nodes cannot have anchored rounds, or ""."""
         if not self._is_portable:
             return "nodes cannot rebuild this student from its weights"
-        if not roster.sizes:
+        if not self.offers:
             return "no node offers them"
-        if roster.is_capped(self._pipeline.aggregation.max_client_weight):
+        if Roster.of(members).is_capped(self._aggregation.max_client_weight):
             return "they would count a node for more than `max_client_weight`"
         return ""
 

@@ -306,10 +306,10 @@ class DistillationStrategy(Strategy):
             valid, self._exchange, self._task, len(self._classes), self._report
         )
         self.distilled = self._distill(transfer=self._transfer, rounds=rounds, **arguments)
-        self._is_finished = rounds is not None
+        self._is_finished = rounds is not None or self._planner.is_one_shot
         num_teachers = len({*self._planner.offers, *(reply.node_id for reply in valid)})
         metrics = MetricRecord({"num-teachers": num_teachers, "num-failures": len(self.failures)})
-        if self._planner.is_one_shot and self._is_finished:
+        if self._planner.is_one_shot:
             self._report(RoundMetrics(1, 1))
         elif rounds is not None:
             metrics["best-round"] = self.distilled.best_round

@@ -5,7 +5,7 @@
 :mod:`~fedkd.pipeline.settings`     what to run, with every automatic choice already made
 :mod:`~fedkd.pipeline.queries`      statistics, the generator and the queries
 :mod:`~fedkd.pipeline.targets`      the teachers of each method, and their aggregation
-:mod:`~fedkd.pipeline.rounds`       anchored rounds, selected by the clients' validation
+:mod:`~fedkd.pipeline.rounds`       the students of an algorithm's rounds
 :mod:`~fedkd.pipeline.local_data`   a client's side of them: its split, sums and teacher
 :mod:`~fedkd.pipeline.calibration`  the student's temperature and intercepts
 :mod:`~fedkd.pipeline.student`      a method's tuned and calibrated student

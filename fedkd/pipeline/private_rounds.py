@@ -11,25 +11,24 @@ damp their steps according to the noise instead; see :mod:`fedkd.federation.priv
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, softmax
+from fedkd._utils.arrays import Float64Array, FloatArray, softmax
 from fedkd.aggregation.anchored import (
     ANCHOR_TEMPERATURE,
     STEP_SIZE,
     anchored_targets,
     bound_change,
 )
-from fedkd.aggregation.ensemble import Ensemble
 from fedkd.calibration.noisy_validation import NUM_PASSES, Candidates
 from fedkd.callbacks import RoundMetrics
 from fedkd.errors import Notice
 from fedkd.methods.subclass.query import FollowUpQuery
-from fedkd.pipeline.rounds import UNANSWERED, Refit, Reply, Round, RoundsResult, RoundStudent
+from fedkd.pipeline.rounds import UNANSWERED, Distiller, Round, RoundsResult, RoundStudent
 from fedkd.pipeline.settings import query_range
 
 # A teacher takes this fraction of its step, and the server scales the change up again. Its
@@ -37,6 +36,21 @@ from fedkd.pipeline.settings import query_range
 TEACHER_STEP = 0.25
 _TINY = 1e-300
 _NO_LOSS = "not released under DP"
+
+
+@dataclass(frozen=True)
+class Reply:
+    """The probabilities of one anchored teacher, or the mean over a secure sum of them.
+
+    Attributes:
+        clients: Whose they are.
+        probs: Probabilities at ``ANCHOR_TEMPERATURE``, shape (num_queries, num_classes).
+        encode: Applies the rounding or quantization with which each client sent them.
+    """
+
+    clients: Collection[str]
+    probs: FloatArray
+    encode: Callable[[Float64Array], FloatArray] = np.asarray
 
 
 class NoisySums(NamedTuple):
@@ -87,8 +101,10 @@ class PrivateRounds:
     collector: PrivateCollector
     bounded: bool = False
 
-    def run(self, view: Ensemble, refit: Refit) -> RoundsResult:
-        """Distill student 0 from the generator's classifier in ``view``, and improve it."""
+    def run(self, distiller: Distiller) -> RoundsResult:
+        """Distill student 0 from the generator's classifier, and improve it."""
+        view = distiller.starts["none"]
+        refit = distiller.refit
         first = student = refit(0, view, None, None)
         history = [Round(first, None, "none")]
         self.collector.report(RoundMetrics(0, self.count, note=_NO_LOSS))

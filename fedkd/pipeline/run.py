@@ -20,12 +20,12 @@ from fedkd.pipeline.fitting import StudentSetup
 from fedkd.pipeline.private_rounds import PrivateRounds
 from fedkd.pipeline.queries import Queries, QuerySource, StatisticsCollector, draw_queries
 from fedkd.pipeline.rounds import (
-    Anchoring,
+    Distiller,
+    Rounds,
     RoundsResult,
     RoundStudent,
     Teachers,
     check_shared_labels,
-    run_rounds,
 )
 from fedkd.pipeline.settings import PipelineSettings
 from fedkd.pipeline.student import (
@@ -162,7 +162,7 @@ def run_pipeline(
     settings: PipelineSettings,
     collector: Collector[EnsembleT],
     trainer: Trainer[EnsembleT, StudentT],
-    anchored: tuple[Anchoring | PrivateRounds, RoundTrainer] | None = None,
+    federated: tuple[Rounds, RoundTrainer] | None = None,
 ) -> Outcome[EnsembleT, StudentT]:
     """Run statistics, generator, queries, predictions, targets, rounds, student and calibration.
 
@@ -174,9 +174,7 @@ def run_pipeline(
         settings: The methods and their aggregation settings.
         collector: The connection to the clients.
         trainer: Where the students are trained.
-        anchored: The clients and the trainer of ``settings.rounds``, if there are any. See
-            :func:`~fedkd.pipeline.rounds.choose_first_round`. Rounds under DP have their own
-            settings.
+        federated: The rounds that follow the first predictions, if any, and their trainer.
 
     Raises:
         FedkdError: If the collector gets too few valid replies, or a student cannot be trained.
@@ -200,16 +198,11 @@ def run_pipeline(
     rounds = None
     soft_labels = settings.soft_labels
     kept = settings.kept_student
-    clients, round_trainer = anchored or (None, None)
-    if settings.rounds is not None or isinstance(clients, PrivateRounds):
-        assert clients and round_trainer, "anchored rounds need clients that train"
+    clients = None
+    if federated is not None:
+        clients, round_trainer = federated
         refit = partial(round_trainer.refit, main, spaces[main.key])
-        if isinstance(clients, PrivateRounds):
-            rounds = clients.run(views[main.key], refit)
-        else:
-            assert settings.rounds is not None
-            starts = _first_targets(views[main.key], queries, settings)
-            rounds = run_rounds(starts, settings.rounds, clients, refit)
+        rounds = clients.run(Distiller(_first_targets(views[main.key], queries, settings), refit))
         soft_labels = rounds.soft_labels
         kept = rounds.history[rounds.best].student.folder
         for notice in check_shared_labels(methods):

@@ -8,38 +8,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from fedkd._utils.arrays import Float32Array
-from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.methods.base import Method
 from fedkd.transport.ground_cost import LabelSpace
 
 DEFAULT_NUM_ROUNDS = 5
 MAX_ROUND_QUERIES = 4000
-
-
-@dataclass(frozen=True)
-class RoundSettings:
-    """How anchored rounds are run; see :mod:`fedkd.pipeline.rounds`.
-
-    Attributes:
-        count: The largest number of rounds in which teachers predict.
-        bounded: Whether each client's influence on the targets and on validation is limited.
-        starts_from_statistics: Whether the methods can do without independent teachers.
-        num_sampled: The number of clients that teach in each round, or None for all.
-        seed: Seed for sampling these.
-    """
-
-    count: int
-    bounded: bool = False
-    starts_from_statistics: bool = True
-    num_sampled: int | None = None
-    seed: int = 0
-
-    def sample(self, sizes: Mapping[str, int], index: int) -> dict[str, int]:
-        """Return the sizes of the clients that teach in a round."""
-        names = sorted(sizes)
-        order = make_rng(self.seed, "", index, "participants").permutation(len(names))
-        return {names[k]: sizes[names[k]] for k in sorted(order[: self.num_sampled])}
 
 
 def query_range(index: int, num_samples: int) -> range:
@@ -63,7 +37,6 @@ class PipelineSettings:
         spaces: The classes and ground cost of each method, by its key.
         has_teachers: Whether the predictions come from teachers, and not from the generator alone.
         positive: Index of the positive class, or None to derive it from the class frequencies.
-        rounds: The validation and anchored rounds that follow, if any.
         soft_labels: The result of an earlier run's rounds, which then takes their place, shape
             (num_samples, num_classes).
         kept_student: The directory of those rounds' student, if the main method trained it.
@@ -74,7 +47,6 @@ class PipelineSettings:
     spaces: Mapping[str, LabelSpace]
     has_teachers: bool = True
     positive: int | None = None
-    rounds: RoundSettings | None = None
     soft_labels: Float32Array | None = None
     kept_student: Path | None = None
 

@@ -2,37 +2,31 @@
 
 from __future__ import annotations
 
-import base64
-import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import numpy as np
-from flwr.app import RecordDict
 
 from fedkd.calibration.decisions import DecisionRule
 from fedkd.errors import Notice, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.privacy.metric_noise import could_be_honest, scores_with_noise
 from fedkd.federation.protocol.fields import Fields, Scalar
-from fedkd.federation.protocol.messages import parse_metrics
-from fedkd.federation.protocol.release import check_field
+from fedkd.federation.protocol.inputs import iter_chunks
 from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.releases import EVALUATION
 from fedkd.federation.releases.evaluation import StudentEvaluation
 from fedkd.federation.releases.statistic import Query
 from fedkd.models.safe_load import architecture_hash, pack_weights, weights_hash
 
-from ..protocol import discover_clients
+from ..protocol import discover_clients, send_value
 from ..requests import Request, RequestDispatcher
 from ..statistics import Total, collect
 from ..store import PublicSet
 from ..task import RunContext
 from .secure_aggregation import eligible_members
 
-MAX_BYTES_IN_FLIGHT = 2**28  # summed over all clients
-MAX_CHUNK_BYTES = 2**23
 MAX_TEST_SAMPLES = 10**6  # per client, since clients do not declare the size of their test sets
 
 
@@ -170,15 +164,9 @@ def _without_impossible_sums(total: Total) -> Total | None:
 
 def iter_student_chunks(student: Path, size: int) -> Iterator[dict[str, Scalar]]:
     """Yield request fields that carry a student's weights in chunks of at most ``size`` bytes."""
-    weights = pack_weights(student)
-    metadata: dict[str, Scalar] = {
-        "size": len(weights),
-        "sha256": hashlib.sha256(weights).hexdigest(),
-        "structure": architecture_hash(student),
-    }
-    for start in range(0, len(weights), size):
-        chunk = base64.b64encode(weights[start : start + size]).decode("ascii")
-        yield {**metadata, "start": start, "block": chunk}
+    structure = architecture_hash(student)
+    for fields in iter_chunks(pack_weights(student), size):
+        yield fields | {"structure": structure}
 
 
 def send_student(
@@ -198,17 +186,7 @@ def send_student(
         message_type: Selects the clients' handler.
     """
     name = message_type.partition(".")[2].replace("_", "-")
-    active = list(clients)
-    step = min(MAX_CHUNK_BYTES, MAX_BYTES_IN_FLIGHT // max(len(clients), 1))
-
-    def accept(request: Request, content: RecordDict) -> None:
-        sent = min(int(request.fields["start"]) + step, int(request.fields["size"]))
-        check_field("bytes", parse_metrics(content).get("bytes"), sent)
-
-    for fields in iter_student_chunks(student, step):
-        start = fields["start"]
-        if not start:
-            fields.update(first_fields)
-        requests = [Request(c, message_type, f"{name}/{c}/{start}", fields) for c in active]
-        active = dispatcher.send(requests, accept, "sending the student to clients")
-    return active
+    fields: dict[str, Scalar] = {"structure": architecture_hash(student)}
+    requests = [Request(client, message_type, f"{name}/{client}", fields) for client in clients]
+    title = "sending the student to clients"
+    return send_value(dispatcher, requests, pack_weights(student), title, first_fields)

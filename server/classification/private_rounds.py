@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
 
 import numpy as np
 
 from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
 from fedkd.calibration.noisy_validation import Candidates
+from fedkd.callbacks import RoundMetrics
 from fedkd.data.types import to_inputs
+from fedkd.errors import Notice, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.privacy.budget_split import PASS_SHARE, BudgetSplit
 from fedkd.federation.privacy.secure_aggregation.fixed_point import fixed_point_scale
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
@@ -26,16 +30,15 @@ from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.safe_load import weights_hash
 from fedkd.models.training.embeddings import embed, head_weights
-from fedkd.pipeline.private_rounds import NoisySums, PrivateRounds
-from fedkd.pipeline.rounds import Reply, Roster, RoundStudent
+from fedkd.pipeline.private_rounds import NoisySums, PrivateRounds, Reply
+from fedkd.pipeline.rounds import RoundStudent
 
 from ..protocol import accept_metrics, collect_chunks
 from ..requests import Request, require_quorum
+from ..runtime import as_received
 from ..secure_aggregation import SecureAggregationServer
 from ..statistics import collect, planned_noise
-from ..store import PublicSet
 from ..task import RunContext
-from .anchored import RoundsCollector
 from .client_evaluation import optional_statistic_context, send_student
 from .protocol import ProtocolSettings
 from .secure_aggregation import store_aggregate
@@ -57,13 +60,14 @@ def divide_budget(context: RunContext, sizes: Mapping[str, int]) -> BudgetSplit:
     folder = context.folder
     if context.plan.private_rounds is None or folder.budget_split.is_file():
         return BudgetSplit.read(folder.budget_split)
+    described = context.dispatcher.descriptions
     split = choose_split(
         context.plan,
         to_inputs(context.transfer.inputs),
         len(context.manifest.class_names),
         list(sizes.values()),
         planned_noise(context, sizes),
-        declining=[name for name in sizes if context.dispatcher.anchoring.get(name) != "private"],
+        declining=[name for name in sizes if "private_rounds" not in described.get(name, ())],
         cache_dir=folder.cache.root,
     )
     for notice in split.warnings():
@@ -82,7 +86,7 @@ def private_rounds(context: RunContext, settings: ProtocolSettings) -> PrivateRo
     if config is None or not split.validates or folder.origin.is_file():
         return None
     sizes = read_json(folder.root / ROUNDS_DIR / _SIZES_FILE)
-    collector = PrivateRoundsCollector(context, settings, Roster(sizes))
+    collector = PrivateRoundsCollector(context, settings, sizes)
     return PrivateRounds(split.num_rounds, sizes, collector, bounded=bool(config.bounded))
 
 
@@ -92,20 +96,48 @@ class _PrivateStore(PredictionStore):
         return PrivateProbabilities(num_classes=self.num_classes)
 
 
-class PrivateRoundsCollector(RoundsCollector):
+@dataclass
+class PrivateRoundsCollector:
     """Implements :class:`fedkd.pipeline.private_rounds.PrivateCollector` with the run's clients.
 
     Every reply has its own noise, so a secure sum may lack clients that an earlier one had.
     """
 
-    _student: RoundStudent
+    context: RunContext
+    settings: ProtocolSettings
+    sizes: Mapping[str, int]
+    _student_hash: str = ""
     _with_generator: frozenset[str] = frozenset()
     _validators: list[str] | None = None
 
     def teach_from(self, index: int, student: RoundStudent, rows: range) -> Iterator[Reply]:
         """Have the clients train the teachers of a round from a student, and predict queries."""
-        self._student = student
-        return self.teach(index, self.roster.sizes, rows)
+        context = self.context
+        folder = context.folder.at_round(index)
+        public = replace(self.settings.transfer, query_range=(rows.start, rows.stop))
+        store = _PrivateStore(
+            folder.transfer_predictions, public, context.label_id, len(self.settings.class_names)
+        )
+        if not folder.checkpoint.is_file():
+            clients: list[str] = []
+            with self._requesting(folder, "anchored teachers", index):
+                clients = self._collect_predictions(store, student)
+            write_json(folder.checkpoint, {"clients": clients})
+        clients = read_json(folder.checkpoint)["clients"]
+        groups = {AGGREGATE_NAME: clients} if self._is_secure else {c: [c] for c in clients}
+        predictions = store.load_predictions(dict.fromkeys(groups if clients else (), 1))
+        for position, name in enumerate(predictions.clients):
+            if predictions.mask is None or predictions.mask[position].all():
+                probs = predictions.read(position, slice(0, len(rows)))
+                yield Reply(groups[name], probs, partial(as_received, context))
+
+    def report(self, metrics: RoundMetrics) -> None:
+        """Record and show the outcome of a round."""
+        self.context.progress.end_round(metrics)
+
+    def warn(self, notice: Notice) -> None:
+        """Record a warning in the run directory."""
+        self.context.folder.warn(notice)
 
     def validate_last(
         self, student: RoundStudent, candidates: Candidates, step: int
@@ -153,14 +185,36 @@ class PrivateRoundsCollector(RoundsCollector):
             )
             store.write_whole(AGGREGATE_NAME, values.astype(np.float32))
 
-    def _store(self, folder: RunDirectory, public: PublicSet) -> PredictionStore:
-        store = super()._store(folder, public)
-        return _PrivateStore(store.folder, public, store.label_id, store.num_classes)
+    @property
+    def _is_secure(self) -> bool:
+        return self.context.plan.privacy.secure_aggregation
+
+    @contextmanager
+    def _requesting(self, folder: RunDirectory, stage: str, index: int) -> Iterator[None]:
+        """Tag requests with their round. Too few replies end the rounds, and never the run."""
+        try:
+            with self.context.in_round(folder.round or 0, stage):
+                yield
+        except (PolicyError, QuorumError, ReleaseError) as error:
+            error.hint = None  # It says to run again, which would not repeat this round.
+            text = f"Round {index} has no {stage}. {error}"
+            self.warn(Notice(text, code="round_failed", round=index))
+
+    def _delivered(
+        self, store: PredictionStore, trained: Iterable[str], asked: Iterable[str]
+    ) -> list[str]:
+        """Return the clients whose predictions are complete, and warn about the others."""
+        delivered = [name for name in trained if not store.missing_chunks(name)]
+        if absent := [name for name in asked if name not in delivered]:
+            index = self.context.dispatcher.folder.round
+            text = f"Round {index} lacks the teachers of {', '.join(absent)}."
+            self.warn(Notice(text, code="missing_teachers", clients=absent))
+        return delivered
 
     def _send(self, student: RoundStudent) -> list[str]:
         """Send a student, with the generator of the queries until every client has it."""
         dispatcher = self.context.dispatcher
-        clients = list(self.roster.sizes)
+        clients = list(self.sizes)
         generator = {} if self._with_generator.issuperset(clients) else self.settings.generator
         self._student_hash = weights_hash(student.folder)
         received = send_student(
@@ -169,11 +223,12 @@ class PrivateRoundsCollector(RoundsCollector):
         self._with_generator = self._with_generator.union(received)
         return received
 
-    def _collect_predictions(self, store: PredictionStore, sizes: Mapping[str, int]) -> list[str]:
+    def _collect_predictions(self, store: PredictionStore, student: RoundStudent) -> list[str]:
+        sizes = self.sizes
         context = self.context
         dispatcher = context.dispatcher
         title = f"round {dispatcher.folder.round}"
-        received = self._send(self._student)
+        received = self._send(student)
         total_samples = sum(sizes.values())  # It is signed, so it must not change after a restart.
         task: dict[str, Scalar] = {"total_samples": total_samples}
         requests = [Request(c, "train.private_teacher", f"anchor/{c}", task) for c in received]
@@ -205,7 +260,7 @@ class PrivateRoundsCollector(RoundsCollector):
 
     def _sum_validation(self, clients: Sequence[str], candidates: Candidates) -> NoisySums:
         require_quorum("validation", len(clients), 1)
-        sizes = {name: self.roster.sizes[name] for name in clients}
+        sizes = {name: self.sizes[name] for name in clients}
         context = optional_statistic_context(self.context)
         statistic = NoisyValidation()
         query = Query(len(self.settings.class_names), (), {"candidates": candidates.to_json()})

@@ -19,6 +19,7 @@ from fedkd.data.server_config import GENERATOR_BASELINE
 from fedkd.data.types import to_inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import Notice
+from fedkd.federation.algorithm import Algorithm
 from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.protocol.sampling import Template, encode_generator, read_pool
 from fedkd.federation.public_facts import generator_features
@@ -26,15 +27,14 @@ from fedkd.methods import needs_bias
 from fedkd.models import parse_model
 from fedkd.models.standalone import make_standalone
 from fedkd.pipeline.queries import Queries, QuerySource, draw_queries
-from fedkd.pipeline.rounds import Anchoring, check_roster, choose_first_round
 from fedkd.pipeline.run import run_pipeline
 from fedkd.pipeline.settings import needs_independent_teachers, only_student
 from fedkd.pipeline.targets import add_server_teacher
 from fedkd.transport.ground_cost import LabelSpace
 
+from ..runtime import GridFederation
 from ..task import ClientSample, RunContext
 from .agreement import evaluate_agreement
-from .anchored import RoundsCollector, read_roster
 from .client_evaluation import evaluate_on_clients
 from .collector import RoundCollector
 from .consensus import Consensus
@@ -60,8 +60,8 @@ class ClassificationServer:
         spaces = build_label_spaces(plan.labels, plan.methods, manifest, context.folder.cache.root)
         self.space = spaces[plan.labels.geometry]
         positive = declared_positive(plan.labels, manifest.class_names)
-        self.pipeline = plan.pipeline(spaces, positive, context.seed)
-        self.anchoring = self._ask_for_rounds() if plan.anchored else None
+        self.pipeline = plan.pipeline(spaces, positive)
+        self.federation = self._open(plan.algorithm) if plan.algorithm else None
         if not (plan.has_teachers or BudgetSplit.read(context.folder.budget_split).num_rounds):
             self.pipeline = replace(self.pipeline, methods=only_student(plan.methods))
         self.private_rounds = private_rounds(context, self.settings)
@@ -102,9 +102,9 @@ class ClassificationServer:
                 trainer = replace(trainer, test=to_inputs(trainer.transfer)[self.held_out])
         queries = replace(self.queries, samples=trainer.transfer)
         collector = RoundCollector(self.context, settings, folder, self.label_sets, self.teacher)
-        clients = self.anchoring or self.private_rounds
-        anchored = (clients, trainer) if clients else None
-        outcome = run_pipeline(queries, self.pipeline, collector, trainer, anchored)
+        clients = self.federation or self.private_rounds
+        federated = (clients, trainer) if clients else None
+        outcome = run_pipeline(queries, self.pipeline, collector, trainer, federated)
         if outcome.rounds is not None:
             write_array(folder.soft_labels, outcome.rounds.soft_labels)
 
@@ -153,22 +153,20 @@ class ClassificationServer:
             return evaluate_agreement(context, history, self.space, baselines, evaluation)
         return evaluate_classifiers(context, history, self.space, baselines, evaluation)
 
-    def _ask_for_rounds(self) -> Anchoring:
-        """Find the clients that accept anchored rounds, and adapt the first round to them."""
-        roster = read_roster(self.context)
-        for notice in check_roster(roster, self.pipeline):
-            self.context.folder.warn(notice)
-        if roster.validators and not roster.can_judge:  # They expected more data from the others.
-            text = (
-                f"Clients held out a tenth of {sum(roster.validators.values())} samples in vain. "
-                "Set `rounds.protocol = 'one-shot'` to train on all."
-            )
-            self.context.folder.warn(Notice(text, code="unused_validation_samples"))
-        has_generator = self.queries.generator is not None
-        self.pipeline = choose_first_round(self.pipeline, roster, has_generator=has_generator)
-        if not self.pipeline.has_teachers:
+    def _open(self, algorithm: Algorithm) -> GridFederation | None:
+        """Ask the clients which steps they take, and return None if the algorithm cannot run."""
+        federation = GridFederation(self.context, algorithm, self.settings.generator)
+        opening = algorithm.opening(
+            federation.members,
+            self.pipeline.methods,
+            self.pipeline.aggregation,
+            has_generator=self.queries.generator is not None,
+        )
+        for notice in opening.notices:
+            federation.report(notice)
+        if not opening.asks_teachers:
             self._skip_teachers()
-        return Anchoring(roster, RoundsCollector(self.context, self.settings, roster))
+        return federation if opening.runs else None
 
     def _skip_teachers(self) -> None:
         """Request no predictions from independent teachers."""

@@ -318,9 +318,9 @@ def _ask(game: Game, index: int, data: Samples, generator: Generator) -> tuple[I
 def attack_validation(game: Game) -> dict[str, float]:
     """Return the AUC per client and for the sum, from a student that fires on one candidate."""
     clients = [load_client(game.run.client(index)) for index in range(len(game.names))]
-    assert clients[0].config.anchored is not None
-    settings = parse_model(clients[0].config.anchored.student, "student")
-    datasets = [client.anchored_data() for client in clients]
+    assert clients[0].config.algorithm is not None
+    settings = parse_model(clients[0].config.algorithm.student, "student")
+    datasets = [client.local_data() for client in clients]
     if not game.is_table:  # Looking up the embeddings for each student would take longer.
         vectors = [game.features(data.inputs).astype(np.float32) for data in datasets]
         datasets = [replace(d, inputs=Embedded(v)) for d, v in zip(datasets, vectors, strict=True)]

@@ -18,6 +18,8 @@ from fedkd._utils.arrays import Float64Array
 from fedkd._utils.seeds import make_rng
 from fedkd._utils.text import tokenize
 from fedkd.aggregation.open_set import MAX_WEIGHT
+from fedkd.algorithms import client_schedule
+from fedkd.algorithms.anchored import TEACHING, VALIDATION
 from fedkd.app.audit.attacks.forgery import (
     crafted_student_scores,
     forged_generator_scores,
@@ -37,14 +39,12 @@ from fedkd.data.types.storage import load_dataset, write_dataset
 from fedkd.data.types.text import Texts
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import (
-    accepts_anchored_rounds,
-    accepts_validation,
     write_policy,
 )
 from fedkd.federation.protocol.client_config import ClientConfig
 from fedkd.federation.protocol.encoding import decode
 from fedkd.federation.protocol.sampling import Template
-from fedkd.federation.releases import EVALUATION, VALIDATION, WORDS
+from fedkd.federation.releases import EVALUATION, WORDS
 from fedkd.generators import GENERATORS
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.models import is_pretrained, is_trainable, parse_model, parse_teacher
@@ -90,17 +90,19 @@ class ClientAudit:
         return self.config.sampling is None or self.config.sampling.statistic in ("", *_STATISTICS)
 
     @property
+    def num_anchored(self) -> int:
+        """The number of anchored rounds in which the client would teach."""
+        return len(client_schedule(self.config, self.policy).by_name.get(TEACHING, ()))
+
+    @property
     def anchors(self) -> bool:
         """Whether the job has anchored rounds, and the client takes part in them."""
-        config = self.config
-        accepts = accepts_anchored_rounds(self.policy, config.teacher, deployed=config.deployed)
-        return accepts and config.has_anchored_rounds
+        return self.num_anchored > 0
 
     @property
     def validates(self) -> bool:
         """Whether the job sends students, and the client reports their loss and predictions."""
-        accepts = accepts_validation(self.policy, deployed=self.config.deployed)
-        return accepts and self.config.anchored is not None
+        return VALIDATION in client_schedule(self.config, self.policy).kinds
 
     @property
     def attacks_anchored_teachers(self) -> bool:
@@ -117,11 +119,11 @@ class ClientAudit:
     def gaps(self) -> list[str]:
         """The releases from the training set that :meth:`attack` leaves out, as noun phrases."""
         config = self.config
-        known = {*_STATISTICS, WORDS, EVALUATION, VALIDATION}
+        known = {*_STATISTICS, WORDS, EVALUATION}
         gaps = [f"the statistic {n!r}" for n in self.policy.released_statistics if n not in known]
         if self.anchors and not self.attacks_anchored_teachers:
             gaps.append("anchored rounds")
-        elif self.anchors and config.anchored and config.anchored.count > MAX_ATTACKED_ROUNDS:
+        elif self.num_anchored > MAX_ATTACKED_ROUNDS:
             gaps.append(f"anchored rounds after the first {MAX_ATTACKED_ROUNDS}")
         if self.validates and not self.attacks_validation:
             gaps.append("the validation of students")
@@ -174,8 +176,8 @@ class _Attacker:
                 (statistic.encode(self._candidates.inputs), self._candidates.label),
             )
         if job.attacks_validation:
-            assert job.config.anchored is not None
-            student = parse_model(job.config.anchored.student, "student")
+            assert job.config.algorithm is not None
+            student = parse_model(job.config.algorithm.student, "student")
             minimum = job.policy.min_document_frequency
             scores["crafted-student"] = crafted_student_scores(student, self.trial, minimum)
         if job.predicts and job.can_draw_queries and not is_pretrained(job.config.teacher.model):
@@ -306,7 +308,7 @@ class _Attacker:
         The server is assumed to recover each teacher from its answers, which least squares does
         exactly for a linear model.
         """
-        rounds = self.job.config.anchored
+        rounds = self.job.config.algorithm
         if rounds is None or not self.job.attacks_anchored_teachers:
             return {}
         probe = import_app_module(PROBE_MODULE)
@@ -314,7 +316,7 @@ class _Attacker:
         candidates = self._candidates
         teacher = parse_teacher(self.job.config.teacher, "teacher")
         if has_same_architecture(teacher, parse_model(rounds.student, "student")):
-            count = min(rounds.count, MAX_ATTACKED_ROUNDS)
+            count = min(self.job.num_anchored, MAX_ATTACKED_ROUNDS)
             anchor = queries[:MAX_ANCHOR_QUERIES]
             after = probe.probe_anchored(reference, clients, anchor, candidates.inputs, count)
         else:
@@ -346,7 +348,7 @@ class _Attacker:
         write_policy(folder, policy)
         config = replace(self.job.config, public_dir="public", teacher_dir=".", deployed=False)
         config = replace(config, sampling=None, num_augmented=0)
-        replace(config, rounds=None, anchored=None, pretrain_teacher=False).write(folder)
+        replace(config, rounds=None, algorithm=None, pretrain_teacher=False).write(folder)
         assert self.job.cache_dir is not None
         (folder / "cache").symlink_to(self.job.cache_dir)
         return folder

@@ -21,7 +21,8 @@ from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.load import read_scenario
 from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import PolicyError
-from fedkd.federation.privacy.policy import POLICY_FILE, accepts_validation
+from fedkd.federation.privacy.config import get_mechanism
+from fedkd.federation.privacy.policy import POLICY_FILE
 from fedkd.federation.protocol.job import JOB_FILE
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 from fedkd.federation.run_directory import RunDirectory
@@ -85,9 +86,11 @@ def demo_policy(scenario: AnyScenario, index: int, name: str) -> dict[str, objec
     server = scenario.server if isinstance(scenario, Scenario) else None
     anchored = scenario.plan.anchored if isinstance(scenario, Scenario) else None
     requires_teachers = isinstance(scenario, Scenario) and scenario.plan.requires_teachers
+    is_exact = get_mechanism(policy).protection is None
+    validates = is_exact and (policy.allow_validation or policy.allow_anchored_rounds is not False)
     needs = {
         "allow_anchored_rounds": requires_teachers or (anchored is not None and anchored.count > 1),
-        "allow_validation": anchored is not None and accepts_validation(policy, deployed=False),
+        "allow_validation": anchored is not None and validates,
         "allow_codistillation": scenario.plan.rounds.count > 1,
         "allow_pretraining": bool(server and server.pretrain_teachers),
         "allow_student_evaluation": scenario.plan.clients.evaluate_student,

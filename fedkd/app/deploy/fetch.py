@@ -99,7 +99,7 @@ def read_student_chunk(root: Path, index: int) -> Fields:
     scenario = read_scenario(run.scenario)
     is_shared = isinstance(scenario, Scenario) and (
         scenario.plan.clients.evaluate_student
-        or scenario.plan.anchored
+        or scenario.plan.algorithm
         or scenario.plan.private_rounds
     )
     if not is_shared:

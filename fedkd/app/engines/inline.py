@@ -53,7 +53,7 @@ class InlineGrid(Grid):
         num_clients: int,
         run_config: UserConfig,
         on_message: MessageHook | None = None,
-        task_options: Callable[[int, str], dict[str, Any]] | None = None,
+        task_options: Callable[[int, Message], dict[str, Any]] | None = None,
     ) -> None:
         self._task_options = task_options
         self._app = app
@@ -135,10 +135,9 @@ class InlineGrid(Grid):
             for message in map(copy.copy, messages):  # Each client's copy is freed after its task.
                 message.content = self._transmit("down", message)
                 node = message.metadata.dst_node_id
-                kind = message.metadata.message_type
                 context = self._contexts[node]
                 folder = Path(str(context.run_config["run-folder"])) if options else None
-                extra = options(node - _FIRST_NODE, kind) if options else {}
+                extra = options(node - _FIRST_NODE, message) if options else {}
                 arguments = message, context, self._app, timeout, folder
                 yield Task(handle_message, arguments, timeout=timeout, **extra)
 

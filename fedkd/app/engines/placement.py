@@ -12,15 +12,20 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
+from flwr.app import Message
 
 from fedkd._utils.files import hash_directory
 from fedkd._utils.memory_limit import memory_limit
+from fedkd.algorithms import job_schedule
 from fedkd.app.engines.tasks import TOPIC_MODEL, Role
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.app.scenario.generators import frozen_encoder
 from fedkd.errors import EngineError, ScenarioError, closest
 from fedkd.federation.privacy.policy import POLICY_FILE
+from fedkd.federation.protocol.client_config import read_client_config
+from fedkd.federation.protocol.messages import REQUEST, parse_request
+from fedkd.federation.requests import SEND, STEP
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import MODELS, is_deep
 from fedkd.models.spec import ModelSpec
@@ -128,7 +133,7 @@ def _configured(
 
 
 def client_task_options(
-    scenario: AnyScenario, folder: RunDirectory, names: Sequence[str], index: int, message_type: str
+    scenario: AnyScenario, folder: RunDirectory, names: Sequence[str], index: int, message: Message
 ) -> dict[str, Any]:
     """Return the ``Task`` options for a request to a simulated client.
 
@@ -137,15 +142,14 @@ def client_task_options(
         folder: Run directory of one seed.
         names: Names of all clients.
         index: Position of the receiving client in ``names``.
-        message_type: Flower's type of the request, which tells whether the client runs its teacher
-            or the student.
+        message: The request, which tells whether the client runs its teacher or the student.
     """
     name = f"seed {folder.root.name}, {names[index]}"
     state = folder.client(index)
     role = "teacher"
     if isinstance(scenario, TopicScenario):
         model = TOPIC_MODEL
-    elif _runs_student(scenario, scenario.teacher.for_client(index, names[index]), message_type):
+    elif _runs_student(scenario, state, message):
         role = "student"
         model = scenario.student.settings
     else:
@@ -157,11 +161,17 @@ def client_task_options(
     return {"name": name, "role": role, "model": model, "key": key, **files}
 
 
-def _runs_student(scenario: Scenario, teacher: ModelSpec, message_type: str) -> bool:
+def _runs_student(scenario: Scenario, client_dir: Path, message: Message) -> bool:
     """Tell whether a request's main work is the student's, as when a head corrects a deep one."""
-    if message_type == "train.anchored":
-        return is_deep(scenario.student) and frozen_encoder(teacher) is not None
-    return message_type in ("query.send_student", "train.round_student")
+    message_type = message.metadata.message_type
+    if message_type == SEND:
+        return "structure" in message.content.config_records[REQUEST]
+    if message_type != STEP:
+        return message_type == "query.send_student"
+    config = read_client_config(client_dir)
+    step = job_schedule(config).kinds[str(parse_request(message.content)["step"])]
+    is_small_teacher = is_deep(scenario.student) and frozen_encoder(config.teacher) is not None
+    return step.uses_student and (is_small_teacher or not step.trains)
 
 
 def find_shortage(

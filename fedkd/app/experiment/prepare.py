@@ -30,6 +30,7 @@ from fedkd.data.records import encode_groups
 from fedkd.data.samples import Samples
 from fedkd.data.schema.common_values import find_common_values
 from fedkd.data.types import concat_inputs
+from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import write_dataset
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import FedkdError, shareable_text
@@ -37,7 +38,7 @@ from fedkd.federation.adversaries import attacks_by_client
 from fedkd.federation.misbehavior import Misbehavior
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.protocol.client_config import (
-    AnchoredRounds,
+    AlgorithmJob,
     ClientConfig,
     PrivateRoundsConfig,
 )
@@ -109,6 +110,7 @@ def write_federation(
             num_augmented=federation.num_augmented,
             public_dir=SHARED_TEXTS_DIR,
             plugins=scenario.plugins,
+            transfer=federation.transfer.inputs,
             total_samples=total_samples,
         )
         config = replace(
@@ -217,6 +219,7 @@ def build_client_config(
     teacher: ModelSpec,
     public_dir: str,
     plugins: tuple[str, ...],
+    transfer: Inputs,
     total_samples: int | None,
     num_augmented: int = 0,
     deployed: bool = False,
@@ -231,8 +234,9 @@ def build_client_config(
         teacher: The client's teacher model.
         public_dir: Directory of the public datasets, relative to the client's directory.
         plugins: Plugin files that the client imports.
+        transfer: The transfer set, or samples of its type if it is drawn during the run.
         total_samples: The size of all clients together, if known. If it is too small to validate,
-            the client holds nothing out and accepts no anchored round.
+            the client holds nothing out and takes no step of an algorithm that needs it to.
         num_augmented: Number of augmented samples at the end of the transfer set.
         deployed: Whether the client is deployed. It then draws unpredictable noise and ignores the
             scenario's hardware settings.
@@ -265,20 +269,31 @@ def build_client_config(
     if isinstance(scenario, TopicScenario):
         return config
     secure_plan = scenario.plan.secure_sum
-    is_small = total_samples is not None and not can_validate(total_samples)
-    anchored = None if is_small else scenario.plan.anchored
     private_rounds = None
     if rounds := scenario.plan.private_rounds:
         private_rounds = PrivateRoundsConfig(rounds.count, scenario.student, scenario.clients.count)
     return replace(
         config,
         private_rounds=private_rounds,
-        anchored=AnchoredRounds(anchored.count, scenario.student) if anchored else None,
+        algorithm=_algorithm_job(scenario, class_names, transfer, total_samples),
         sum_weighting=secure_plan.weighting if secure_plan else SumWeighting(),
         instance_weights=scenario.plan.instance_weights,
         pretrain_teacher=scenario.server is not None and scenario.server.pretrain_teachers,
         student=scenario.student if scenario.plan.clients.evaluate_student else None,
     )
+
+
+def _algorithm_job(
+    scenario: Scenario, class_names: Sequence[str], transfer: Inputs, total_samples: int | None
+) -> AlgorithmJob | None:
+    algorithm = scenario.plan.algorithm
+    if algorithm is None:
+        return None
+    facts = scenario.plan.facts(class_names, transfer)
+    is_small = total_samples is not None and not can_validate(total_samples)
+    if is_small and algorithm.checked_schedule(facts).holds_out:
+        return None
+    return AlgorithmJob(algorithm.model_dump(mode="json"), facts, scenario.student)
 
 
 def _ground_cost(labels: LabelsConfig, federation: Federation) -> tuple[tuple[float, ...], ...]:

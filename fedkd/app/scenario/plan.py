@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
 from fedkd.aggregation.config import AggregationConfig
+from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.generators import choose_generator, frozen_encoder, input_type
 from fedkd.app.scenario.tables import BaseScenario, ClassificationTables, TopicTables
@@ -115,6 +116,7 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
     draft = _Draft(scenario)
     for step in _CLASSIFICATION_STEPS:
         step(draft)
+    anchored = draft.tables.rounds if draft.is_anchored and not draft.is_private else None
     return Plan(
         **draft.shared_settings(),
         labels=scenario.labels,
@@ -123,7 +125,8 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
         server=scenario.server,
         release=scenario.release,
         sampling=_sampling(draft),
-        anchored=draft.tables.rounds if draft.is_anchored and not draft.is_private else None,
+        algorithm=_anchored_rounds(anchored, scenario.clients.count) if anchored else None,
+        anchored=anchored,
         private_rounds=draft.tables.rounds if draft.is_private else None,
         requires_teachers=draft.is_private and bool(_key_asking_for_teachers(scenario)),
         compares_sites=draft.compares_sites,
@@ -480,6 +483,13 @@ def _choose_documents(draft: _Draft[TopicTables]) -> None:
         draft.choose("data.transfer.from_", "train", "these settings need public documents")
     else:
         draft.choose("data.transfer.from_", "synthetic", "word queries need no public document")
+
+
+def _anchored_rounds(rounds: RoundsConfig, num_clients: int) -> AnchoredRounds:
+    num_sampled = rounds.num_sampled(num_clients)
+    return AnchoredRounds(
+        count=rounds.count, bounded=bool(rounds.bounded), clients_per_round=num_sampled
+    )
 
 
 def _sampling(draft: _Draft[ClassificationTables]) -> Sampling | None:

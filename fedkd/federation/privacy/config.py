@@ -25,7 +25,6 @@ from fedkd.federation.releases import (
     EVALUATION,
     NOISY_VALIDATION,
     STATISTICS,
-    VALIDATION,
     Statistic,
 )
 from fedkd.federation.releases.predictions import Probabilities
@@ -43,7 +42,7 @@ ConsentKey = Literal[
 QuerySource = Literal["any", "synthetic", "schema"]
 # The coordinator chooses a job's epsilon, and a huge one makes noisy releases as good as exact.
 MAX_COORDINATOR_EPSILON = 10.0
-_RESERVED_NAMES = {"transfer", "test", *ARRAY_RELEASES, *REQUESTS}  # of sessions and ledger entries
+RESERVED_NAMES = {"transfer", "test", *ARRAY_RELEASES, *REQUESTS}  # of sessions and ledger entries
 
 
 class MechanismSpec(ExtensibleConfig):
@@ -80,7 +79,7 @@ class StatisticSpec(ExtensibleConfig):
 
     @model_validator(mode="after")
     def _check_settings(self) -> Self:
-        if self.name in (*_RESERVED_NAMES, VALIDATION, NOISY_VALIDATION):  # Only rounds use these.
+        if self.name in (*RESERVED_NAMES, NOISY_VALIDATION):  # Only rounds use it.
             raise ScenarioError("A statistic cannot be named $value.", key="name", value=self.name)
         self.resolve()
         return self
@@ -147,6 +146,19 @@ class BasePolicy(BaseConfig):
         description="Allow releasing `statistics` without noise. Defaults to true in a simulation "
         "and false in a deployment.",
     )
+
+    @field_validator("allowed_requests", mode="before")
+    @classmethod
+    def _reject_removed_request(cls, kinds: object) -> object:
+        if isinstance(kinds, list | tuple) and "anchor" in kinds:
+            raise ScenarioError(
+                "The request $value in $key was removed.",
+                key="allowed_requests",
+                value="anchor",
+                code="removed",
+                hint="List 'send' and 'step' instead. A job of fedkd 0.4 must be submitted again.",
+            )
+        return kinds
 
 
 class PrivacyPolicy(BasePolicy):
@@ -282,11 +294,11 @@ class PrivacyPolicy(BasePolicy):
     def served_statistics(self) -> dict[str, Statistic]:
         """The statistics that a request may name.
 
-        Without a mechanism, they include the student's evaluation and validation, which have their
-        own opt-ins. Under DP the former must be listed, since it takes a share of the budget.
+        Without a mechanism, they include the student's evaluation, which has its own opt-in.
+        Under DP it must be listed, since it takes a share of the budget.
         """
         is_exact = self.mechanism.resolve().protection is None
-        names = [EVALUATION, VALIDATION] if is_exact else []
+        names = [EVALUATION] if is_exact else []
         if self.has_noisy_generator:
             names.append(NOISY_VALIDATION)
         implied = {name: STATISTICS.parse({"name": name}, "statistics") for name in names}

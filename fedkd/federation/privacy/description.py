@@ -30,17 +30,13 @@ SEEDED_NOISE = (
     "Its student is not a private release: only deployed clients draw secret noise."
 )
 
-ANCHORED_PROCESSING = "anchored teacher"  # starts the `processing` of its ledger entries
-ANCHORED_DISCLOSURE = (
-    "Clients download each round's student. Their answers can reveal as much as a model update, "
-    "including exact class sizes."
-)
 
-
-def describe_entry(entry: Mapping[str, Any]) -> str:
-    """Describe the content and privacy cost of a ledger entry in one line."""
+def describe_entry(entry: Mapping[str, Any], reveals: str = "") -> str:
+    """Describe a ledger entry's content, or what its step ``reveals``, and its privacy cost."""
     uses_dp = entry["unit"] is not None
     subject = _describe_content(str(entry["kind"]), entry["arrays"], uses_dp=uses_dp)
+    if reveals:
+        subject = f"masked: {reveals}" if "masked" in entry["arrays"] else reveals
     if set(entry["metric_names"]) - {REFUSED_KEY, REFUSED_CODE} == {REFUSED}:
         return f"refusal to send {subject}"
     if entry["row_range"] is None:
@@ -57,8 +53,6 @@ def describe_entry(entry: Mapping[str, Any]) -> str:
     processing = getattr(MECHANISMS.find(entry["mechanism"]), "description", entry["mechanism"])
     if processing == laplace_threshold.NAME:
         processing = "thresholded after adding Laplace noise"
-    if str(entry.get("processing", "")).startswith(ANCHORED_PROCESSING):
-        processing = "from an anchored teacher, which can reveal as much as a model update"
     if entry["epsilon_spent"] is None:
         return f"{subject} ({count}), {processing}; no privacy guarantee"
     cost = "no additional privacy cost" if entry["event"] is None else "spends privacy budget"

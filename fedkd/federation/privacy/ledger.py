@@ -163,7 +163,8 @@ def release_entry(client: str, request: str, release: Release, size: int) -> Led
         {**entry, **release.privacy_cost.to_dict(), "processing": release.mechanism}
         | {"arrays": arrays, "set": release.transfer_id, "row_range": list(release.row_range)}
         | {"payload_bytes": release.payload_bytes, "wire_bytes": size}
-        | {"sha256": hash_release(release)}
+        | {"sha256": hash_release(release)},
+        release.reveals,
     )
 
 
@@ -219,8 +220,8 @@ def new_budget_entry(client: str, reason: str, totals: Totals, number: int) -> L
     return cast("LedgerEntry", {**entry, **text, **opening})
 
 
-def _with_description(entry: dict[str, Any]) -> LedgerEntry:
-    return cast("LedgerEntry", entry | {"description": describe_entry(entry)})
+def _with_description(entry: dict[str, Any], reveals: str = "") -> LedgerEntry:
+    return cast("LedgerEntry", entry | {"description": describe_entry(entry, reveals)})
 
 
 def hash_release(release: Release) -> str:

@@ -32,7 +32,7 @@ from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.federation.privacy.mechanisms.base import PrivacyUnit, require_epsilon
 from fedkd.federation.releases import TOPIC_STATISTICS, WORDS
 from fedkd.federation.requests import REQUESTS, RequestKind
-from fedkd.models import can_anchor, is_pretrained, is_trainable
+from fedkd.models import is_pretrained, is_trainable
 from fedkd.models.spec import ModelSpec
 
 POLICY_FILE = "policy.toml"
@@ -313,33 +313,10 @@ def check_accepts(policy: PrivacyPolicy, key: ConsentKey, *, deployed: bool) -> 
     An unset value counts as disabled in deployments and as enabled in simulations.
     """
     allowed = getattr(policy, key)
+    if allowed is None and key == "allow_validation":
+        allowed = policy.allow_anchored_rounds
     if allowed is False or (allowed is None and deployed):
         raise PolicyError("This client declines because $key is off.", key=key, value=allowed)
-
-
-def accepts_validation(policy: PrivacyPolicy, *, deployed: bool) -> bool:
-    """Return whether a client receives each round's student, and reports its held-out loss.
-
-    Args:
-        policy: The client's policy for the job.
-        deployed: Whether it is deployed, and thus has to opt in to this or to anchored rounds.
-    """
-    answers = (policy.allow_validation, policy.allow_anchored_rounds, not deployed)
-    has_consent = next(answer for answer in answers if answer is not None)
-    return has_consent and "anchor" in policy.effective_requests
-
-
-def accepts_anchored_rounds(policy: PrivacyPolicy, teacher: ModelSpec, *, deployed: bool) -> bool:
-    """Return whether a client trains anchored teachers. If not, it answers one round.
-
-    Args:
-        policy: The client's policy for the job.
-        teacher: Its model, which must be able to learn from the student.
-        deployed: Whether it is deployed, and thus has to opt in.
-    """
-    allowed = policy.allow_anchored_rounds
-    has_consent = not deployed if allowed is None else allowed
-    return has_consent and accepts_validation(policy, deployed=deployed) and can_anchor(teacher)
 
 
 def accepts_private_rounds(policy: PrivacyPolicy, teacher: ModelSpec, *, deployed: bool) -> bool:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, Self
 
 from pydantic import TypeAdapter
 
@@ -13,6 +15,8 @@ from fedkd._utils.files import read_json, read_json_or_none, read_text_or_none, 
 from fedkd._utils.registry import load_plugins
 from fedkd._utils.runtime import RuntimeConfig
 from fedkd.data.label_sets import LabelSet
+from fedkd.data.schema import DataSchema
+from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import DataError, PolicyError
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.protocol.config import Encoding
@@ -47,26 +51,61 @@ class Sampling:
 
 
 @dataclass(frozen=True)
-class AnchoredRounds:
-    """The anchored rounds of a job, which a client may decline.
+class Facts:
+    """What every party knows about a job before it runs. A schedule may depend on nothing else.
 
     Attributes:
-        count: The largest number of rounds.
-        student: Model settings of the student that the server sends in each.
+        num_classes: The number of classes.
+        num_queries: The number of public or synthetic samples that clients can be asked about.
+        schema_json: The :attr:`schema` as text, or "".
     """
 
-    count: int
+    num_classes: int
+    num_queries: int
+    schema_json: str = ""
+
+    @classmethod
+    def of(cls, class_names: Sequence[str], inputs: object, num_queries: int) -> Self:
+        """Describe a job with these classes, whose queries have the type of ``inputs``."""
+        if not isinstance(inputs, TableRows):
+            return cls(len(class_names), num_queries)
+        return cls(
+            len(class_names), num_queries, json.dumps(to_data_schema(inputs.schema).to_dict())
+        )
+
+    @cached_property
+    def schema(self) -> DataSchema | None:
+        """The columns of a table, with their ranges and categories, or None for other inputs."""
+        return DataSchema.from_dict(json.loads(self.schema_json)) if self.schema_json else None
+
+
+@dataclass(frozen=True)
+class AlgorithmJob:
+    """All from which a client derives the schedule of its job.
+
+    Attributes:
+        settings: The algorithm's name and settings, as JSON values.
+        facts: The public sizes and schema.
+        student: Model settings of any student that the server sends.
+    """
+
+    settings: dict[str, Any]
+    facts: Facts
     student: ModelSpec
 
 
 @dataclass(frozen=True)
-class PrivateRoundsConfig(AnchoredRounds):
+class PrivateRoundsConfig:
     """The rounds that may share the DP budget of a job's statistics.
 
     Attributes:
+        count: The number of rounds.
+        student: Model settings of the student that the server sends in each.
         num_clients: The number of clients whose noise adds up, against which a teacher is damped.
     """
 
+    count: int
+    student: ModelSpec
     num_clients: int
 
 
@@ -96,8 +135,8 @@ class ClientConfig:
         ground_cost: Cost matrix between classes, if the teacher has a transport loss.
         instance_weights: Whether the scenario asks for open-set odds and class frequencies.
         rounds: Co-distillation settings. If None, the client does not train on a consensus.
-        anchored: The job's anchored rounds, if any.
-        private_rounds: The same under DP.
+        algorithm: The algorithm whose steps the client may be asked for, if any.
+        private_rounds: The job's rounds under DP, if any.
         student: Model settings of the student that the client agrees to evaluate, if any.
         pretrain_teacher: Whether the teacher is pretrained on the server's labeled data.
         declared_samples: Training set size that is reported in place of the exact one. With
@@ -126,18 +165,13 @@ class ClientConfig:
     ground_cost: tuple[tuple[float, ...], ...] = ()
     instance_weights: bool = False
     rounds: RoundsConfig | None = None
-    anchored: AnchoredRounds | None = None
+    algorithm: AlgorithmJob | None = None
     private_rounds: PrivateRoundsConfig | None = None
     student: ModelSpec | None = None
     pretrain_teacher: bool = False
     declared_samples: int | None = None
     teacher_dir: str = "."
     sampling: Sampling | None = None
-
-    @property
-    def has_anchored_rounds(self) -> bool:
-        """Whether the job asks for anchored teachers, and not only for validation."""
-        return self.anchored is not None and self.anchored.count > 1
 
     @property
     def has_transport_loss(self) -> bool:

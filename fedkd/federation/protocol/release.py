@@ -72,6 +72,7 @@ class Release:
             same origin are charged to the budget once. It is never sent to the server.
         applied_mechanism: Name of the mechanism that the values have already passed through. The
             gate requires it of masked arrays and statistics. It is never sent either.
+        reveals: A step's description for the ledger. Each party takes it from its own schedule.
     """
 
     kind: str
@@ -84,6 +85,7 @@ class Release:
     privacy_cost: PrivacyCost = PrivacyCost()
     origin: str = ""
     applied_mechanism: str = ""
+    reveals: str = ""
 
     @property
     def payload_bytes(self) -> int:

@@ -54,7 +54,11 @@ REQUEST_FIELDS: Mapping[str, RequestField] = {
     "first": RequestField(int, "derived", "the first sample of the previous round"),
     "last": RequestField(int, "derived", "the end of that round's samples"),
     "probs": RequestField(str, "pinned", "one consensus per round; `allow_codistillation`"),
-    # Anchored rounds. Their students arrive like the one for federated evaluation.
+    # Steps. Their inputs arrive in chunks, like the student for federated evaluation.
+    "step": RequestField(str, "selector", "a step of the schedule that the client's policy admits"),
+    "input": RequestField(str, "selector", "an input of such a step"),
+    "input_round": RequestField(int, "selector", "as for input"),
+    "inputs": RequestField(str, "derived", "the hash of the step, its inputs, queries and total"),
     "total_samples": RequestField(int, "pinned", "one per round; derived in a secure sum"),
     # Follow-up queries.
     "kind": RequestField(str, "derived", "a query of the job's methods"),
@@ -65,7 +69,7 @@ REQUEST_FIELDS: Mapping[str, RequestField] = {
     "name": RequestField(str, "derived", "the hash of the query and its consensus"),
     "membership": RequestField(str, "pinned", "at most three versions per query"),
     # Federated evaluation.
-    "block": RequestField(str, "pinned", "one student per run or anchored round, with consent"),
+    "block": RequestField(str, "pinned", "one student per run, and one value per input"),
     "size": RequestField(int, "pinned", "as for block, and bounded"),
     "sha256": RequestField(str, "derived", "the hash of the received weights"),
     "structure": RequestField(str, "derived", "the architecture of the job's student"),
@@ -97,6 +101,8 @@ TERM_SETTINGS: Mapping[str, RequestField] = {
     "total_samples": RequestField(float, "derived", "computed from the sizes"),
     "noise_multiplier": RequestField(float, "derived", "at least what the client's budget needs"),
     "transfer_id": RequestField(str, "derived", "the fingerprint of the client's own draw"),
+    "inputs": RequestField(str, "derived", "the hash of the step, its inputs, queries and total"),
+    "history": RequestField(str, "derived", "the same for the steps whose state it inherits"),
     "consensus": RequestField(str, "derived", "the hash of what the teacher learned from"),
 }
 """The same for the ``settings`` in the terms of a secure aggregation."""

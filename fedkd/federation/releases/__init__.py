@@ -9,7 +9,8 @@ derive from these classes. Whatever they do not declare is refused.
 :mod:`~fedkd.federation.releases.statistic`     additive statistics, which plugins can add
 :mod:`~fedkd.federation.releases.generators`    the statistics behind a synthetic transfer set
 :mod:`~fedkd.federation.releases.evaluation`    the statistic behind a student's test metrics
-:mod:`~fedkd.federation.releases.validation`    the statistics that judge the students of rounds
+:mod:`~fedkd.federation.releases.validation`    the statistic that judges a student under DP
+:mod:`~fedkd.federation.releases.steps`         the sums and predictions of an algorithm's steps
 :mod:`~fedkd.federation.releases.word_queries`  a topic model's responses to word queries
 :mod:`~fedkd.federation.releases.replies`       scalar replies, such as metrics
 ==============================================  ================================================
@@ -44,7 +45,6 @@ ARRAY_RELEASES: Mapping[str, type[ArrayRelease]] = {
 CLASS_SUMS = "class_sums"
 WORDS = "words"
 EVALUATION = "evaluation"
-VALIDATION = "validation"
 NOISY_VALIDATION = "noisy_validation"
 WORD_ANSWERS = "word_answers"
 # All that word queries can need. Only secure aggregation builds the vocabulary from statistics.
@@ -78,7 +78,6 @@ STATISTICS = _StatisticRegistry(
     {
         "class_sums": "fedkd.federation.releases.class_sums:ClassSums",
         "evaluation": "fedkd.federation.releases.evaluation:StudentEvaluation",
-        "validation": "fedkd.federation.releases.validation:StudentValidation",
         "noisy_validation": "fedkd.federation.releases.validation:NoisyValidation",
         "words": "fedkd.federation.releases.generators:Words",
         "topic_words": "fedkd.federation.releases.word_queries:TopicWords",

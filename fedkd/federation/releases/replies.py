@@ -49,7 +49,8 @@ class Description(ScalarReply):
     protected_by = ANY_PROTECTION
     public_fields = frozenset(
         {"client", "num_samples", "label_id", "teacher"}
-        | {"pretrains", "noise_multiplier", "sends_statistics", "anchoring"}
+        | {"pretrains", "noise_multiplier", "sends_statistics", "private_rounds"}
+        | {"steps", "student_architecture"}
     )
 
 
@@ -108,18 +109,28 @@ class StudentReceipt(ScalarReply):
     public_fields = frozenset({"bytes"})
 
 
-class AnchoredReceipt(ScalarReply):
-    """Confirms a chunk of a round's student, or that a teacher has been trained from it."""
+class InputReceipt(ScalarReply):
+    """Confirms a chunk of a step's input."""
+
+    reveals = "number of bytes of a step's input received"
+    protected_by = frozenset({None, "noisy-sums"})
+    public_fields = frozenset({"bytes"})
+
+
+class StepReceipt(ScalarReply):
+    """Confirms a step that releases nothing."""
+
+    reveals = "confirmation of a step whose result stays on the client"
+    protected_by = WITHOUT_MECHANISM
+    public_fields = frozenset({"round"})
+
+
+class PrivateRoundReceipt(ScalarReply):
+    """Confirms a chunk of a student under DP, or that a teacher has been trained from it."""
 
     reveals = "number of bytes of a round's student received, or of queries predicted"
-    protected_by = WITHOUT_MECHANISM
-    public_fields = frozenset({"bytes", "num_samples"})
-
-
-class PrivateRoundReceipt(AnchoredReceipt):
-    """The same in a round under DP."""
-
     protected_by = frozenset({"noisy-sums"})
+    public_fields = frozenset({"bytes", "num_samples"})
 
 
 class PublicKeys(ScalarReply):

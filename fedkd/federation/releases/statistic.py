@@ -19,7 +19,6 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd._utils.fixed_point import FIXED_POINT_NORM, scale_to_norm
-from fedkd.calibration.validation import ValidationSums
 from fedkd.config import BaseConfig
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.storage import fingerprint
@@ -76,7 +75,6 @@ class PrivateData:
             protect the values. By default, it has a random key.
         predictions: Only for the student's evaluation, which is on the test set: its
             probabilities, shape (num_samples, num_classes). For validation under DP, its logits.
-        validation: Only for the validation of a round's student: its sums.
         topic_teacher: The topic model of a client that has one.
     """
 
@@ -88,16 +86,11 @@ class PrivateData:
     groups: Sequence[str] = ()
     perturbation: Perturbation | None = field(default_factory=Perturbation)
     predictions: Float64Array | None = None
-    validation: ValidationSums | None = None
     topic_teacher: TopicTeacher | None = None
 
 
-class Statistic(BaseConfig, Declaration):
-    """Base class for an additive statistic and its settings.
-
-    A subclass sets ``name``, ``reveals`` and ``protected_by``, and implements :meth:`shapes`,
-    :meth:`sensitivity` and :meth:`compute`. In ``protected_by``, "noisy-sums" allows sending the
-    statistic with Gaussian noise, and None allows sending it exactly.
+class AdditiveRelease(BaseConfig, Declaration):
+    """The declaration of integer arrays that the server sums, with any noise and masks.
 
     Attributes:
         exact_note: What descriptions add to ``reveals`` if the statistic is sent without DP.
@@ -135,14 +128,6 @@ class Statistic(BaseConfig, Declaration):
 
         The DP guarantee rests on this bound. It must hold for any data and ``query.parameters``.
         Clients derive the person-level bound from it, so a statistic need not look at the groups.
-        """
-
-    @abstractmethod
-    def compute(self, data: PrivateData, query: Query) -> Mapping[str, AnyArray]:
-        """Return one client's exact integer arrays, with the declared shapes.
-
-        Round real values per record: rounding their sum would raise the sensitivity. Whether this
-        method raises an error must not depend on the private data.
         """
 
     def perturbation_stddev(self, query: Query) -> float:
@@ -255,3 +240,20 @@ class Statistic(BaseConfig, Declaration):
     def num_values(self, query: Query) -> int:
         """Return the total number of values in the arrays."""
         return sum(math.prod(shape) for shape in self.shapes(query).values())
+
+
+class Statistic(AdditiveRelease):
+    """Base class for an additive statistic and its settings.
+
+    A subclass sets ``name``, ``reveals`` and ``protected_by``, and implements :meth:`shapes`,
+    :meth:`sensitivity` and :meth:`compute`. In ``protected_by``, "noisy-sums" allows sending the
+    statistic with Gaussian noise, and None allows sending it exactly.
+    """
+
+    @abstractmethod
+    def compute(self, data: PrivateData, query: Query) -> Mapping[str, AnyArray]:
+        """Return one client's exact integer arrays, with the declared shapes.
+
+        Round real values per record: rounding their sum would raise the sensitivity. Whether this
+        method raises an error must not depend on the private data.
+        """

@@ -37,11 +37,13 @@ from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import PolicyError
 from fedkd.federation.client_settings import ClientSettings
 from fedkd.federation.privacy.config import ApprovalPolicy, PrivacyPolicy, get_mechanism
-from fedkd.federation.privacy.policy import POLICY_FILE, accepts_validation
+from fedkd.federation.privacy.policy import POLICY_FILE
 from fedkd.federation.privacy.public_features import NUM_LATENT_FEATURES
 from fedkd.federation.protocol.job import Job, PublicData
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
+from fedkd.federation.releases.steps import Sums
 from fedkd.federation.rounds import RoundsConfig
+from fedkd.federation.schedule import Admission, Schedule, Step
 from fedkd.federation.topics.encoding import MAX_VOCAB_SIZE
 from fedkd.methods import parse_methods
 from fedkd.models import parse_model
@@ -104,7 +106,10 @@ def estimate_cost(
         if isinstance(scenario, TopicScenario):
             seeds.append([*_topic_demands(scenario, public, settings, size)])
         else:
-            seeds.append([*_ClassifierJob(scenario, public, policy, size).demands()])
+            secure = scenario.plan.privacy.secure_aggregation
+            admission = Admission(policy, settings.teacher, deployed=True, secure=secure)
+            steps = scenario.plan.schedule(public.class_names, public.transfer).admitted(admission)
+            seeds.append([*_ClassifierJob(scenario, public, policy, size, steps).demands()])
     return JobCost(seeds)
 
 
@@ -134,6 +139,7 @@ class _ClassifierJob:
     public: PublicData
     policy: PrivacyPolicy
     num_private: int
+    schedule: Schedule
 
     def demands(self) -> Iterator[Demand]:
         num_classes = len(self.public.class_names)
@@ -150,6 +156,20 @@ class _ClassifierJob:
         teacher = dense([width, TYPICAL_HIDDEN_SIZE, num_classes])
         yield from self._teacher_demands(teacher, num_public)
         yield from self._student_demands(width)
+        yield self._step_demand(teacher)
+
+    def _num_passes(self, step: Step) -> int:
+        """Return how many samples pass through a model in a step."""
+        return (TYPICAL_EPOCHS if step.trains else 1) * (step.num_queries + self.num_private)
+
+    def _step_demand(self, teacher: Network) -> Demand:
+        """The client stores the inputs and sums of all steps, and may run its teacher in each."""
+        steps = self.schedule
+        num_values = sum(s.release.num_values for s in steps if isinstance(s.release, Sums))
+        for slot in steps.inputs.values():
+            num_values += sum(map(math.prod, (slot.shapes or {}).values()))
+        seconds = teacher.seconds(sum(self._num_passes(s) for s in steps if not s.uses_student))
+        return Demand(f"{len(steps):,} steps", "rounds", OUTPUT_BYTES * num_values, seconds)
 
     @property
     def _num_queries(self) -> int:
@@ -222,12 +242,11 @@ class _ClassifierJob:
 
     def _student_demands(self, width: float) -> Iterator[Demand]:
         plan = self.scenario.plan
-        num_passes = 0
+        num_passes = sum(self._num_passes(step) for step in self.schedule if step.uses_student)
         if plan.clients.evaluate_student and self.policy.allow_student_evaluation:
             num_passes += self._num_queries + self.num_private
-        validates = plan.anchored and accepts_validation(self.policy, deployed=True)
         may_teach_with_dp = plan.private_rounds and self.policy.allow_anchored_rounds
-        if validates or may_teach_with_dp:
+        if may_teach_with_dp:
             num_rounds = (self.scenario.rounds or RoundsConfig()).count
             num_samples = min(self._num_queries, MAX_ROUND_QUERIES) + self.num_private
             num_passes += num_rounds * TYPICAL_EPOCHS * num_samples

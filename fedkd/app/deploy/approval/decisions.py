@@ -310,10 +310,11 @@ def _check_routine(plan: JobPlan) -> None:
     rounds = plan.scenario.plan.rounds
     seeds = len(plan.seeds)
     epochs = seeds * (rounds.count - 1) * (rounds.digest_epochs + rounds.revisit_epochs)
-    anchored = plan.seeds[0].config.anchored
-    if anchored and plan.validates and anchored.count > RoundsConfig().count:
+    # The last student is validated in a further round.
+    num_rounds = len({step.round for step in plan.schedule}) - 1
+    if num_rounds > RoundsConfig().count:
         message = "$value rounds reveal more than the default, so they need approval."
-        raise PolicyError(message, value=anchored.count, code="expensive_job")
+        raise PolicyError(message, value=num_rounds, code="expensive_job")
     private = plan.seeds[0].config.private_rounds
     if private and plan.teaches_privately and private.count > RoundsConfig().count:
         message = "$value rounds take longer than the default, so they need approval."

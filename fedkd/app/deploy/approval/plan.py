@@ -19,6 +19,7 @@ import numpy as np
 
 from fedkd._utils.cache.keys import digest
 from fedkd._utils.files import read_json, read_text_or_none, write_json
+from fedkd.algorithms import client_schedule
 from fedkd.app.deploy.approval.classes import accept_classes, check_pinned_classes, unknown_classes
 from fedkd.app.deploy.approval.client_check import check_declarations, size_key
 from fedkd.app.deploy.approval.cost import estimate_cost
@@ -80,6 +81,7 @@ from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.protocol.signatures import PEERS_DIR
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.federation.run_directory import run_name
+from fedkd.federation.schedule import Schedule
 from fedkd.models import is_pretrained, is_trainable
 from fedkd.models.base import TrainableModel
 
@@ -89,7 +91,7 @@ _MIN_TEST_SAMPLES = 20
 _NEGLIGIBLE_SHARE = 1e-9
 # Jobs that differ only in these fields of `ClientConfig` share a teacher and its noisy releases.
 _JOB_FIELDS = {"encoding", "top_k", "bias_estimator", "num_bias_inputs", "secure_aggregation"}
-_JOB_FIELDS |= {"student", "rounds", "anchored", "runtime", "code_version"}
+_JOB_FIELDS |= {"student", "rounds", "algorithm", "runtime", "code_version"}
 _JOB_FIELDS |= {"instance_weights", "sum_weighting", "private_rounds"}
 
 
@@ -201,17 +203,9 @@ class JobPlan:
         return not any(sends_only_statistics(policy) for policy in both)
 
     @property
-    def validates(self) -> bool:
-        """Whether the job sends each round's student, and the client reports its held-out loss."""
-        accepts = policies.accepts_validation(self.policy, deployed=True)
-        return accepts and self.seeds[0].config.anchored is not None
-
-    @property
-    def anchors(self) -> bool:
-        """Whether the job has anchored rounds, and the client takes part in them."""
-        teacher = self.settings.teacher
-        accepts = policies.accepts_anchored_rounds(self.policy, teacher, deployed=True)
-        return accepts and self.seeds[0].config.has_anchored_rounds
+    def schedule(self) -> Schedule:
+        """The steps that the client would take in the first seed."""
+        return client_schedule(self.seeds[0].config, self.policy)
 
     @property
     def teaches_privately(self) -> bool:
@@ -225,7 +219,7 @@ class JobPlan:
             encoder = self.scenario.topics.encoder
             return [] if re.fullmatch(r"lsa:\d+", encoder) else [encoder]
         evaluates = self.seeds[0].config.student and self.policy.allow_student_evaluation
-        gets_students = self.validates or self.teaches_privately
+        gets_students = self.schedule.sends_students or self.teaches_privately
         return student_models(self.scenario) if evaluates or gets_students else []
 
     @property
@@ -378,6 +372,7 @@ class JobPlan:
             teacher=settings.teacher,
             public_dir=TEXTS_DIR,
             plugins=settings.plugins,
+            transfer=public.transfer,
             total_samples=self._agreed_total(),
             deployed=True,
         )
@@ -416,7 +411,7 @@ class JobPlan:
         ]
         if not mechanism.unit:
             inputs.append(self.policy.min_document_frequency)
-        if config.anchored and policies.accepts_validation(self.policy, deployed=True):
+        if client_schedule(config, self.policy).holds_out:
             inputs.append("holds out samples")
         if self.policy.protected_unit != mechanism.unit:  # Never replay under another unit.
             inputs.append(self.policy.protected_unit)

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import chdir
 
 from fedkd._utils.cache.keys import digest
+from fedkd.algorithms import client_admission, job_schedule
 from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.app.deploy.approval.privacy_unit import describe_unit
 from fedkd.app.deploy.approval.schema import job_schema, schema_terms
@@ -27,7 +28,6 @@ from fedkd.federation.privacy.config import (
     get_mechanism,
 )
 from fedkd.federation.privacy.description import (
-    ANCHORED_DISCLOSURE,
     DRAFTED_SCHEMA,
     describe_collusion,
     describe_guarantee,
@@ -40,7 +40,7 @@ from fedkd.federation.privacy.utility import forecast_utility
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.public_facts import choose_split
-from fedkd.federation.releases import EVALUATION, VALIDATION
+from fedkd.federation.releases import EVALUATION
 from fedkd.federation.releases.validation import NoisyValidation
 from fedkd.federation.requests import REQUESTS
 from fedkd.models import parse_teacher
@@ -68,7 +68,7 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         text = "  instance weights: each sample's similarity to the private data; class frequencies"
         text += ", with noise that hides small counts but not which classes occur"
         yield Notice(text, code="release", kind="instance_weights")
-    yield from _describe_anchored_rounds(plan)
+    yield from _describe_steps(plan)
     yield from _describe_private_rounds(plan)
     opt_ins = {
         "allow_codistillation": config.rounds is not None and config.rounds.count > 1,
@@ -124,8 +124,9 @@ def _describe_requests(plan: JobPlan) -> Iterator[str]:
     receives_student = config.student is not None and bool(policy.allow_student_evaluation)
     # `evaluate` is about the teacher. The student's test metrics are a statistic.
     scalar_replies = {"evaluate": _TEACHER_EVALUATION if plan.uses_teacher else ""}
-    if not plan.validates:
-        scalar_replies["anchor"] = ""
+    scalar_replies["step"] = ""  # Each has its own line.
+    if not plan.schedule.inputs:
+        scalar_replies["send"] = ""
     if not receives_student:
         scalar_replies["send_student"] = ""
     details = [seed.setup.describe_releases() for seed in plan.seeds]
@@ -141,32 +142,16 @@ def _describe_requests(plan: JobPlan) -> Iterator[str]:
             yield Notice(f"  {name}: {text}", code="release", kind=name)
 
 
-def _describe_anchored_rounds(plan: JobPlan) -> Iterator[str]:
-    """Say what the job's anchored rounds add to one round, or what they would need."""
-    rounds = plan.seeds[0].config.anchored
-    if rounds is None:
-        return
-    if plan.validates:
-        content = plan.policy.served_statistics[VALIDATION].describe_content(uses_dp=False)
-        text = f"  {VALIDATION}, for up to {rounds.count + 1} students: {content}"
-        yield Notice(text, code="release", kind=VALIDATION)
-    else:
-        text = f"  {VALIDATION}: declined. It needs allow_validation = true and no DP"
-        yield Notice(text, code="allow_validation", allowed=False)
-    if rounds.count == 1:
-        return
-    if not plan.anchors:
-        text = (
-            "  anchored rounds: declined, so this client answers one round. They need "
-            "allow_anchored_rounds = true in policy.toml, a trainable teacher and no DP"
-        )
-        yield Notice(text, code="allow_anchored_rounds", allowed=False)
-        return
-    text = (
-        f"  anchored rounds: allowed; up to {rounds.count} more teachers predict up to "
-        f"{MAX_ROUND_QUERIES} transfer samples each. {ANCHORED_DISCLOSURE}"
-    )
-    yield Notice(text, code="allow_anchored_rounds", allowed=True)
+def _describe_steps(plan: JobPlan) -> Iterator[str]:
+    """List the steps that the client would take, and say why it declines the others."""
+    for notice in plan.schedule.describe():
+        yield Notice(f"  {notice}", code=notice.code, **notice.details)
+    config = plan.seeds[0].config
+    admission = client_admission(config, plan.policy)
+    for name, step in job_schedule(config).kinds.items():
+        if error := admission.refusal(step):
+            text = f"  {name}: declined. {error}"
+            yield Notice(text, code="step_declined", kind=name, key=error.key)
 
 
 def _describe_demands(plan: JobPlan) -> Iterator[str]:

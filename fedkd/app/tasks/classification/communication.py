@@ -21,6 +21,7 @@ from fedkd.federation.releases.predictions import (
     MaskedPredictions,
     Probabilities,
 )
+from fedkd.federation.releases.steps import Predictions, Sums
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods import parse_methods
 
@@ -50,6 +51,23 @@ def prediction_bytes(
             arrays = encode(np.zeros((size, num_classes)), release.encoding, release.top_k)
             total += count * release_bytes(arrays)
     return total
+
+
+def step_bytes(scenario: Scenario, release: Sums | Predictions | None, num_classes: int) -> int:
+    """Return the upload size of one client's release in a step, in bytes."""
+    masked = scenario.plan.privacy.secure_aggregation
+    if release is None:
+        return 0
+    if masked:
+        width = release.num_values if isinstance(release, Sums) else num_classes
+        chunks = _chunk_sizes(len(release.rows), scenario.run.chunk_size).elements()
+        return sum(release_bytes(MaskedPredictions(width=width).zeros(size)) for size in chunks)
+    if isinstance(release, Sums):
+        shapes = release.shapes.items()
+        return release_bytes({name: np.zeros(shape or 1, np.int64) for name, shape in shapes})
+    return prediction_bytes(
+        scenario.release, len(release.rows), num_classes, scenario.run.chunk_size
+    )
 
 
 def instance_weight_bytes(num_samples: int, num_classes: int, chunk_size: int) -> int:

@@ -16,7 +16,6 @@ from fedkd.app.report.terminal.dry_run import (
     describe_client_sampling,
 )
 from fedkd.app.scenario.config import Scenario
-from fedkd.app.tasks.classification.anchored import RoundsForecast
 from fedkd.app.tasks.classification.communication import (
     follow_up_bytes,
     instance_weight_bytes,
@@ -32,6 +31,7 @@ from fedkd.app.tasks.classification.policies import (
     forecast_signal,
 )
 from fedkd.app.tasks.classification.prepare import build_federation
+from fedkd.app.tasks.classification.schedule import RoundsForecast
 from fedkd.app.tasks.classification.synthetic import (
     describe_samples,
     describe_sampling,
@@ -99,8 +99,8 @@ def dry_run(scenario: Scenario) -> DryRun:
     if secagg is None and needs_bias(methods):
         byte_counts["for the bias vector"] = release_bytes({"bias": np.zeros(num_classes, "f4")})
     has_teachers = scenario.plan.has_teachers
-    anchored = RoundsForecast.of(scenario, federation, resolved.policies, spaces)
-    is_independent = anchored.has_independent_teachers
+    forecast = RoundsForecast.of(scenario, federation)
+    is_independent = forecast.has_independent_teachers
     weighted = [
         client.name
         for client in (federation.clients if scenario.plan.instance_weights else ())
@@ -117,7 +117,7 @@ def dry_run(scenario: Scenario) -> DryRun:
     if not is_independent:
         byte_counts.clear()
         queries = iter(())
-    byte_counts |= anchored.upload_bytes(scenario, num_transfer, num_classes)
+    byte_counts |= forecast.upload_bytes(scenario, num_transfer, num_classes)
     if scenario.plan.privacy.released_statistics:
         names = " and ".join(scenario.plan.privacy.released_statistics).replace("_", " ")
         byte_counts[f"for {names}"] = statistic_bytes(scenario, federation)
@@ -151,9 +151,15 @@ def dry_run(scenario: Scenario) -> DryRun:
         ),
         releases=(
             ("weights", _describe_instance_weights(len(weighted), len(clients))),
-            *describe_sampling(scenario, federation, resolved.policies),
+            *describe_sampling(
+                scenario,
+                federation,
+                resolved.policies,
+                sends_students=forecast.schedule.sends_students,
+                asks_teachers=is_independent,
+            ),
             *_describe_uploads(scenario, byte_counts, policies),
-            *anchored.describe(scenario),
+            *forecast.describe(scenario),
             *_describe_privacy(scenario, federation, resolved),
             *(("forecast", note) for note in signal if note.code != "low_signal"),
             *(
@@ -165,8 +171,10 @@ def dry_run(scenario: Scenario) -> DryRun:
             *_describe_adversaries(scenario, [client.name for client in federation.clients]),
         ),
         students=tuple(
-            (m.key, _describe_targets(m, secagg) if has_teachers else anchored.source(stand_in))
-            for m in (methods if has_teachers or anchored.num_anchored else only_student(methods))
+            (m.key, _describe_targets(m, secagg) if has_teachers else forecast.source(stand_in))
+            for m in (
+                methods if has_teachers or forecast.num_private_rounds else only_student(methods)
+            )
         ),
         warnings=(
             *federation.warnings,
@@ -176,7 +184,7 @@ def dry_run(scenario: Scenario) -> DryRun:
                 Notice(f"{name} would refuse: {error}", code="client_would_refuse", key=error.key)
                 for name, error in resolved.refusals.items()
             ),
-            *anchored.warnings,
+            *forecast.warnings,
             *_bag_of_words_advice(scenario, num_original),
             *(_frozen_student_advice(scenario, federation) if has_teachers else ()),
             *(_label_skew_advice(scenario, methods, federation) if has_teachers else ()),

@@ -4,19 +4,15 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 
 from fedkd.app.scenario.config import Scenario
-from fedkd.app.tasks.classification.communication import (
-    distinct_follow_ups,
-    instance_weight_bytes,
-    prediction_bytes,
-)
+from fedkd.app.tasks.classification.limits import Usage
 from fedkd.app.tasks.classification.privacy_units import client_policy, count_people, public_sizes
-from fedkd.app.tasks.classification.synthetic import forecast_split, statistic_bytes
+from fedkd.app.tasks.classification.synthetic import forecast_split
 from fedkd.data.federation import Federation
 from fedkd.errors import Notice, PolicyError
 from fedkd.federation.privacy.accountant import (
@@ -86,7 +82,7 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
     num_classes = len(federation.class_names)
     rounds = scenario.plan.rounds
     sizes = public_sizes(scenario, federation)
-    statistics_size = cache(partial(statistic_bytes, scenario, federation))  # It reads every text.
+    usage = Usage(scenario, federation)
     for index, client in enumerate(federation.clients):
         policy = client_policy(scenario, index, client.name)
         error_scope = partial(scenario_error_paths, scenario.plan.privacy, index, client.name)
@@ -120,7 +116,7 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
                     policy, calibrated, scenario.plan.privacy, deployed=False
                 )
                 check_requests(policy, required)
-                _check_limits(policy, scenario, federation, statistics_size)
+                usage.check(policy, index, seeds)
                 first = event and event_for_first_rounds(event, 1, num_rounds)
                 _check_budget(policy, first, queries // num_rounds, seeds)
                 check_unmasked_epsilon([first] * seeds if first else [], policy)
@@ -282,8 +278,8 @@ def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:
     optional: tuple[RequestKind, ...] = ("predict_test", "evaluate")  # for baselines
     if not scenario.plan.has_teachers:  # There is no teacher to compare with.
         optional = ()
-    if scenario.plan.anchored:
-        optional = (*optional, "anchor", "statistic")
+    if scenario.plan.algorithm:
+        optional = (*optional, "send", "step")
     if scenario.plan.private_rounds and policy.allow_anchored_rounds:
         optional = (*optional, "private_round", "predict_private")
     if scenario.plan.clients.evaluate_student:
@@ -319,47 +315,6 @@ def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[Re
         if method.requirements.follow_ups and not scenario.plan.private_rounds:
             kinds |= {"send_consensus": repr(method.key), "follow_up": repr(method.key)}
     return kinds
-
-
-def _check_limits(
-    policy: PrivacyPolicy,
-    scenario: Scenario,
-    federation: Federation,
-    statistics_size: Callable[[], int],
-) -> None:
-    """Check that a client's ``max_queries`` and ``max_bytes`` cover all seeds sharing them."""
-    seeds = seeds_per_budget(scenario)
-    num_transfer = len(federation.transfer)
-    methods = parse_methods(scenario.method)
-    masked = scenario.plan.privacy.secure_aggregation
-    chunk_size = scenario.run.chunk_size
-    num_classes = len(federation.class_names)
-    rounds = scenario.plan.rounds
-    per_round = rounds.num_queries(num_transfer)
-    size = rounds.count * prediction_bytes(
-        scenario.release, per_round, num_classes, chunk_size, masked=masked
-    )
-    num_samples = rounds.count * per_round * (1 + len(distinct_follow_ups(scenario)))
-    if not masked and needs_bias(methods):
-        num_samples += rounds.count * scenario.release.num_bias_inputs
-    if not masked and scenario.plan.instance_weights and policy.permits_instance_weights:
-        size += rounds.count * instance_weight_bytes(per_round, num_classes, chunk_size)
-    if not scenario.plan.has_teachers:
-        num_samples = size = 0
-    num_samples += len(policy.released_statistics)
-    if policy.max_bytes:
-        size += statistics_size()
-    for key, limit, required in (
-        ("privacy.max_queries", policy.max_queries, seeds * num_samples),
-        ("privacy.max_bytes", policy.max_bytes, seeds * size),
-    ):
-        if limit is not None and limit < required:
-            raise PolicyError(
-                f"$key is $value, but the run requires {required}.",
-                key=key,
-                value=limit,
-                hint="Raise the limit or lower `data.transfer.max_samples`.",
-            )
 
 
 def event_for_first_rounds(

@@ -51,7 +51,6 @@ from fedkd.generators import (
     WordSketch,
 )
 from fedkd.generators.checks import NUM_TRIAL_SAMPLES, check_kind
-from fedkd.pipeline.rounds import can_validate
 
 ASSUMED_CLIENT_SIZE = 1000  # for forecasts, where only the deployed clients know their data
 
@@ -254,9 +253,22 @@ def describe_samples(scenario: Scenario) -> str:
 
 
 def describe_sampling(
-    scenario: Scenario, data: Federation, policies: Mapping[str, PrivacyPolicy]
+    scenario: Scenario,
+    data: Federation,
+    policies: Mapping[str, PrivacyPolicy],
+    *,
+    sends_students: bool,
+    asks_teachers: bool,
 ) -> Iterator[PlanItem]:
-    """Describe what the clients download, how a budget is split and who sends no statistics."""
+    """Describe what the clients download, how a budget is split and who sends no statistics.
+
+    Args:
+        scenario: The run.
+        data: Its clients.
+        policies: Their policies by name, unless they have the default.
+        sends_students: Whether they would take steps that read the student.
+        asks_teachers: Whether independent teachers would answer.
+    """
     sampling = scenario.plan.sampling
     if sampling is None:
         return
@@ -284,12 +296,9 @@ def describe_sampling(
         if declining:
             note = f"{format_truncated(declining)}: predictions, but no statistics"
             yield "declined", Notice(note, code="statistics_declined", clients=declining)
-    is_small = not can_validate(sum(len(client.train) for client in data.clients))
-    if scenario.plan.anchored and not is_small:
+    if sends_students:
         text += "; the student's weights in each round"
     is_simulated = scenario.run.backend != "remote" and scenario.run.has_baselines
-    skips_teachers = scenario.plan.starts_from_statistics and not is_small
-    is_independent = scenario.plan.has_teachers and not skips_teachers
-    if is_simulated and scenario.data.has_test_set and is_independent:
+    if is_simulated and scenario.data.has_test_set and asks_teachers:
         text += "; only in a simulation, teachers also read the test set, for the baselines"
     yield "receives", Notice(text, code="download", bytes=size)

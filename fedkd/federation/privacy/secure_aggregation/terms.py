@@ -230,15 +230,6 @@ def anchor_digest(student_hash: str, total_samples: int) -> str:
     return fingerprint([student_hash, str(total_samples)])
 
 
-def validation_digest(student_hash: str, first_hash: str, transfer_id: str) -> str:
-    """Hash all that a validation depends on. The clients in a secure sum must agree on it.
-
-    A server could otherwise give all but one of them a constant student 0, or queries from which
-    they rebuild another preprocessing, and read the last client's values from the sum.
-    """
-    return fingerprint([student_hash, first_hash, transfer_id])
-
-
 def committee_size(num_members: int, tolerance: Tolerance) -> tuple[int, int]:
     """Return the size of a random committee, and a threshold that its colluders stay below.
 

@@ -1,0 +1,99 @@
+"""Assemble a value that the untrusted server sends in chunks. Only the first valid one is kept."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from fedkd._utils.disk import is_disk_error
+from fedkd._utils.files import read_json_or_none, write_json
+from fedkd.errors import PolicyError, ReleaseError
+from fedkd.federation.protocol.fields import Fields
+from fedkd.federation.protocol.messages import Metrics
+
+
+@dataclass(frozen=True)
+class Download:
+    """The place of one value, such as a student.
+
+    Attributes:
+        folder: The directory that receives it.
+        name: Its name in files and errors.
+    """
+
+    folder: Path
+    name: str
+
+    @property
+    def record(self) -> Path:
+        """The JSON file with the value's ``sha256``. It exists once the value is accepted."""
+        return self.folder / f"{self.name}.json"
+
+    def receive(
+        self, fields: Fields, max_bytes: int, accept: Callable[[bytes], Mapping[str, object]]
+    ) -> Metrics:
+        """Store a chunk, and return the number of bytes received.
+
+        Args:
+            fields: The base64 chunk (``block``), its byte offset (``start``), and the ``size`` and
+                ``sha256`` of the whole value.
+            max_bytes: The largest size that the approved job allows.
+            accept: Validates and saves the complete value. Its result is added to the record.
+
+        Raises:
+            PolicyError: If another value was already accepted.
+            ReleaseError: If the chunk or the value is invalid.
+        """
+        sha256 = str(fields["sha256"])
+        size = int(fields["size"])
+        start = int(fields["start"])
+        try:
+            chunk = base64.b64decode(str(fields["block"]), validate=True)
+        except ValueError as error:
+            raise ReleaseError(f"The {self.name} is not valid base64.", key="block") from error
+        existing = read_json_or_none(self.record)
+        if existing is None:
+            check_size(size, max_bytes)
+            self._write_chunk(chunk, start, size)
+            if start + len(chunk) == size:
+                self._complete(sha256, accept)
+        elif existing["sha256"] != sha256:
+            message = "This client accepts only one $key per seed, configuration and round."
+            raise PolicyError(message, key=self.name)
+        return {"bytes": start + len(chunk)}
+
+    @property
+    def _part(self) -> Path:
+        return self.folder / f"{self.name}.part"
+
+    def _write_chunk(self, chunk: bytes, start: int, size: int) -> None:
+        received = self._part.stat().st_size if self._part.is_file() else 0
+        if not 0 <= start <= min(received, size - len(chunk)):
+            message = f"The chunk at byte $value is out of range ({received}/{size} received)."
+            raise ReleaseError(message, key="start", value=start)
+        self.folder.mkdir(parents=True, exist_ok=True)
+        with self._part.open("r+b" if received else "wb") as part:
+            part.seek(start)
+            part.truncate()
+            part.write(chunk)
+
+    def _complete(self, sha256: str, accept: Callable[[bytes], Mapping[str, object]]) -> None:
+        data = self._part.read_bytes()
+        try:
+            if hashlib.sha256(data).hexdigest() != sha256:
+                raise ReleaseError(f"The {self.name} does not match its hash.", key="sha256")
+            write_json(self.record, {"sha256": sha256, **accept(data)})
+        except Exception as error:
+            if not is_disk_error(error):
+                self._part.unlink()
+            raise
+        self._part.unlink()  # Only the final chunk is sent again after a crash or a full disk.
+
+
+def check_size(size: int, max_bytes: int) -> None:
+    """Raise ``ReleaseError`` for a value that is empty or too large, before storing any of it."""
+    if not 0 < size <= max_bytes:
+        raise ReleaseError(f"$key must be 1 to {max_bytes} bytes.", key="size", value=size)

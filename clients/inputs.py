@@ -1,0 +1,86 @@
+"""Receive the values that the server chooses for steps. Each is checked, and pinned on arrival."""
+
+from __future__ import annotations
+
+import math
+
+from fedkd._utils.files import atomic_open, read_json_or_none
+from fedkd.algorithms import job_schedule
+from fedkd.errors import PolicyError, ReleaseError
+from fedkd.federation.algorithm import ReceivedStudent
+from fedkd.federation.protocol.fields import Fields
+from fedkd.federation.protocol.inputs import VALUE_BYTES, unpack_arrays
+from fedkd.federation.protocol.messages import Metrics
+from fedkd.federation.protocol.sampling import GENERATOR_FIELD
+from fedkd.federation.releases.steps import Values
+from fedkd.federation.schedule import Input
+from fedkd.models import TrainableModel, parse_model
+
+from .classification.student import STUDENT_DIR, receive_student
+from .client import Client
+from .downloads import Download
+
+# Not below `rounds`, which a new teacher deletes: the server could then send a second value.
+INPUTS_DIR = "inputs"
+_ARRAYS_FILE = "arrays.bin"
+
+
+def receive_input(client: Client, fields: Fields) -> Metrics:
+    """Store a chunk of an input, and return the number of bytes received.
+
+    Raises:
+        PolicyError: If the client takes no step that reads it, or has received another value.
+        ReleaseError: If the input is not scheduled, or its value is invalid.
+    """
+    name = str(fields["input"])
+    if name == GENERATOR_FIELD:  # Any request can carry the generator, so it is already stored.
+        return {"bytes": 0}
+    slot = job_schedule(client.config).input(name, int(fields["input_round"]))
+    if (slot.name, slot.round) not in client.schedule.inputs:
+        raise PolicyError(
+            "This client declines all steps that read $value.", key="input", value=name
+        )
+    download = _download(client, slot)
+    shapes = slot.shapes
+    if shapes is None:
+        earlier = next((client.folder / INPUTS_DIR).glob(f"*/*/{STUDENT_DIR}"), None)
+        model = _student_settings(client)
+        return receive_student(client, fields, download.folder, model, dict, template=earlier)
+
+    def store(data: bytes) -> dict[str, object]:
+        unpack_arrays(data, shapes)
+        with atomic_open(download.folder / _ARRAYS_FILE) as file:
+            file.write(data)
+        return {}
+
+    return download.receive(fields, VALUE_BYTES * sum(map(math.prod, shapes.values())), store)
+
+
+def input_hash(client: Client, slot: Input) -> str:
+    """Return the hash of an input's value, or raise ``ReleaseError`` if it has not arrived."""
+    received = read_json_or_none(_download(client, slot).record)
+    if received is None:
+        message = "The $key of round $value has not been sent."
+        raise ReleaseError(message, key=slot.name, value=slot.round)
+    return str(received["sha256"])
+
+
+def load_input(client: Client, slot: Input) -> Values | ReceivedStudent:
+    """Return a received input as a step gets it. Arrays are read-only."""
+    folder = _download(client, slot).folder
+    if slot.shapes is not None:
+        return unpack_arrays((folder / _ARRAYS_FILE).read_bytes(), slot.shapes)
+    sha256 = input_hash(client, slot)
+    return ReceivedStudent(
+        _student_settings(client), sha256, folder / STUDENT_DIR, client.cache_dir
+    )
+
+
+def _download(client: Client, slot: Input) -> Download:
+    folder = client.folder / INPUTS_DIR / str(slot.round) / slot.name
+    return Download(folder, STUDENT_DIR if slot.is_student else slot.name)
+
+
+def _student_settings(client: Client) -> TrainableModel:
+    assert client.config.algorithm is not None
+    return parse_model(client.config.algorithm.student, "student")

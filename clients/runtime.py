@@ -1,0 +1,197 @@
+"""Serve any scheduled step: plain or masked, and exact or with local or distributed noise.
+
+A request only selects a step. Its function, shapes, bound and share of the budget come from the
+schedule that this client derives itself, and everything is checked before private data is read.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+from flwr.app import RecordDict
+
+from fedkd._utils.arrays import GenericArray, Int64Array
+from fedkd.algorithms import client_admission, job_schedule
+from fedkd.errors import ReleaseError
+from fedkd.federation.privacy.accountant import PrivacyEvent
+from fedkd.federation.privacy.budget_split import share_noise
+from fedkd.federation.privacy.config import get_mechanism
+from fedkd.federation.privacy.discrete_gaussian import NoiseShare
+from fedkd.federation.privacy.keystream import NoiseStream
+from fedkd.federation.privacy.people import sum_over_people
+from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting, quantize
+from fedkd.federation.privacy.secure_aggregation.terms import session_name
+from fedkd.federation.protocol.encoding import probability_dtype
+from fedkd.federation.protocol.fields import Fields
+from fedkd.federation.protocol.messages import ROUND, metrics_content
+from fedkd.federation.protocol.release import PrivacyCost, Release, check_field
+from fedkd.federation.releases.predictions import MaskedPredictions, Probabilities
+from fedkd.federation.releases.statistic import STATISTIC_ROWS, PrivateData, Query
+from fedkd.federation.releases.steps import ClippedSums, IntegerSums, Predictions, Sums
+
+from .client import Client
+from .gate import get_gate
+from .secure_aggregation import SecureAggregationClient
+from .site import LocalSite
+from .statistics import add_noise_share, agreed_noise
+
+
+def serve_step(
+    client: Client, fields: Fields, site_type: type[LocalSite] = LocalSite
+) -> Release | RecordDict:
+    """Take the step that a request names, and return its release or a chunk of it.
+
+    Args:
+        client: The client.
+        fields: The untrusted request.
+        site_type: The class that runs the step's function.
+
+    Raises:
+        PolicyError: If the client declines the step, or has taken it with other inputs.
+        ReleaseError: If the step is not scheduled, lacks an input, or would not be masked with
+            peers that got the same inputs.
+    """
+    step = job_schedule(client.config).step(str(fields["step"]), int(fields.get(ROUND, 0)))
+    client_admission(client.config, client.policy).check(step)
+    total = int(fields["total_samples"]) if step.weighted else 0
+    if step.weighted and total < 1:
+        raise ReleaseError("$key must be positive, not $value.", key="total_samples", value=total)
+    site = site_type(client, step, total)
+    check_field("transfer_id", fields["transfer_id"], site.queries_id)
+    session = _open_session(site, fields) if step.release else None
+    if fields["inputs"] != site.digest:
+        raise ReleaseError("This client received other $key for the step.", key="inputs")
+    site.pin()
+    if isinstance(step.release, Predictions):
+        return _release_predictions(site, step.release.rows, fields, session)
+    if isinstance(step.release, Sums):
+        return _release_sums(site, step.release, session)
+    site.values()
+    return metrics_content({"round": step.round})
+
+
+def _open_session(site: LocalSite, fields: Fields) -> SecureAggregationClient | None:
+    """Return the secure sum of a step, if all its members sign what this client was given."""
+    client = site.client
+    step = site.step
+    if "terms" not in fields:
+        if client.config.secure_aggregation:
+            message = "This client requires secure aggregation, and refuses to send $value alone."
+            raise ReleaseError(message, key="query", value=step.name)
+        return None
+    session = SecureAggregationClient.from_request(client, fields)
+    if session.terms.session != session_name(step.name, site.queries_id, step.round):
+        raise ReleaseError("This secure aggregation is for another step or round.", key="session")
+    settings = session.terms.settings
+    for key, own in (("inputs", site.digest), ("history", site.history)):
+        if settings.get(key) != own:
+            raise ReleaseError("This client has other $key than its peers.", key=key)
+    if isinstance(step.release, Predictions) and "noise_multiplier" in settings:
+        raise ReleaseError("Predictions have no $key to rely on.", key="noise_multiplier")
+    if step.weighted:
+        _check_total(session, site.total_samples)
+    return session
+
+
+def _check_total(session: SecureAggregationClient, total_samples: int) -> None:
+    """Refuse a weighted step unless it has the members' total size, in every round alike.
+
+    A share is at most 1, so two low totals would weight the largest client differently from all
+    others, and the two sums could be solved for it. A huge total would round the others away.
+    """
+    client = session.client
+    if session.terms.settings.get("total_samples") != total_samples:
+        raise ReleaseError("The peers have signed another $key.", key="total_samples")
+    if client.config.deployed:  # A simulation has no roster.
+        session.verified_size(client.num_teacher_samples or 0, SumWeighting())
+    if not client.config.sum_weighting.allows_absentees:
+        session.pin("total_samples", total_samples, per_job=True)
+
+
+def _header(site: LocalSite) -> Release:
+    """Return a step's release, still without arrays."""
+    step = site.step
+    return Release(
+        step.name,
+        {},
+        site.queries_id,
+        site.client.label_id,
+        STATISTIC_ROWS,
+        mechanism=f"step {step.name} of round {step.round}",
+        origin=site.digest,
+        applied_mechanism=get_mechanism(site.client.policy).name,
+        reveals=step.reveals,
+    )
+
+
+def _release_predictions(
+    site: LocalSite, rows: range, fields: Fields, session: SecureAggregationClient | None
+) -> Release:
+    start = int(fields["start"])
+    stop = int(fields["stop"])
+    if not rows.start <= start < stop <= rows.stop:
+        message = f"This step's queries are samples {rows.start}–{rows.stop}, not $value."
+        raise ReleaseError(message, key="row_range", value=(start, stop))
+    chunk = site.values().reshape(len(rows), -1)[start - rows.start : stop - rows.start]
+    probs = chunk.astype(np.float32).astype(probability_dtype(site.client.config.encoding))
+    header = replace(_header(site), row_range=(start, stop))
+    if session is None:
+        return replace(header, kind=Probabilities.kind, arrays={"probs": probs})
+    values = quantize(probs.astype(np.float64).clip(max=1), len(session.terms.members), "uniform")
+    return session.mask(replace(header, kind=MaskedPredictions.kind), values)
+
+
+def _release_sums(site: LocalSite, sums: Sums, session: SecureAggregationClient | None) -> Release:
+    client = site.client
+    integers = IntegerSums(name=site.step.name, sums=sums)
+    query = Query(site.facts.num_classes, ())
+    mechanism = get_mechanism(client.policy)
+    budget_share = job_schedule(client.config).budget_share
+    noise = share_noise(mechanism.scale, budget_share) if mechanism.unit else 0.0
+    share = NoiseShare(noise, integers.sent_sensitivity(query))
+    header = _header(site)
+
+    def compute() -> Int64Array:
+        return _exact_integers(site, integers, query)
+
+    if session is not None:
+        share = agreed_noise(session, share)
+        return session.mask(*add_noise_share(session, header, site.digest, share, compute))
+    if not noise:
+        return replace(header, arrays=integers.unflatten(compute(), query))
+    event = PrivacyEvent("gaussian", noise)
+
+    def draw(stream: NoiseStream) -> dict[str, GenericArray]:
+        if client.config.deployed:  # Do not store what can never be sent.
+            get_gate(client).accountant.check_budget(event)
+        return {"values": share.add_to(compute(), stream)}
+
+    purpose = repr((client.run_name, site.digest, share))
+    noisy, origin = client.release_once(purpose, mechanism.name, draw)
+    arrays = integers.unflatten(noisy["values"], query)
+    cost = PrivacyCost(event=event.to_dict())
+    return replace(header, arrays=arrays, origin=origin or site.digest, privacy_cost=cost)
+
+
+def _exact_integers(site: LocalSite, integers: IntegerSums, query: Query) -> Int64Array:
+    """Return a step's sums before any noise, bounded for the policy's unit, shape (num_values,)."""
+    client = site.client
+    unit = client.policy.protected_unit
+
+    def encode(values: GenericArray) -> Int64Array:
+        arrays = integers.unflatten(values, query)
+        return integers.encode(arrays, query, client_level=unit == "client")
+
+    def sum_records(records: PrivateData) -> Int64Array:
+        return encode(site.clipped_sum(records))
+
+    if not isinstance(integers.sums, ClippedSums):
+        return encode(np.rint(integers.sums.scale * site.values()))
+    columns = client.load_private_data("private")
+    labels = np.asarray(columns["label"], np.int64)
+    groups = columns.get("group", ())
+    data = PrivateData(columns["inputs"], labels, client.config.teacher, groups=groups)
+    if unit == "person":
+        return sum_over_people(sum_records, data, integers.sent_sensitivity(query))
+    return sum_records(data)

@@ -1,0 +1,262 @@
+"""Run a step's function on the private data, once, and check its result against the declaration."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cached_property, partial
+from pathlib import Path
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.files import read_json, write_array, write_json
+from fedkd._utils.seeds import derive_seed
+from fedkd.data.types import to_inputs
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.storage import fingerprint
+from fedkd.errors import DataError, FedkdError, PolicyError, ReleaseError
+from fedkd.federation.algorithm import Record
+from fedkd.federation.protocol.client_config import Facts
+from fedkd.federation.protocol.inputs import flatten_arrays
+from fedkd.federation.protocol.messages import DISCLOSED_ERRORS
+from fedkd.federation.releases.predictions import Probabilities
+from fedkd.federation.releases.statistic import PrivateData
+from fedkd.federation.releases.steps import ClippedSums, Predictions, Sums
+from fedkd.federation.schedule import Step
+from fedkd.models import parse_teacher
+from fedkd.models.base import ModelConfig
+from fedkd.models.determinism import flush_denormals, single_thread
+from fedkd.pipeline.local_data import LocalData
+
+from .classification.stages import cached_step
+from .client import Client
+from .inputs import input_hash, load_input
+from .public_sets import public_fingerprint, read_template
+from .refusals import log_error
+
+STEPS_DIR = "steps"
+_REQUEST_FILE = "request.json"
+_VALUES_FILE = "values.npy"  # It is written last, and so marks a finished step.
+_STATE_DIR = "state"
+_NORM_SLACK = 2  # as on the server, for noise that a step adds itself
+
+
+@dataclass(frozen=True)
+class LocalSite:
+    """Implements :class:`fedkd.federation.algorithm.Site`, which documents its first properties.
+
+    Attributes:
+        client: The client.
+        step: A step that it takes.
+        total_samples: The size of all clients that take a weighted step, or else 0.
+    """
+
+    client: Client
+    step: Step
+    total_samples: int = 0
+
+    @property
+    def facts(self) -> Facts:
+        """The job's public sizes and schema."""
+        assert self.client.config.algorithm is not None
+        return self.client.config.algorithm.facts
+
+    @cached_property
+    def data(self) -> LocalData:
+        """The private samples."""
+        return self.client.local_data()
+
+    @property
+    def queries(self) -> Inputs:
+        """The queries that the step answers, or else all of them."""
+        queries = self.client.public_inputs("transfer")
+        release = self.step.release
+        if isinstance(release, Predictions):
+            return queries[release.rows.start : release.rows.stop]
+        return queries
+
+    @property
+    def teacher(self) -> ModelConfig:
+        """The settings of the client's own model."""
+        return parse_teacher(self.client.config.teacher, "teacher")
+
+    @property
+    def share(self) -> float:
+        """The client's fraction of the samples."""
+        self._require("weighted", self.step.weighted)
+        return min(1.0, self.client.capped_samples / self.total_samples)
+
+    @property
+    def state_dir(self) -> Path:
+        """The directory of the files that the step inherits and leaves."""
+        self._require("keeps_state", self.step.keeps_state)
+        return self._folder(self.step) / _STATE_DIR
+
+    @property
+    def cache_dir(self) -> Path:
+        """The directory for the features of frozen encoders."""
+        return self.client.cache_dir
+
+    def seed(self, purpose: str) -> int:
+        """Derive a seed for this run, client and round."""
+        config = self.client.config
+        return derive_seed(config.seed, config.name, self.step.round, purpose)
+
+    def cached(self, key: str, compute: Callable[[], Float64Array]) -> Float64Array:
+        """Compute an array once per key, version of the data and rule for rare features."""
+        client = self.client
+        name = fingerprint([key, client.data_hash, str(client.min_document_frequency)])
+        file = client.folder / STEPS_DIR / "cached" / f"{name}.npy"
+        if not file.is_file():
+            write_array(file, compute())
+        return np.asarray(np.load(file, allow_pickle=False))
+
+    def log(self, error: Exception) -> None:
+        """Record an error for the operator."""
+        log_error(self.client, error)
+
+    @property
+    def queries_id(self) -> str:
+        """The fingerprint of the queries, or of their type and schema if there are none."""
+        client = self.client
+        if self.facts.num_queries:
+            return public_fingerprint(client.folder, client.config, "transfer")
+        return read_template(client.folder, client.config).id
+
+    @cached_property
+    def digest(self) -> str:
+        """The hash of all that the server chose. Without an input, this raises ``ReleaseError``."""
+        hash_of = partial(input_hash, self.client)
+        return self.step.digest(hash_of, self.queries_id, self.total_samples)
+
+    @property
+    def history(self) -> str:
+        """The hash of all that the server chose for the steps whose state this one inherits."""
+        return fingerprint([read_json(folder / _REQUEST_FILE) for folder in self._ancestors])
+
+    def pin(self) -> None:
+        """Fix the step's inputs, or raise ``PolicyError`` if it was asked with others."""
+        file = self._folder(self.step) / _REQUEST_FILE
+        if not file.is_file():
+            write_json(file, self.digest)
+        if read_json(file) != self.digest:
+            message = "This client takes each step once, so $key cannot change."
+            raise PolicyError(message, key="total_samples")
+
+    def values(self) -> Float64Array:
+        """Take the step unless it is finished, and return its arrays, shape (num_values,).
+
+        Raises:
+            PolicyError: If it keeps state, and a later such step has begun.
+            DataError: If its function returns other arrays than it declares.
+        """
+        step = self.step
+        file = self._folder(step) / _VALUES_FILE
+
+        def compute() -> None:
+            write_array(file, self._compute())
+
+        if not file.is_file():
+            if step.keeps_state:
+                self._continue_state(compute)
+            elif step.trains:
+                cached_step(self.client, file, compute, self.digest)
+            else:
+                compute()
+        return np.asarray(np.load(file, allow_pickle=False), np.float64)
+
+    @single_thread()
+    def clipped_sum(self, data: PrivateData) -> Int64Array:
+        """Sum the clipped terms of each record on its own, shape (num_values,)."""
+        release = self.step.release
+        assert isinstance(release, ClippedSums)
+        compute = self._bind_inputs()
+        inputs = to_inputs(data.inputs)
+        total = np.zeros(release.num_values, np.int64)
+        failure = None
+        with flush_denormals():  # The server's inputs could make them slow for one record.
+            for row, label in enumerate(data.labels.tolist()):
+                try:
+                    terms = compute(Record(inputs[row : row + 1], label, self.facts))
+                    total += release.clip(flatten_arrays(terms, release.shapes))
+                except Exception as error:
+                    failure = error
+        if failure is not None:
+            if not (self.client.config.deployed and self.client.policy.protected_unit):
+                raise self._failed(failure) from failure
+            self.log(failure)  # A visible failure would reveal the record, which counts as zero.
+        return total
+
+    def _bind_inputs(self) -> Callable[[object], object]:
+        inputs = {name: load_input(self.client, slot) for name, slot in self.step.inputs.items()}
+        return partial(self.step.compute, **inputs)
+
+    @single_thread()
+    def _compute(self) -> Float64Array:
+        release = self.step.release
+        try:
+            arrays = self._bind_inputs()(self)
+            if isinstance(release, Sums):
+                return self._bounded(flatten_arrays(arrays, release.shapes), release)
+            if release is None:
+                return np.empty(0)
+            shape = (len(release.rows), self.facts.num_classes)
+            probs = flatten_arrays(arrays, {"probs": shape})
+            Probabilities().check_values({"probs": probs.reshape(shape).astype(np.float32)})
+            return probs
+        except DISCLOSED_ERRORS as error:  # The server would see their text, and so the data.
+            raise self._failed(error) from error
+
+    def _bounded(self, values: Float64Array, release: Sums) -> Float64Array:
+        """Keep sums within the range that the client's public size allows."""
+        size = max(len(self.data.labels), 1)
+        norm = float(np.linalg.norm(values)) / size
+        if not norm <= _NORM_SLACK * release.max_norm:  # They could overflow a masked sum.
+            message = f"The sums have a norm of {norm:.3g} per sample, but $key is $value."
+            raise ReleaseError(message, key="max_norm", value=release.max_norm)
+        # The server checks them against the declared size, which the data may have outgrown.
+        return values * min(1.0, (self.client.num_teacher_samples or size) / size)
+
+    def _failed(self, error: Exception) -> DataError:
+        reason = str(error) if isinstance(error, FedkdError) else repr(error)
+        message = f"The step $value failed: {reason}"
+        return DataError(message, value=self.step.name, code="step_failed")
+
+    def _require(self, option: str, is_declared: bool) -> None:
+        if not is_declared:
+            message = "The step $value must be declared with `$key=True`."
+            raise DataError(message, key=option, value=self.step.name, code="step_failed")
+
+    def _folder(self, step: Step) -> Path:
+        return self.client.folder / STEPS_DIR / str(step.round) / step.name
+
+    @cached_property
+    def _chain(self) -> tuple[list[Path], list[Path]]:
+        """The directories of the steps before and after this one that share its state."""
+        if not self.step.keeps_state:
+            return [], []
+        folders = [self._folder(step) for step in self.client.schedule if step.keeps_state]
+        position = folders.index(self._folder(self.step))
+        return folders[:position], folders[position + 1 :]
+
+    @property
+    def _ancestors(self) -> list[Path]:
+        earlier, _ = self._chain
+        return [folder for folder in earlier if (folder / _VALUES_FILE).is_file()]
+
+    def _continue_state(self, compute: Callable[[], None]) -> None:
+        """Compute on a copy of the last state, so that an interrupted step can start again."""
+        _, later = self._chain
+        if any(folder.is_dir() for folder in later):
+            message = "This client has gone on to a later step than $value."
+            raise PolicyError(message, key="step", value=self.step.name, code="out_of_order")
+        ancestors = self._ancestors
+        shutil.rmtree(self.state_dir, ignore_errors=True)
+        if ancestors:
+            shutil.copytree(ancestors[-1] / _STATE_DIR, self.state_dir)
+        self.state_dir.mkdir(exist_ok=True)
+        compute()
+        if ancestors:
+            shutil.rmtree(ancestors[-1] / _STATE_DIR)

@@ -1,0 +1,48 @@
+"""Federated algorithms, one per file: client steps, a server function and a schedule of releases.
+
+:mod:`fedkd.federation.algorithm` defines their interface. The runtime finds them here by name.
+"""
+
+from __future__ import annotations
+
+import json
+from functools import lru_cache
+
+from fedkd._utils.registry import Registry, parse_config
+from fedkd.federation.algorithm import Algorithm
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.protocol.client_config import ClientConfig, Facts
+from fedkd.federation.schedule import Admission, Schedule
+
+ALGORITHMS = Registry(
+    "fedkd.algorithms", Algorithm, {"anchored": "fedkd.algorithms.anchored:AnchoredRounds"}
+)
+
+
+def job_schedule(config: ClientConfig) -> Schedule:
+    """Derive the schedule of a client's job with the algorithm that is installed here.
+
+    Raises:
+        ScenarioError: If there is no such algorithm, or its settings or steps are invalid.
+    """
+    job = config.algorithm
+    if job is None:
+        return Schedule()
+    kind = ALGORITHMS.require(job.settings["name"], "algorithm.name")
+    return _build_schedule(kind, json.dumps(job.settings), job.facts)
+
+
+def client_admission(config: ClientConfig, policy: PrivacyPolicy) -> Admission:
+    """Return the rule by which a client with these settings accepts steps."""
+    secure = config.secure_aggregation
+    return Admission(policy, config.teacher, deployed=config.deployed, secure=secure)
+
+
+def client_schedule(config: ClientConfig, policy: PrivacyPolicy) -> Schedule:
+    """Return the steps of :func:`job_schedule` that the client takes."""
+    return job_schedule(config).admitted(client_admission(config, policy))
+
+
+@lru_cache(maxsize=8)  # A client needs it several times per request.
+def _build_schedule(kind: type[Algorithm], settings: str, facts: Facts) -> Schedule:
+    return parse_config(kind, json.loads(settings), "algorithm").checked_schedule(facts)

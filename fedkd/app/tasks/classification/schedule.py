@@ -1,0 +1,106 @@
+"""Forecast the rounds of a simulation from the schedule and the clients' policies."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Self
+
+from fedkd.app.report.terminal.dry_run import PlanItem, describe_client_sampling
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.classification.communication import step_bytes
+from fedkd.app.tasks.classification.synthetic import forecast_split
+from fedkd.data.federation import Federation
+from fedkd.errors import Notice
+from fedkd.federation.algorithm import Member, common_steps
+from fedkd.federation.releases.steps import Predictions
+from fedkd.federation.schedule import Admission, Schedule
+from fedkd.models import parse_model, parse_teacher
+from fedkd.models.training.anchored import has_same_architecture
+from fedkd.pipeline.rounds import check_shared_labels
+from fedkd.pipeline.settings import query_range
+
+
+@dataclass(frozen=True)
+class RoundsForecast:
+    """What a run would do once its clients have said what they accept.
+
+    Attributes:
+        has_independent_teachers: Whether independent teachers would answer.
+        num_private_rounds: The number of rounds under DP.
+        warnings: Why the run would do less than the scenario asks for.
+        schedule: The steps that any client would be asked for.
+        members: The steps that each one would take.
+    """
+
+    has_independent_teachers: bool
+    num_private_rounds: int = 0
+    warnings: tuple[Notice, ...] = ()
+    schedule: Schedule = field(default_factory=Schedule)
+    members: Mapping[str, Member] = field(default_factory=dict)
+
+    @classmethod
+    def of(cls, scenario: Scenario, federation: Federation) -> Self:
+        """Decide as the server would."""
+        plan = scenario.plan
+        shared = tuple(check_shared_labels(plan.methods))
+        if plan.algorithm is None:
+            split = forecast_split(scenario, federation)
+            warnings = (*split.warnings(), *(shared if split.num_rounds else ()))
+            return cls(plan.has_teachers, split.num_rounds, warnings)
+        schedule = plan.schedule(federation.class_names, federation.transfer.inputs)
+        members = {
+            client.name: _member(scenario, schedule, index, client.name, len(client.train))
+            for index, client in enumerate(federation.clients)
+        }
+        if plan.privacy.secure_aggregation:
+            members = common_steps(members)
+        opening = plan.algorithm.opening(
+            members, plan.methods, plan.aggregation, has_generator=plan.generator is not None
+        )
+        if not opening.runs:
+            return cls(opening.asks_teachers, warnings=opening.notices)
+        taken = schedule.named({name for member in members.values() for name in member.steps})
+        return cls(opening.asks_teachers, 0, (*opening.notices, *shared), taken, members)
+
+    def upload_bytes(self, scenario: Scenario, num_samples: int, classes: int) -> dict[str, int]:
+        """Return the most that a client uploads in the rounds, under descriptions.
+
+        Args:
+            scenario: The run.
+            num_samples: The size of its transfer set.
+            classes: The number of classes.
+        """
+        counts: Counter[str] = Counter()
+        for step in self.schedule:
+            counts[f"for the {step.name} steps"] += step_bytes(scenario, step.release, classes)
+        for index in range(1, self.num_private_rounds + 1):
+            size = step_bytes(scenario, Predictions(query_range(index, num_samples)), classes)
+            counts[f"for up to {self.num_private_rounds} anchored rounds"] += size
+        return {purpose: count for purpose, count in counts.items() if count}
+
+    def source(self, stand_in: str) -> str:
+        """Name what students learn from without independent teachers: others, or ``stand_in``."""
+        return "anchored teachers with DP" if self.num_private_rounds else stand_in
+
+    def describe(self, scenario: Scenario) -> Iterator[PlanItem]:
+        """Say what these releases reveal."""
+        rounds = scenario.plan.anchored
+        if rounds and any(step.trains for step in self.schedule):
+            sampling = describe_client_sampling(rounds, scenario.clients.count)
+            text = f"up to {rounds.count}, with {sampling} that accept"
+            yield "rounds", Notice(text, code="anchored_rounds", count=rounds.count)
+        for notice in self.schedule.describe():
+            yield "step", notice
+
+
+def _member(scenario: Scenario, schedule: Schedule, index: int, name: str, size: int) -> Member:
+    """Return what a simulated client would say about itself."""
+    privacy = scenario.plan.privacy
+    teacher = scenario.teacher.for_client(index, name)
+    policy = privacy.for_client(index, name)
+    admission = Admission(policy, teacher, deployed=False, secure=privacy.secure_aggregation)
+    student = parse_model(scenario.student, "student")
+    is_same = has_same_architecture(parse_teacher(teacher, "teacher"), student)
+    return Member(size, list(schedule.admitted(admission).kinds) if size else (), is_same)

@@ -1,0 +1,292 @@
+"""The interface of a federated algorithm: a schedule of client steps, and a server function.
+
+A step sees only a :class:`Site`, and the server function only a :class:`Federation`. Messages,
+chunks, retries, resuming, signatures, masks and noise are the runtime's job, in ``clients/`` and
+``server/``. :mod:`fedkd.algorithms` has the built-in algorithms.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Protocol
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array, FloatArray
+from fedkd.aggregation.config import AggregationConfig
+from fedkd.callbacks import RoundMetrics
+from fedkd.config import BaseConfig
+from fedkd.data.types.base import Inputs
+from fedkd.errors import Notice
+from fedkd.federation.protocol.client_config import Facts
+from fedkd.federation.releases.base import Arrays
+from fedkd.federation.releases.steps import Values
+from fedkd.federation.schedule import Schedule, Step
+from fedkd.methods.base import Method
+from fedkd.models.base import Classifier, ModelConfig, TrainableModel
+from fedkd.models.classifier import load_classifier
+from fedkd.pipeline.local_data import LocalData
+from fedkd.pipeline.rounds import Distiller, RoundsResult, RoundStudent
+
+
+@dataclass(frozen=True)
+class ReceivedStudent:
+    """The student as a step's input: checked weights in an architecture that the client built.
+
+    Attributes:
+        settings: The student's settings in the approved job.
+        sha256: The hash of its weights.
+    """
+
+    settings: TrainableModel
+    sha256: str
+    _folder: Path
+    _cache_dir: Path
+
+    def load(self) -> Classifier:
+        """Return a new copy, which the step may train."""
+        return load_classifier(self._folder, self._cache_dir)
+
+
+@dataclass(frozen=True)
+class Record:
+    """All that a step with ``ClippedSums`` sees of a client.
+
+    Attributes:
+        inputs: One private sample, as inputs of length 1.
+        label: Its class index.
+        facts: The job's public sizes and schema.
+    """
+
+    inputs: Inputs
+    label: int
+    facts: Facts
+
+
+class Site(Protocol):
+    """All that any other step sees of its client. It has no access to messages or the policy."""
+
+    @property
+    def facts(self) -> Facts:
+        """The job's public sizes and schema."""
+
+    @property
+    def data(self) -> LocalData:
+        """The private samples."""
+
+    @property
+    def queries(self) -> Inputs:
+        """The queries that the step's ``Predictions`` answer, or else all of them."""
+
+    @property
+    def teacher(self) -> ModelConfig:
+        """The settings of the client's own model."""
+
+    @property
+    def share(self) -> float:
+        """In a ``weighted`` step, the client's fraction of the samples of all who take it."""
+
+    @property
+    def state_dir(self) -> Path:
+        """In a step that ``keeps_state``, a private directory with the last such step's files.
+
+        If the step is interrupted, it starts again from the same files.
+        """
+
+    @property
+    def cache_dir(self) -> Path:
+        """A private directory for the features of frozen encoders."""
+
+    def seed(self, purpose: str) -> int:
+        """Derive a seed for this run, client and round. It is not secret."""
+
+    def cached(self, key: str, compute: Callable[[], Float64Array]) -> Float64Array:
+        """Compute a private array once. Besides the data, it may depend only on ``key``."""
+
+    def log(self, error: Exception) -> None:
+        """Record an error for the client's operator, without telling the server."""
+
+
+@dataclass(frozen=True)
+class Member:
+    """What a client has told the server about itself.
+
+    Attributes:
+        num_samples: Its size, but at most the one agreed for a deployment.
+        steps: The names of the steps that it takes.
+        has_student_architecture: Whether its own model could start from the student's weights.
+    """
+
+    num_samples: int
+    steps: Collection[str] = ()
+    has_student_architecture: bool = False
+
+
+def common_steps(members: Mapping[str, Member]) -> dict[str, Member]:
+    """Limit the members of secure sums to the steps that all of them take.
+
+    Sums over different clients could be subtracted.
+
+    >>> common_steps({"a": Member(9, ["x", "y"]), "b": Member(5, ["y"])})["a"].steps
+    ['y']
+    """
+    steps = sorted(set.intersection(*(set(member.steps) for member in members.values())))
+    return {name: replace(member, steps=steps) for name, member in members.items()}
+
+
+@dataclass(frozen=True)
+class Part:
+    """The summed ``arrays`` of one of the smallest groups of ``clients`` that the server sees."""
+
+    clients: tuple[str, ...]
+    arrays: Values
+
+
+@dataclass(frozen=True)
+class Total:
+    """The sum of a step's releases. ``total["name"]`` is one array. It is false without clients.
+
+    Attributes:
+        clients: The clients in the sum.
+        parts: One per client, or with secure aggregation one for all. Each is read on access.
+        stddev: The standard deviation of the DP noise in each value of the sum, or 0.
+        encode: Applies the rounding or quantization with which a client sent its predictions.
+
+    Example:
+        >>> parts = [Part((name,), {"count": np.array([2.0])}) for name in "ab"]
+        >>> Total(("a", "b"), parts)["count"]
+        array([4.])
+    """
+
+    clients: tuple[str, ...] = ()
+    parts: Sequence[Part] = ()
+    stddev: float = 0.0
+    encode: Callable[[Float64Array], FloatArray] = np.asarray
+
+    def __bool__(self) -> bool:
+        return bool(self.clients)
+
+    def __getitem__(self, name: str) -> Float64Array:
+        return self.arrays[name]
+
+    @cached_property
+    def arrays(self) -> Values:
+        """All summed arrays by name, with the declared shapes."""
+        total: dict[str, Float64Array] = {}
+        for part in self.parts:
+            for name, array in part.arrays.items():
+                total[name] = total.get(name, 0.0) + array
+        return total
+
+
+class Federation(Protocol):
+    """All that a server function sees.
+
+    To resume a run, the runtime calls the function again, and finished steps return from a journal.
+    The function must therefore be deterministic, apart from what it computes in :meth:`once`.
+    """
+
+    @property
+    def facts(self) -> Facts:
+        """The job's public sizes and schema."""
+
+    @property
+    def seed(self) -> int:
+        """The seed of the run."""
+
+    @property
+    def members(self) -> Mapping[str, Member]:
+        """The clients that were present when the run began, by name."""
+
+    @property
+    def distiller(self) -> Distiller:
+        """Trains the global student, if the algorithm has one."""
+
+    def send(self, name: str, index: int, value: Mapping[str, Any] | RoundStudent) -> None:
+        """Set the input of round ``index``. A client gets it before the first step that reads it.
+
+        Raises:
+            ReleaseError: If the input is not scheduled, has other shapes or had another value.
+        """
+
+    def sum(self, name: str, index: int, among: Collection[str] | None = None) -> Total:
+        """Have the clients take a step, and add their releases with any masks and noise.
+
+        Args:
+            name: The step. If it has no release, the total only lists the clients that took it.
+            index: Its round.
+            among: The clients to ask, of those that accept it. By default, all of them.
+
+        Raises:
+            ReleaseError: If the step is not scheduled, or one of its inputs was not sent.
+            QuorumError: If it is ``required``, and too few clients reply.
+        """
+
+    def gather(
+        self, name: str, index: int, among: Collection[str] | None = None
+    ) -> Mapping[str, Values]:
+        """Like :meth:`sum` for an ``individual`` step, but return each client's arrays by name."""
+
+    def once(self, key: str, compute: Callable[[], Arrays]) -> Arrays:
+        """Compute arrays that a resumed run could not reproduce, such as those trained on a GPU."""
+
+    def report(self, event: RoundMetrics | Notice) -> None:
+        """Show the user the outcome of a round, or a warning."""
+
+
+@dataclass(frozen=True)
+class Opening:
+    """How a run with a global student begins, now that the clients have said what they accept.
+
+    Attributes:
+        asks_teachers: Whether independent teachers first predict the queries.
+        runs: Whether the algorithm follows. If not, the run is one-shot distillation.
+        notices: Why that is less than the scenario asks for.
+    """
+
+    asks_teachers: bool = False
+    runs: bool = True
+    notices: tuple[Notice, ...] = ()
+
+
+class Algorithm(BaseConfig):
+    """Base class for who computes what, and when. Its fields are its settings.
+
+    A job carries only the name and the settings, so each client runs its own installed copy.
+    """
+
+    name: str
+
+    @abstractmethod
+    def schedule(self, facts: Facts) -> Iterable[Step]:
+        """Yield every step that :meth:`run` may ask for, in order."""
+
+    @abstractmethod
+    def run(self, federation: Federation) -> RoundsResult | Arrays:
+        """Run the server's side. Return the student's rounds or, without one, arrays to save."""
+
+    def opening(
+        self,
+        members: Mapping[str, Member],
+        methods: Sequence[Method],
+        aggregation: AggregationConfig,
+        *,
+        has_generator: bool,
+    ) -> Opening:
+        """Decide what the first student can learn from.
+
+        Args:
+            members: The clients.
+            methods: The distillation methods.
+            aggregation: How they combine independent teachers.
+            has_generator: Whether the clients' statistics give a classifier.
+        """
+        return Opening(asks_teachers=not has_generator)
+
+    def checked_schedule(self, facts: Facts) -> Schedule:
+        """Return the steps of :meth:`schedule`, or raise ``ScenarioError`` if they are invalid."""
+        return Schedule.of(self.schedule(facts), facts)

@@ -1,0 +1,70 @@
+"""The wire format of what the server sends to clients: arrays or a student's weights, in chunks."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import math
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array
+from fedkd.errors import ReleaseError
+from fedkd.federation.protocol.fields import Scalar
+
+MAX_BYTES_IN_FLIGHT = 2**28  # summed over all clients
+MAX_CHUNK_BYTES = 2**23
+VALUE_BYTES = 8
+_DTYPE = "<f8"
+
+
+def flatten_arrays(arrays: Any, shapes: Mapping[str, tuple[int, ...]]) -> Float64Array:
+    """Concatenate a dictionary of arrays in their declared order, shape (num_values,).
+
+    Raises:
+        ReleaseError: If their names or shapes differ from ``shapes``.
+    """
+    found: object = type(arrays).__name__
+    if isinstance(arrays, Mapping):
+        found = {name: tuple(np.shape(array)) for name, array in arrays.items()}
+    if found != shapes:
+        message = f"Expected arrays with the shapes {dict(shapes)}, got $value."
+        raise ReleaseError(message, key="arrays", value=found)
+    return np.concatenate([np.asarray(arrays[name], _DTYPE).ravel() for name in shapes])
+
+
+def unpack_arrays(data: bytes, shapes: Mapping[str, tuple[int, ...]]) -> dict[str, Float64Array]:
+    """Split the untrusted bytes of :func:`flatten_arrays` into read-only arrays.
+
+    They have no header, so the sender controls nothing but the values.
+
+    Raises:
+        ReleaseError: If there are too many or too few values, or one is not finite.
+
+    Example:
+        >>> unpack_arrays(flatten_arrays({"x": [1, 2]}, {"x": (2,)}).tobytes(), {"x": (2,)})
+        {'x': array([1., 2.])}
+    """
+    sizes = [math.prod(shape) for shape in shapes.values()]
+    if len(data) != VALUE_BYTES * sum(sizes):
+        raise ReleaseError("$key does not match the declared arrays.", key="size", value=len(data))
+    values = np.frombuffer(data, _DTYPE)
+    if not np.isfinite(values).all():
+        raise ReleaseError("The $key contain NaN or infinity.", key="arrays", code="not_finite")
+    parts = np.split(values, np.cumsum(sizes)[:-1])
+    return {name: part.reshape(shapes[name]) for name, part in zip(shapes, parts, strict=True)}
+
+
+def chunk_bytes(num_clients: int) -> int:
+    """Return the size of the chunks in which a value goes to this many clients."""
+    return min(MAX_CHUNK_BYTES, MAX_BYTES_IN_FLIGHT // max(num_clients, 1))
+
+
+def iter_chunks(data: bytes, size: int) -> Iterator[dict[str, Scalar]]:
+    """Yield request fields that carry a value in chunks of at most ``size`` bytes."""
+    sha256 = hashlib.sha256(data).hexdigest()
+    for start in range(0, len(data), size):
+        block = base64.b64encode(data[start : start + size]).decode("ascii")
+        yield {"size": len(data), "sha256": sha256, "start": start, "block": block}

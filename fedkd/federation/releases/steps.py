@@ -1,0 +1,151 @@
+"""What a step of an algorithm can release: sums over private samples, or predictions on queries.
+
+Both are additive, so the runtime can mask either for secure aggregation.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import KW_ONLY, dataclass
+
+import numpy as np
+from pydantic import InstanceOf
+
+from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.fixed_point import FIXED_POINT_NORM
+from fedkd.errors import ArgumentError
+from fedkd.federation.releases.base import WITHOUT_MECHANISM, Arrays, Declaration
+from fedkd.federation.releases.statistic import (
+    STATISTIC_ROWS,
+    AdditiveRelease,
+    Query,
+    Shapes,
+)
+
+Values = Mapping[str, Float64Array]
+_CLIPPING_MARGIN = 1 - 1e-9  # for the rounding error of a norm
+
+
+@dataclass(frozen=True)
+class Predictions(Declaration):
+    """Class probabilities on queries, as ``{"probs": ...}`` of shape (len(rows), num_classes).
+
+    A row of zeros abstains. They are sent in chunks, in the scenario's ``release.encoding``.
+    Nothing bounds one person's effect on them, so a client with DP declines the step.
+
+    Attributes:
+        rows: The consecutive queries that the step answers.
+    """
+
+    protected_by = WITHOUT_MECHANISM
+    additive = True
+
+    rows: range
+
+
+@dataclass(frozen=True)
+class Sums(Declaration):
+    """Arrays that a client sums over its samples, and sends in fixed point.
+
+    The step sees all samples at once, so its terms may come from a model that was trained on
+    them. A client with DP therefore declines it; see :class:`ClippedSums`.
+
+    Attributes:
+        shapes: The shape of each array, by name.
+        max_norm: The largest L2 norm of one sample's terms, over all arrays together. It sets the
+            range of the integers, and limits a dishonest client.
+        precision: The values are rounded to multiples of this; by default, ``max_norm`` / 4096.
+        check: Takes received arrays and the numbers of samples and clients behind them, and raises
+            ``ReleaseError`` if they are impossible.
+
+    Raises:
+        ArgumentError: If there is no array, or ``max_norm`` or ``precision`` is not positive.
+
+    Example:
+        >>> Sums({"class_sizes": (3,)}, max_norm=1).num_values
+        3
+    """
+
+    protected_by = WITHOUT_MECHANISM
+    additive = True
+    rows = range(*STATISTIC_ROWS)
+
+    shapes: Shapes
+    _: KW_ONLY
+    max_norm: float
+    precision: float | None = None
+    check: Callable[[Values, int, int], None] | None = None
+
+    def __post_init__(self) -> None:
+        for key, value in (("max_norm", self.max_norm), ("precision", self.precision)):
+            if value is not None and not 0 < value < math.inf:
+                raise ArgumentError("$key must be positive, got $value.", key=key, value=value)
+        if not self.num_values:
+            raise ArgumentError("$key declares no values: $value.", key="shapes", value=self.shapes)
+
+    @property
+    def num_values(self) -> int:
+        """The total number of values in the arrays."""
+        return sum(map(math.prod, self.shapes.values()))
+
+    @property
+    def scale(self) -> float:
+        """The integer value of 1."""
+        return 1 / self.precision if self.precision else FIXED_POINT_NORM / self.max_norm
+
+
+@dataclass(frozen=True)
+class ClippedSums(Sums):
+    """Sums whose terms the runtime computes one record at a time, and clips to ``max_norm``.
+
+    The step's function gets a :class:`~fedkd.federation.algorithm.Record` in place of the site, so
+    no term can depend on another record. The bound thus holds whatever the function returns, and
+    under DP the sum gets Gaussian noise (Abadi et al., 2016, Algorithm 1). With person-level DP,
+    a person contributes the mean of their records' terms.
+
+    Example:
+        >>> sums = ClippedSums({"x": (2,)}, max_norm=1, precision=0.01)
+        >>> sums.clip(np.array([0.1, 0.2])), sums.clip(np.array([30.0, 30.0]))
+        (array([10, 20]), array([70, 70]))
+    """
+
+    protected_by = frozenset({None, "noisy-sums"})
+
+    def clip(self, terms: Float64Array) -> Int64Array:
+        """Round one record's terms, shape (num_values,), to integers within the bound.
+
+        Terms whose norm is not finite count as zero.
+        """
+        norm = float(np.linalg.norm(terms))
+        if not math.isfinite(norm):
+            return np.zeros(len(terms), np.int64)
+        scaled = terms * (self.scale / max(1.0, norm / self.max_norm))
+        rounded = np.rint(scaled)
+        if np.linalg.norm(rounded) > self.scale * self.max_norm:
+            rounded = np.trunc(_CLIPPING_MARGIN * scaled)
+        return np.asarray(rounded, np.int64)
+
+
+class IntegerSums(AdditiveRelease):
+    """The integers in which a step's :class:`Sums` are sent, under the name of that step."""
+
+    sums: InstanceOf[Sums]
+
+    def shapes(self, query: Query) -> Shapes:
+        """Return the declared shapes, which no request can change."""
+        return self.sums.shapes
+
+    def sensitivity(self, query: Query) -> float:
+        """Return the largest norm of one sample's integers."""
+        return self.sums.scale * self.sums.max_norm
+
+    def check(self, arrays: Arrays, query: Query, num_samples: int) -> None:
+        """Apply the declared check to one client's integers."""
+        if self.sums.check is not None:
+            self.sums.check(self.decode(arrays, self.resolution(query)), num_samples, 1)
+
+    def decode(self, arrays: Arrays, resolution: int = 1) -> Values:
+        """Convert computed integers, or sent ones with their ``resolution``, to real values."""
+        divisor = self.sums.scale * resolution
+        return {name: np.asarray(array, np.float64) / divisor for name, array in arrays.items()}

@@ -1,0 +1,316 @@
+"""The schedule: the most that an algorithm will ask of a client.
+
+Every party derives it from the job, with its own installed code. ``check``, limits, approval, cost
+and the gate all read this one description, and a client refuses whatever it lacks.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import KW_ONLY, dataclass, field
+from functools import cached_property
+from itertools import islice
+from typing import Any, Self
+
+from fedkd.data.types.storage import fingerprint
+from fedkd.errors import Notice, PolicyError, ReleaseError, ScenarioError
+from fedkd.federation.privacy.config import (
+    RESERVED_NAMES,
+    ConsentKey,
+    PrivacyPolicy,
+    get_mechanism,
+)
+from fedkd.federation.privacy.policy import check_accepts, check_requests
+from fedkd.federation.protocol.client_config import Facts
+from fedkd.federation.protocol.sampling import GENERATOR_FIELD
+from fedkd.federation.releases import STATISTICS
+from fedkd.federation.releases.base import WITHOUT_MECHANISM
+from fedkd.federation.releases.statistic import Shapes
+from fedkd.federation.releases.steps import ClippedSums, Predictions, Sums
+from fedkd.models.spec import ModelSpec
+
+MAX_STEPS = 10_000  # A few bytes of an untrusted job can ask for any number of rounds.
+_NAME = re.compile("[a-z][a-z0-9_]{0,39}")  # Names become directories and fields of messages.
+
+
+@dataclass(frozen=True)
+class Input:
+    """A value that the server chooses. A client accepts only one per name and round.
+
+    Attributes:
+        name: The name under which the server sends it.
+        round: The round in which it does.
+        shapes: The shapes of its arrays, whose values must be finite. None stands for the weights
+            of the job's student.
+    """
+
+    name: str
+    round: int
+    shapes: Shapes | None = None
+
+    @property
+    def is_student(self) -> bool:
+        """Whether it consists of the student's weights."""
+        return self.shapes is None
+
+
+@dataclass(frozen=True)
+class Step:
+    """One computation of one client in one round. It runs once; retries get the stored result.
+
+    Attributes:
+        name: Steps of one name differ only in their round, inputs and sizes. A client accepts or
+            declines them together.
+        round: The round, for progress and traffic. Any numbering from 0 will do.
+        compute: Called as ``compute(site, **inputs)``, and returns the release's arrays by name.
+        release: What leaves the client, or None if only a receipt does.
+        reveals: What the release contains and can reveal, as a noun phrase for the operator.
+        inputs: The values from the server that ``compute`` gets, by the name of its argument.
+        individual: Whether the server needs each client's release, which rules out secure
+            aggregation. Only such a step can be gathered.
+        required: Whether the run stops, to be resumed later, if too few clients reply. Otherwise,
+            the step then has an empty total.
+        weighted: Whether it reads ``site.share``.
+        holds_out: Whether it needs samples that the client keeps out of all training.
+        keeps_state: Whether it reads or changes what earlier such steps have left at the site.
+        trains: Whether it trains a model, for estimates of cost and for Ray's resources.
+        consent: The opt-ins of a policy that it needs. By default, a release without DP needs
+            ``allow_exact_statistics``.
+        supports: Tells whether a client's teacher can take the step. By default, any can.
+
+    Example:
+        >>> import numpy as np
+        >>> def count(record):
+        ...     return {"sizes": np.eye(3)[record.label]}
+        >>> sizes = ClippedSums({"sizes": (3,)}, max_norm=1)
+        >>> Step("sizes", 1, count, sizes, reveals="the class sizes").num_queries
+        1
+    """
+
+    name: str
+    round: int
+    compute: Callable[..., Mapping[str, Any] | None]
+    release: Sums | Predictions | None = None
+    _: KW_ONLY
+    reveals: str = ""
+    inputs: Mapping[str, Input] = field(default_factory=dict)
+    individual: bool = False
+    required: bool = True
+    weighted: bool = False
+    holds_out: bool = False
+    keeps_state: bool = False
+    trains: bool = False
+    consent: tuple[ConsentKey, ...] = ()
+    supports: Callable[[ModelSpec], bool] | None = None
+
+    @property
+    def num_queries(self) -> int:
+        """How much it counts toward ``max_queries``. Sums count as one."""
+        return len(self.release.rows) if self.release else 0
+
+    @property
+    def uses_student(self) -> bool:
+        """Whether the student is among its inputs."""
+        return any(slot.is_student for slot in self.inputs.values())
+
+    def digest(self, hash_of: Callable[[Input], str], queries_id: str, total_samples: int) -> str:
+        """Hash all that the server chose for this step. The clients of a secure sum sign it.
+
+        A server could otherwise steer all but one of them to known outputs, and read the last
+        one's from the sum (Pasquini et al., 2022).
+
+        Args:
+            hash_of: Returns the hash of an input's value.
+            queries_id: The fingerprint of the queries.
+            total_samples: The size of all clients in a ``weighted`` step, or else 0.
+        """
+        hashes = map(hash_of, self.inputs.values())
+        return fingerprint([self.name, str(self.round), queries_id, str(total_samples), *hashes])
+
+
+@dataclass(frozen=True)
+class Admission:
+    """Decides which steps a client takes, from public settings alone.
+
+    Attributes:
+        policy: The client's policy for the job.
+        teacher: Its own model.
+        deployed: Whether it is deployed, and thus has to opt in.
+        secure: Whether the job has secure aggregation.
+    """
+
+    policy: PrivacyPolicy
+    teacher: ModelSpec
+    _: KW_ONLY
+    deployed: bool
+    secure: bool
+
+    def check(self, step: Step) -> None:
+        """Raise ``PolicyError``, with the responsible key, if the client declines a step."""
+        subject = f"the step {step.name!r}"
+        mechanism = get_mechanism(self.policy)
+        # Even without a release, a failure or a delay could reveal a record.
+        protections = step.release.protected_by if step.release else WITHOUT_MECHANISM
+        if mechanism.protection not in protections:
+            raise PolicyError(
+                f"$key is $value, which does not protect {subject}.",
+                key="privacy.mechanism",
+                value=mechanism.name,
+                code="unprotected",
+                hint="Only the 'gaussian' mechanism covers a step, and only with `ClippedSums`.",
+            )
+        check_requests(self.policy, {"send": subject, "step": subject})
+        for key in step.consent:
+            check_accepts(self.policy, key, deployed=self.deployed)
+        if step.release and not (step.consent or mechanism.unit):
+            check_accepts(self.policy, "allow_exact_statistics", deployed=self.deployed)
+        if step.individual and self.secure:
+            message = f"$key hides each client's own reply, which {subject} needs."
+            hint = "Turn it off, or use an algorithm that only needs sums."
+            raise PolicyError(message, key="privacy.secure_aggregation", value=True, hint=hint)
+        if step.supports and not step.supports(self.teacher):
+            message = f"$key is $value, which cannot take {subject}."
+            hint = "Use a teacher that fedkd trains."
+            raise PolicyError(message, key="teacher.model", value=self.teacher.model, hint=hint)
+
+    def refusal(self, step: Step) -> PolicyError | None:
+        """Return the error of :meth:`check`, if any."""
+        try:
+            self.check(step)
+        except PolicyError as error:
+            return error
+        return None
+
+
+@dataclass(frozen=True)
+class Schedule:
+    """The steps of an algorithm, in order. It is an upper bound: a run may skip any of them."""
+
+    steps: tuple[Step, ...] = ()
+
+    @classmethod
+    def of(cls, steps: Iterable[Step], facts: Facts) -> Self:
+        """Collect an algorithm's steps, or raise ``ScenarioError`` if they are invalid."""
+        schedule = cls(tuple(islice(steps, MAX_STEPS + 1)))
+        if len(schedule) > MAX_STEPS:
+            message = "The algorithm has more than $value steps."
+            hint = "Use fewer rounds."
+            raise ScenarioError(message, value=MAX_STEPS, code="too_many_steps", hint=hint)
+        for step in schedule:
+            for problem in schedule._problems(step, facts):
+                message = f"The algorithm's step $value of round {step.round} {problem}."
+                hint = "Correct its `schedule` method."
+                raise ScenarioError(message, value=step.name, code="invalid_schedule", hint=hint)
+        return schedule
+
+    def __iter__(self) -> Iterator[Step]:
+        return iter(self.steps)
+
+    def __len__(self) -> int:
+        return len(self.steps)
+
+    @cached_property
+    def by_name(self) -> dict[str, dict[int, Step]]:
+        """The steps by name, and then by round."""
+        steps: dict[str, dict[int, Step]] = {}
+        for step in self:
+            steps.setdefault(step.name, {})[step.round] = step
+        return steps
+
+    @cached_property
+    def kinds(self) -> dict[str, Step]:
+        """The first step of each name, which stands for the others."""
+        return {name: next(iter(rounds.values())) for name, rounds in self.by_name.items()}
+
+    @cached_property
+    def inputs(self) -> dict[tuple[str, int], Input]:
+        """All that the server may send, by name and round."""
+        return {(slot.name, slot.round): slot for step in self for slot in step.inputs.values()}
+
+    @property
+    def num_queries(self) -> int:
+        """How much all steps count toward ``max_queries``."""
+        return sum(step.num_queries for step in self)
+
+    @property
+    def holds_out(self) -> bool:
+        """Whether a client keeps samples out of all training and of a generator's statistics."""
+        return any(step.holds_out for step in self)
+
+    @property
+    def sends_students(self) -> bool:
+        """Whether a client loads the student."""
+        return any(step.uses_student for step in self)
+
+    @property
+    def budget_share(self) -> float:
+        """The fraction of the schedule's DP budget that each noisy step spends, in 1 / σ²."""
+        return 1 / max(1, sum(isinstance(step.release, ClippedSums) for step in self))
+
+    def step(self, name: str, index: int) -> Step:
+        """Return the step of a round, or raise ``ReleaseError`` if it is not scheduled."""
+        if name not in self.by_name:
+            raise ReleaseError("The schedule has no step $value.", key="step", value=name[:100])
+        if index not in self.by_name[name]:
+            message = f"The schedule has no step {name!r} in round $value."
+            raise ReleaseError(message, key="round", value=index)
+        return self.by_name[name][index]
+
+    def input(self, name: str, index: int) -> Input:
+        """Return the input of a round, or raise ``ReleaseError`` if no step reads it."""
+        if (name, index) not in self.inputs:
+            message = f"The schedule has no input {name[:100]!r} in round $value."
+            raise ReleaseError(message, key="round", value=index)
+        return self.inputs[name, index]
+
+    def admitted(self, admission: Admission) -> Schedule:
+        """Return the steps that a client takes."""
+        return self.named({n for n, step in self.kinds.items() if admission.refusal(step) is None})
+
+    def named(self, names: Collection[str]) -> Schedule:
+        """Return the steps that have one of these names."""
+        return Schedule(tuple(step for step in self if step.name in names))
+
+    def describe(self) -> Iterator[Notice]:
+        """Say how often each release can be asked for, and what it reveals."""
+        for name, first in self.kinds.items():
+            steps = self.by_name[name].values()
+            extent = f"up to {len(steps)} times" if len(steps) > 1 else "once"
+            if isinstance(first.release, Predictions):
+                extent += f", for up to {max(step.num_queries for step in steps)} queries"
+            text = f"{name}, {extent}: {first.reveals or 'only a receipt'}"
+            yield Notice(text, code="release", kind=name, count=len(steps))
+
+    def _problems(self, step: Step, facts: Facts) -> Iterator[str]:
+        """Yield the mistakes in the declaration of a step, as predicates."""
+        release = step.release
+        slots = step.inputs.values()
+        arrays = release.shapes if isinstance(release, Sums) else ()
+        for name in (step.name, *(slot.name for slot in slots), *arrays):
+            if not _NAME.fullmatch(name) or name in (GENERATOR_FIELD, "masked"):
+                yield f"uses the name {name!r}, which is reserved or not a lowercase identifier"
+        first = self.kinds[step.name]
+        if step is first and (step.name in RESERVED_NAMES or STATISTICS.find(step.name)):
+            yield "has the name of another request or release"
+        if not all(0 <= index < MAX_STEPS for index in (step.round, *(s.round for s in slots))):
+            yield f"needs rounds from 0 to {MAX_STEPS - 1}"
+        if self.by_name[step.name][step.round] is not step:
+            yield "is listed twice"
+        if _terms(step) != _terms(first):
+            yield "differs from the others of its name in more than its inputs and sizes"
+        if any(self.inputs[slot.name, slot.round] != slot for slot in slots):
+            yield "gives an input other shapes than another step does"
+        if release and not step.reveals:
+            yield "does not say what its release `reveals`"
+        if isinstance(release, ClippedSums) and (step.keeps_state or step.holds_out):
+            yield "sees one record at a time, so it cannot keep state or hold out samples"
+        if isinstance(release, Predictions):
+            rows = release.rows
+            if rows.step != 1 or not 0 <= rows.start < rows.stop <= facts.num_queries:
+                yield f"must predict consecutive rows of the {facts.num_queries} queries"
+
+
+def _terms(step: Step) -> object:
+    """Return what an operator agrees to, once for all steps of a name."""
+    return type(step.release), step.reveals, step.consent, step.individual, step.required

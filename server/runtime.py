@@ -1,0 +1,339 @@
+"""Run any algorithm's server function on Flower's ``Grid``, with a journal.
+
+Each step is stored in ``rounds/ROUND/steps/NAME`` when it ends, with the clients that completed it.
+A resumed run calls the server function again, and so asks for nothing twice.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Collection, Mapping
+from copy import copy
+from dataclasses import asdict, replace
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array, FloatArray
+from fedkd._utils.files import atomic_open, read_arrays, write_arrays
+from fedkd._utils.spool import LazySequence
+from fedkd.callbacks import RoundMetrics
+from fedkd.data.samples import format_truncated
+from fedkd.data.types.storage import fingerprint
+from fedkd.errors import Notice, PolicyError, QuorumError, ReleaseError
+from fedkd.federation.algorithm import Algorithm, Member, Part, Total, common_steps
+from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting, fixed_point_scale
+from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
+from fedkd.federation.privacy.secure_aggregation.sizes import size_settings
+from fedkd.federation.privacy.secure_aggregation.terms import session_name
+from fedkd.federation.protocol.encoding import probability_dtype, round_trip
+from fedkd.federation.protocol.fields import Fields, Scalar
+from fedkd.federation.protocol.inputs import flatten_arrays, unpack_arrays
+from fedkd.federation.protocol.sampling import GENERATOR_FIELD
+from fedkd.federation.releases.base import Arrays
+from fedkd.federation.releases.statistic import Query
+from fedkd.federation.releases.steps import IntegerSums, Predictions, Sums, Values
+from fedkd.federation.requests import SEND, STEP
+from fedkd.federation.run_directory import ROUNDS_DIR
+from fedkd.federation.schedule import Input, Step
+from fedkd.models.safe_load import architecture_hash, pack_weights, weights_hash
+from fedkd.pipeline.rounds import Distiller, RoundsResult, RoundStudent
+
+from .classification.secure_aggregation import eligible_members, store_aggregate
+from .classification.store import PredictionStore
+from .protocol import accept_metrics, collect_chunks, discover_clients, send_value
+from .requests import Request, require_quorum
+from .secure_aggregation import SecureAggregationServer
+from .secure_protocol import checkpoint
+from .statistics import collect
+from .task import RunContext
+
+_SUMS_FILE = "sums.npz"
+
+
+class GridFederation:
+    """Implements :class:`fedkd.federation.algorithm.Federation`, which documents its methods.
+
+    Args:
+        context: The run, after any queries have been drawn.
+        algorithm: The algorithm.
+        generator: Request fields with the generator of the queries, if clients need one.
+    """
+
+    def __init__(self, context: RunContext, algorithm: Algorithm, generator: Fields) -> None:
+        self.algorithm = algorithm
+        self.seed = context.seed
+        self.facts = context.plan.facts(context.manifest.class_names, context.transfer.inputs)
+        self._context = context
+        self._schedule = algorithm.checked_schedule(self.facts)
+        self._generator = generator
+        self._distiller: Distiller | None = None
+        self._is_secure = context.plan.privacy.secure_aggregation
+        self._journal = context.folder.root / ROUNDS_DIR
+        self._sent: dict[tuple[str, int], tuple[Path, str]] = {}  # each input's file and hash
+        self._recipients: dict[tuple[str, int], set[str]] = {}
+        self._history: list[str] = []  # the digests of the steps that changed the sites' state
+
+    def run(self, distiller: Distiller) -> RoundsResult:
+        """Call the server function of an algorithm that has a global student."""
+        self._distiller = distiller
+        result = self.algorithm.run(self)
+        assert isinstance(result, RoundsResult)
+        return result
+
+    @property
+    def distiller(self) -> Distiller:
+        """Trains the global student."""
+        if self._distiller is None:
+            raise ReleaseError("This run has no global student.", key="distiller")
+        return self._distiller
+
+    @cached_property
+    def members(self) -> dict[str, Member]:
+        """The clients' answers when the run began. Too few of them raise ``QuorumError``."""
+        stored = checkpoint(self._journal, "members", self._discover)
+        dispatcher = self._context.dispatcher
+        dispatcher.noise_multipliers = stored["noise"] | dispatcher.noise_multipliers
+        members = {name: Member(**values) for name, values in stored["members"].items()}
+        return common_steps(members) if self._is_secure else members
+
+    def send(self, name: str, index: int, value: Mapping[str, Any] | RoundStudent) -> None:
+        """Check and store an input."""
+        shapes = self._schedule.input(name, index).shapes
+        if shapes is None:
+            if not isinstance(value, RoundStudent):
+                message = "The input $value declares no $key, so it must be a student."
+                raise ReleaseError(message, key="shapes", value=name)
+            self._sent[name, index] = (value.folder, weights_hash(value.folder))
+            return
+        data = flatten_arrays(value, shapes).tobytes()
+        unpack_arrays(data, shapes)  # Every client would refuse what this does.
+        file = self._journal / str(index) / "inputs" / f"{name}.bin"
+        if not file.is_file():
+            with atomic_open(file) as stream:
+                stream.write(data)
+        if file.read_bytes() != data:
+            message = f"The input $value of round {index} was already sent with other values."
+            hint = "Compute what is not reproducible in `federation.once`."
+            raise ReleaseError(message, value=name, code="second_input", hint=hint)
+        self._sent[name, index] = (file, hashlib.sha256(data).hexdigest())
+
+    def sum(self, name: str, index: int, among: Collection[str] | None = None) -> Total:
+        """Take a step unless the journal has it, and return its total from there."""
+        step = self._schedule.step(name, index)
+        sizes = {
+            client: member.num_samples
+            for client, member in self.members.items()
+            if name in member.steps and (among is None or client in among)
+        }
+        total_samples = sum(sizes.values()) if step.weighted else 0
+        digest = step.digest(self._hash_of, self._context.transfer.id, total_samples)
+        fields: dict[str, Scalar] = {"step": name, "inputs": digest}
+        if step.weighted:
+            fields["total_samples"] = total_samples
+        take = partial(self._take, step, sizes, fields)
+        clients = tuple(checkpoint(self._folder(step), "clients", take))
+        if clients and step.keeps_state and digest not in self._history:
+            self._history.append(digest)
+        return self._read_total(step, clients)
+
+    def gather(
+        self, name: str, index: int, among: Collection[str] | None = None
+    ) -> dict[str, Values]:
+        """Take an individual step, and return each client's arrays."""
+        if not self._schedule.step(name, index).individual:
+            message = "To be gathered, the step $value must be declared with `$key=True`."
+            raise ReleaseError(message, key="individual", value=name)
+        return {part.clients[0]: part.arrays for part in self.sum(name, index, among).parts}
+
+    def once(self, key: str, compute: Callable[[], Arrays]) -> Arrays:
+        """Compute arrays unless the journal has them, and return them from there."""
+        file = self._journal / "once" / f"{fingerprint([key])}.npz"
+        if not file.is_file():
+            write_arrays(file, compute())
+        return read_arrays(file)
+
+    def report(self, event: RoundMetrics | Notice) -> None:
+        """Record and show the outcome of a round, or a warning."""
+        if isinstance(event, RoundMetrics):
+            self._context.progress.end_round(event)
+        else:
+            self._context.folder.warn(event)
+
+    def _discover(self) -> dict[str, Any]:
+        context = self._context
+        dispatcher = context.dispatcher
+        sizes = discover_clients(dispatcher, context.clients, context.quorum, context.label_id)
+        members = {}
+        for client, size in self._eligible(sizes).items():
+            fields = dispatcher.descriptions[client]
+            steps = str(fields.get("steps", "")).split()
+            members[client] = asdict(Member(size, steps, bool(fields.get("student_architecture"))))
+        return {"members": members, "noise": dispatcher.noise_multipliers}
+
+    def _eligible(self, sizes: Mapping[str, int]) -> dict[str, int]:
+        """Return those that may answer, or raise ``QuorumError`` if a secure sum would lack one."""
+        if self._is_secure:
+            return eligible_members(self._context.dispatcher.folder, sizes)
+        return dict(sizes)
+
+    def _hash_of(self, slot: Input) -> str:
+        if (slot.name, slot.round) not in self._sent:
+            message = f"A step reads the input $value of round {slot.round}, which was not sent."
+            hint = "Call `federation.send` first."
+            raise ReleaseError(message, value=slot.name, code="missing_input", hint=hint)
+        _, sha256 = self._sent[slot.name, slot.round]
+        return sha256
+
+    def _folder(self, step: Step) -> Path:
+        return self._journal / str(step.round) / "steps" / step.name
+
+    def _take(self, step: Step, sizes: Mapping[str, int], fields: Fields) -> list[str]:
+        """Store the clients' releases for a step, and return who completed it."""
+        context = copy(self._context)
+        required = context.plan.clients.required_replies(len(sizes), deployed=context.is_deployed)
+        context.quorum = max(1, required) if step.required else 1
+        try:
+            with context.in_round(step.round, step.name, reveals=step.reveals):
+                clients = self._collect(context, step, sizes, fields)
+                if not self._is_secure or step.release is None:  # Else budget may be spent.
+                    require_quorum(step.name, len(clients), context.quorum)
+        except (PolicyError, QuorumError, ReleaseError) as error:
+            if step.required:
+                raise
+            error.hint = None  # It says to run again, which would not repeat this step.
+            text = f"Round {step.round} has no {step.name}. {error}"
+            self.report(Notice(text, code="round_failed", round=step.round, step=step.name))
+            return []
+        if absent := [client for client in sizes if client not in clients]:
+            text = f"Round {step.round} lacks the {step.name} of {format_truncated(absent)}."
+            self.report(Notice(text, code="missing_replies", step=step.name, clients=absent))
+        return clients
+
+    def _collect(
+        self, context: RunContext, step: Step, sizes: Mapping[str, int], fields: Fields
+    ) -> list[str]:
+        ready = self._deliver_inputs(step, sizes, context.quorum)
+        history = fingerprint(self._history if step.keeps_state else [])
+        terms = {"inputs": fields["inputs"], "history": history}
+        if step.weighted:
+            terms |= size_settings(SumWeighting(), sizes)
+        if isinstance(step.release, Sums):
+            return self._collect_sums(context, step, ready, fields, terms)
+        fields = {**fields, "transfer_id": context.transfer.id}
+        requests = [Request(client, STEP, f"{step.name}/{client}", fields) for client in ready]
+        title = f"round {step.round}: {step.name}"
+        if step.release is None:
+            return context.dispatcher.send(requests, accept_metrics, title)
+        store = self._prediction_store(step)
+        if not self._is_secure:
+            collect_chunks(context.dispatcher, store, requests, title)
+            return [client for client in ready if not store.missing_chunks(client)]
+        privacy = context.plan.privacy
+        server = SecureAggregationServer(
+            context.dispatcher, store.public, list(ready), terms, privacy, context.quorum, fields
+        )
+        total, survivors = server.run(store.label_id, store.num_classes)
+        unit = fixed_point_scale(len(server.terms.members), "uniform")
+        store_aggregate(store, (total / (unit * len(survivors))).astype(np.float32))
+        return survivors
+
+    def _collect_sums(
+        self, context: RunContext, step: Step, sizes: dict[str, int], fields: Fields, terms: Fields
+    ) -> list[str]:
+        sums = step.release
+        assert isinstance(sums, Sums)
+        integers = IntegerSums(name=step.name, sums=sums)
+        total = collect(
+            context,
+            integers,
+            Query(self.facts.num_classes, (), fields),
+            sizes,
+            secure=self._is_secure,
+            budget_share=self._schedule.budget_share,
+            with_parts=True,
+            given=terms,
+        )
+        parts = [integers.decode(arrays) for arrays in total.parts.values() or [total.arrays]]
+        if self._is_secure and sums.check:  # No client's part of it could be checked.
+            sums.check(parts[0], total.num_samples, len(total.clients))
+        stacked = {name: np.stack([part[name] for part in parts]) for name in sums.shapes}
+        stddev = np.array(total.stddev / sums.scale)
+        write_arrays(self._folder(step) / _SUMS_FILE, {**stacked, "_stddev": stddev})
+        return total.clients
+
+    def _deliver_inputs(self, step: Step, sizes: Mapping[str, int], quorum: int) -> dict[str, int]:
+        """Send each client what it lacks for a step; return the sizes of those that have it all."""
+        context = self._context
+        session = session_name(step.name, context.transfer.id, step.round)
+        if (context.folder.root / "secure" / session / "terms.json").is_file():
+            return dict(sizes)  # The sum resumes with its own members, even if some have left.
+        clients = list(self._eligible(sizes))
+        keys = [(GENERATOR_FIELD, 0)] if self._generator else []
+        keys += [(slot.name, slot.round) for slot in step.inputs.values()]
+        for key in keys:
+            recipients = self._recipients.setdefault(key, set())
+            if lacking := [client for client in clients if client not in recipients]:
+                recipients.update(self._deliver(*key, lacking))
+            clients = [client for client in clients if client in recipients]
+        require_quorum(step.name, len(clients), quorum)
+        return self._eligible({client: sizes[client] for client in clients})
+
+    def _deliver(self, name: str, index: int, clients: list[str]) -> list[str]:
+        dispatcher = self._context.dispatcher
+        fields: dict[str, Scalar] = {"input": name, "input_round": index}
+        if name == GENERATOR_FIELD:
+            fields.update(self._generator)
+            requests = [
+                Request(client, SEND, f"send/{name}/{client}", fields) for client in clients
+            ]
+            return dispatcher.send(requests, accept_metrics)
+        path, _ = self._sent[name, index]
+        if self._schedule.input(name, index).is_student:
+            fields["structure"] = architecture_hash(path)
+            data = pack_weights(path)
+        else:
+            data = path.read_bytes()
+        requests = [Request(c, SEND, f"send/{name}-{index}/{c}", fields) for c in clients]
+        return send_value(dispatcher, requests, data, f"sending the {name} to clients")
+
+    def _prediction_store(self, step: Step) -> PredictionStore:
+        assert isinstance(step.release, Predictions)
+        context = self._context
+        rows = step.release.rows
+        public = replace(context.transfer, name=step.name, query_range=(rows.start, rows.stop))
+        folder = self._folder(step) / "predictions"
+        return PredictionStore(folder, public, context.label_id, self.facts.num_classes)
+
+    def _read_total(self, step: Step, clients: tuple[str, ...]) -> Total:
+        if not (clients and step.release):
+            return Total(clients)
+        groups = {AGGREGATE_NAME: clients} if self._is_secure else {c: (c,) for c in clients}
+        if isinstance(step.release, Sums):
+            stored = read_arrays(self._folder(step) / _SUMS_FILE)
+            parts = [
+                Part(group, {name: stored[name][row] for name in step.release.shapes})
+                for row, group in enumerate(groups.values())
+            ]
+            return Total(clients, parts, float(stored["_stddev"]))
+        predictions = self._prediction_store(step).load_predictions(dict.fromkeys(groups, 1))
+
+        def read(position: int) -> Part:
+            group = groups[predictions.clients[position]]
+            mean = predictions.read(position, slice(0, step.num_queries)).astype(np.float64)
+            if predictions.mask is not None:
+                mean[~predictions.mask[position]] = 0
+            return Part(group, {"probs": len(group) * mean})
+
+        encode = partial(as_received, self._context)
+        return Total(clients, LazySequence(read, range(len(groups))), encode=encode)
+
+
+def as_received(context: RunContext, probs: Float64Array) -> FloatArray:
+    """Round probabilities of shape (num_samples, num_classes) as a client does to send them."""
+    release = context.plan.release
+    if context.plan.privacy.secure_aggregation:  # Masked values are not quantized.
+        return probs.astype(probability_dtype(release.encoding))
+    return round_trip(probs, release.encoding, release.top_k)
