@@ -46,6 +46,7 @@ from fedkd.app.experiment.prepare import build_client_config
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.scenario.paths import resolve_paths
+from fedkd.app.tasks.classification.limits import count_job_queries
 from fedkd.app.tasks.deployment import ClientSetup
 from fedkd.app.tasks.task_type import get_task
 from fedkd.data.samples import Samples
@@ -66,7 +67,7 @@ from fedkd.federation.privacy.config import (
     sends_only_statistics,
 )
 from fedkd.federation.privacy.forecast import plan_spending
-from fedkd.federation.privacy.ledger import LEDGER_FILE, read_ledger
+from fedkd.federation.privacy.ledger import LEDGER_FILE, read_ledger, release_identity
 from fedkd.federation.privacy.secure_aggregation.terms import max_noise_shares, plan_tolerance
 from fedkd.federation.protocol.client_config import (
     CLIENT_CONFIG_FILE,
@@ -168,6 +169,13 @@ class JobPlan:
         self._read_data(first)
         self.version = current_version(folder, settings)
         self.seeds = [self._plan_seed(seed, setup) for seed, setup in setups.items()]
+        self._check_max_queries()
+        self._plan_spending()
+
+    def _plan_spending(self) -> None:
+        """Calibrate the mechanism to the remaining budget, and forecast the epsilons."""
+        scenario = self.scenario
+        privacy = scenario.plan.privacy
         new = [seed for seed in self.seeds if not seed.is_trained]
         if new:
             check_budget_unit(self.own_policy, self.state)
@@ -272,6 +280,37 @@ class JobPlan:
                         share -= (noise / entry["event"]["noise"]) ** 2
             if share > _NEGLIGIBLE_SHARE:
                 yield PrivacyEvent("gaussian", share_noise(noise, share), num_honest=num_honest)
+
+    def _check_max_queries(self) -> None:
+        """Refuse a job whose steps would run into the limit, and so end its rounds early."""
+        limit = self.policy.max_queries
+        if limit is None or not self.schedule:
+            return
+        needed = sum(map(self._pending_queries, self.seeds))
+        used = open_budget(self.state, "").ledger.samples_released
+        if used + needed > limit:
+            raise PolicyError(
+                f"$key is $value, but the job requires {used + needed}: this client has answered "
+                f"{used} queries, and can be asked for {needed} more.",
+                key="max_queries",
+                value=limit,
+                hint=f"Raise the limit in {policies.POLICY_FILE} or the job, or ask the "
+                "coordinator for fewer rounds or a lower `data.transfer.max_samples`.",
+            )
+
+    def _pending_queries(self, seed: SeedPlan) -> int:
+        """Count what a seed with steps can still ask for, after any earlier approval."""
+        config = seed.config
+        assert isinstance(self.scenario, Scenario) and config.algorithm is not None
+        schedule = client_schedule(config, self.policy)
+        num_transfer = config.algorithm.facts.num_queries
+        total = count_job_queries(self.scenario, self.policy, schedule, num_transfer)
+        answered = {
+            release_identity(entry): len(range(*entry["row_range"]))
+            for entry in read_ledger(self.state / LEDGER_FILE)
+            if entry["row_range"] and entry.get("run") == run_name(seed.run_dir)
+        }
+        return max(0, total - sum(answered.values()))
 
     def _check_policy(self, *, secure: bool) -> None:
         rules = self.own_policy.approval

@@ -23,19 +23,19 @@ from fedkd.app.tasks.classification.communication import (
     release_bytes,
 )
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces, describe_labels
+from fedkd.app.tasks.classification.limits import Usage
 from fedkd.app.tasks.classification.policies import (
     ClientPolicies,
     build_policies,
     check_client_sizes,
     describe_privacy_cost,
     forecast_signal,
+    seeds_per_budget,
 )
 from fedkd.app.tasks.classification.prepare import build_federation
-from fedkd.app.tasks.classification.schedule import RoundsForecast
 from fedkd.app.tasks.classification.synthetic import (
     describe_samples,
     describe_sampling,
-    statistic_bytes,
 )
 from fedkd.data.federation import Federation, split_federation
 from fedkd.data.server_config import ServerConfig
@@ -99,7 +99,8 @@ def dry_run(scenario: Scenario) -> DryRun:
     if secagg is None and needs_bias(methods):
         byte_counts["for the bias vector"] = release_bytes({"bias": np.zeros(num_classes, "f4")})
     has_teachers = scenario.plan.has_teachers
-    forecast = RoundsForecast.of(scenario, federation)
+    usage = Usage(scenario, federation)
+    forecast = usage.forecast
     is_independent = forecast.has_independent_teachers
     weighted = [
         client.name
@@ -120,13 +121,12 @@ def dry_run(scenario: Scenario) -> DryRun:
     byte_counts |= forecast.upload_bytes(scenario, num_transfer, num_classes)
     if scenario.plan.privacy.released_statistics:
         names = " and ".join(scenario.plan.privacy.released_statistics).replace("_", " ")
-        byte_counts[f"for {names}"] = statistic_bytes(scenario, federation)
+        byte_counts[f"for {names}"] = usage.statistic_bytes
     clients = tuple(_plan_clients(scenario, federation, sum(byte_counts.values())))
     extra = max(client.sent_bytes for client in clients) - sum(byte_counts.values())
     if extra:
         byte_counts["at most for subclasses or embeddings"] = extra
     space_warnings = [warning for space in spaces.values() for warning in space.warnings]
-    placement = plan_placement(scenario)
     stand_in = "the generator's classifier" if federation.is_sampled else "class prototypes"
     evaluation = f"{num_test} test samples"
     if not num_test:
@@ -142,7 +142,7 @@ def dry_run(scenario: Scenario) -> DryRun:
         num_test=num_test,
         clients=clients,
         data=(
-            ("engine", f"{run.backend}: {placement}"),
+            ("engine", f"{run.backend}: {plan_placement(scenario)}"),
             ("classes", describe_labels(spaces[scenario.labels.geometry])),
             ("transfer", f"{num_original} {describe_samples(scenario)}; {evaluation}"),
             *queries,
@@ -160,6 +160,7 @@ def dry_run(scenario: Scenario) -> DryRun:
             ),
             *_describe_uploads(scenario, byte_counts, policies),
             *forecast.describe(scenario),
+            ("limits", usage.describe(seeds_per_budget(scenario))),
             *_describe_privacy(scenario, federation, resolved),
             *(("forecast", note) for note in signal if note.code != "low_signal"),
             *(

@@ -14,11 +14,12 @@ from fedkd.app.tasks.classification.communication import (
     prediction_bytes,
     step_bytes,
 )
+from fedkd.app.tasks.classification.privacy_units import client_policy
 from fedkd.app.tasks.classification.schedule import RoundsForecast
 from fedkd.app.tasks.classification.synthetic import statistic_bytes
 from fedkd.calibration.noisy_validation import NUM_PASSES, OCTAVES
 from fedkd.data.federation import Federation
-from fedkd.errors import PolicyError
+from fedkd.errors import Notice, PolicyError
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.releases import EVALUATION
 from fedkd.federation.releases.steps import Predictions, Sums
@@ -57,6 +58,17 @@ class Usage:
                     hint="Raise the limit, or lower `data.transfer.max_samples` or the rounds.",
                 )
 
+    def describe(self, num_seeds: int) -> Notice:
+        """Name the lowest limits with which every client passes :meth:`check`."""
+        clients = [
+            (client_policy(self.scenario, index, client.name), index)
+            for index, client in enumerate(self.federation.clients)
+        ]
+        queries = num_seeds * max(self.num_queries(*client) for client in clients)
+        size = num_seeds * max(self.num_bytes(*client) for client in clients)
+        text = f"a client needs at most max_queries = {queries} and max_bytes = {size}"
+        return Notice(text, code="limits", max_queries=queries, max_bytes=size)
+
     def num_queries(self, policy: PrivacyPolicy, index: int) -> int:
         """Count the samples that the client at ``index`` answers for. A sum counts as one."""
         return sum(self._release_sizes(policy, index))
@@ -65,7 +77,7 @@ class Usage:
         """Bound the size of all replies of the client at ``index``, before compression."""
         scenario = self.scenario
         num_classes = len(self.federation.class_names)
-        total = self._statistic_bytes + self._teacher_bytes(policy, index)
+        total = self.statistic_bytes + self._teacher_bytes(policy, index)
         total += sum(step_bytes(scenario, r, num_classes) for r in self._releases(policy, index))
         for size in self._release_sizes(policy, index):
             total += _RECEIPT_BYTES * max(1, math.ceil(size / scenario.run.chunk_size))
@@ -74,11 +86,13 @@ class Usage:
         return total
 
     @cached_property
-    def _forecast(self) -> RoundsForecast:
+    def forecast(self) -> RoundsForecast:
+        """The steps that the clients would take."""
         return RoundsForecast.of(self.scenario, self.federation)
 
     @cached_property
-    def _statistic_bytes(self) -> int:
+    def statistic_bytes(self) -> int:
+        """The size of a client's statistics."""
         return statistic_bytes(self.scenario, self.federation)  # It reads every text.
 
     @property
@@ -90,8 +104,8 @@ class Usage:
         data = self.federation
         if self._is_deployed:
             return self.scenario.plan.schedule(data.class_names, data.transfer.inputs)
-        member = self._forecast.members.get(data.clients[index].name)
-        return self._forecast.schedule.named(member.steps if member else ())
+        member = self.forecast.members.get(data.clients[index].name)
+        return self.forecast.schedule.named(member.steps if member else ())
 
     def _releases(self, policy: PrivacyPolicy, index: int) -> list[Sums | Predictions | None]:
         """List what follows the statistics and any independent teachers."""
@@ -99,11 +113,10 @@ class Usage:
         num_classes = len(self.federation.class_names)
         releases = [step.release for step in self._schedule(index)]
         if plan.private_rounds and policy.allow_anchored_rounds:
-            rounds = range(1, self._forecast.num_private_rounds + 1)
+            rounds = range(1, self.forecast.num_private_rounds + 1)
             releases += [Predictions(query_range(r, len(self.federation.transfer))) for r in rounds]
             releases += NUM_PASSES * [Sums({"sums": (num_classes + len(OCTAVES),)}, max_norm=1)]
-        implied = policy.served_statistics.keys() - policy.released_statistics.keys()
-        if plan.clients.evaluate_student and EVALUATION in implied:
+        if _adds_evaluation(self.scenario, policy):
             releases.append(Sums(sum_shapes(num_classes), max_norm=1))
         return releases
 
@@ -111,7 +124,7 @@ class Usage:
         """List the sets that an independent teacher predicts in each of its rounds."""
         plan = self.scenario.plan
         if not (
-            plan.has_teachers and (self._is_deployed or self._forecast.has_independent_teachers)
+            plan.has_teachers and (self._is_deployed or self.forecast.has_independent_teachers)
         ):
             return []
         sizes = [plan.rounds.num_queries(len(self.federation.transfer))]
@@ -125,15 +138,9 @@ class Usage:
 
     def _release_sizes(self, policy: PrivacyPolicy, index: int) -> list[int]:
         """List the number of queries of every release."""
-        scenario = self.scenario
-        plan = scenario.plan
-        per_round = self._predicted_sizes(policy, index)
-        if per_round:
-            per_round += per_round[:1] * len(distinct_follow_ups(scenario))
-            if needs_bias(parse_methods(plan.method)) and not plan.privacy.secure_aggregation:
-                per_round.append(plan.release.num_bias_inputs)
+        first = _first_sizes(self.scenario, policy, self._predicted_sizes(policy, index))
         later = [len(release.rows) if release else 0 for release in self._releases(policy, index)]
-        return [1] * len(policy.released_statistics) + plan.rounds.count * per_round + later
+        return first + later
 
     def _teacher_bytes(self, policy: PrivacyPolicy, index: int) -> int:
         scenario = self.scenario
@@ -150,3 +157,35 @@ class Usage:
             dim = parse_teacher(spec, "teacher").feature_dim
             total += follow_up_bytes(scenario, self.federation, dim)
         return plan.rounds.count * total
+
+
+def count_job_queries(
+    scenario: Scenario, policy: PrivacyPolicy, schedule: Schedule, num_transfer: int
+) -> int:
+    """Return :meth:`Usage.num_queries` for a deployed client, which knows nothing of its peers.
+
+    Args:
+        scenario: The job. Any peer can bring about a round of independent teachers.
+        policy: The client's policy for it.
+        schedule: The steps that the client takes.
+        num_transfer: The size of the transfer set.
+    """
+    plan = scenario.plan
+    predicted = [plan.rounds.num_queries(num_transfer)] if plan.has_teachers else []
+    first = _first_sizes(scenario, policy, predicted)
+    return sum(first) + schedule.num_queries + _adds_evaluation(scenario, policy)
+
+
+def _first_sizes(scenario: Scenario, policy: PrivacyPolicy, predicted: list[int]) -> list[int]:
+    """List the queries of each statistic, and of an independent teacher that predicts such sets."""
+    plan = scenario.plan
+    per_round = predicted + predicted[:1] * len(distinct_follow_ups(scenario))
+    if predicted and needs_bias(parse_methods(plan.method)) and not plan.privacy.secure_aggregation:
+        per_round.append(plan.release.num_bias_inputs)
+    return [1] * len(policy.released_statistics) + plan.rounds.count * per_round
+
+
+def _adds_evaluation(scenario: Scenario, policy: PrivacyPolicy) -> bool:
+    """Return whether the student's evaluation comes on top of the policy's statistics."""
+    implied = policy.served_statistics.keys() - policy.released_statistics.keys()
+    return bool(scenario.plan.clients.evaluate_student) and EVALUATION in implied
