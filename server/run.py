@@ -26,8 +26,10 @@ def run_seed(grid: Grid, plan: Plan | TopicPlan, seed: int, folder: RunDirectory
         folder: Run directory of this seed.
 
     Raises:
+        DataError: If an earlier version began the run with another protocol.
         QuorumError: If too few clients reply.
     """
+    folder.check_resumable()
     task = _create_task(grid, plan, seed, folder)
     context = task.context
     result = task.evaluate(_run_rounds(task, context))

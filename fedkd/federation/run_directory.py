@@ -17,6 +17,7 @@ from fedkd._utils.files import (
     file_lock,
     read_arrays,
     read_json,
+    read_json_or_none,
     read_jsonl,
     slugify,
     suggest_path,
@@ -268,6 +269,21 @@ class RunDirectory:
         if self.scenario.is_file():
             hint = "Move it elsewhere and rerun the scenario, or use the version that wrote it."
             check_version(read_marker(self.root), self.root, DataError, hint)
+
+    def check_resumable(self) -> None:
+        """Raise :class:`DataError` if fedkd 0.4 began this run's rounds, or set up its clients.
+
+        The clients would take no step, and the result would silently be another algorithm's.
+        """
+        simulated = read_json_or_none(self.client(0) / "client.json") or {}
+        if simulated.get("anchored") or (self.root / ROUNDS_DIR / "roster.json").is_file():
+            raise DataError(
+                "This run was started by fedkd 0.4, whose rounds cannot be resumed.",
+                code="outdated_run",
+                hint="Finish it with that version, or move it elsewhere and rerun the scenario. "
+                "In a deployment, submit the job again.",
+                file=str(self.root),
+            )
 
     def client(self, index: int) -> Path:
         """Return the directory of a simulated client."""
