@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from fedkd._utils.validation import valid_keys_at
+from fedkd.algorithms import ALGORITHMS
 from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.federation.client_settings import ClientSettings
 from fedkd.federation.privacy.mechanisms import MECHANISMS
@@ -92,6 +93,38 @@ def test_nothing_imports_the_simulated_adversaries_and_faults():
     simulation = {module for module in graph if module.startswith("clients.simulation")}
     assert simulation
     assert not [module for module in graph.keys() - simulation if graph[module] & simulation]
+
+
+@pytest.mark.parametrize(
+    "file",
+    [
+        *(f"clients/{name}.py" for name in ("runtime", "site", "inputs", "downloads")),
+        *(f"fedkd/federation/{name}.py" for name in ("schedule", "algorithm", "releases/steps")),
+        "server/runtime.py",
+    ],
+)
+def test_runtime_names_no_algorithm(file):
+    """Neither by its key, class or module, nor as a part of an identifier or in a comment."""
+
+    def words(text: str) -> str:
+        return f" {' '.join(re.findall('[A-Z]?[a-z]+|[A-Z]+', text)).lower()} "
+
+    names = {"anchor", "anchoring"}
+    for key, kind in ALGORITHMS.built_in().items():
+        names |= {key, kind.__name__, kind.__module__.rpartition(".")[2]}
+    source = words((ROOT / file).read_text(encoding="utf-8"))
+    assert not [name for name in names if words(name) in source]
+
+
+def test_parties_find_algorithms_only_through_the_registry():
+    parties = ("clients.", "server.", "fedkd.federation.", "fedkd.app.deploy.")
+    importers = {
+        module
+        for module, names in import_graph(plugins=True).items()
+        if any(name.startswith("fedkd.algorithms.") for name in names)
+    }
+    assert importers
+    assert not [module for module in importers if f"{module}.".startswith(parties)]
 
 
 def test_only_the_application_and_the_entry_points_know_the_scenario():
