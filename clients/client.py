@@ -328,13 +328,13 @@ class Client:
         schedule = self.schedule
         if not schedule:
             return {}
-        fields: dict[str, Scalar] = {"steps": " ".join(schedule.kinds)}
+        reply: dict[str, Scalar] = {"steps": " ".join(schedule.kinds)}
         if any(step.trains and step.uses_student for step in schedule):
             assert self.config.algorithm is not None
             student = parse_model(self.config.algorithm.student, "student")
             teacher = parse_teacher(self.config.teacher, "teacher")
-            fields["student_architecture"] = int(has_same_architecture(teacher, student))
-        return fields
+            reply["student_architecture"] = int(has_same_architecture(teacher, student))
+        return reply
 
     def load_private_data(self, name: str, *, with_held_out: bool = False) -> StoredDataset:
         """Load the columns of the "private" training set or of the optional local "test" set.

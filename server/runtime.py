@@ -99,6 +99,12 @@ class GridFederation:
         members = {name: Member(**values) for name, values in stored["members"].items()}
         return common_steps(members) if self._is_secure else members
 
+    @property
+    def num_split_samples(self) -> int:
+        """The total size of the members that hold out some of their samples."""
+        members = self.members.values()
+        return sum(m.num_samples for m in members if self._schedule.named(m.steps).holds_out)
+
     def send(self, name: str, index: int, value: Mapping[str, Any] | RoundStudent) -> None:
         """Check and store an input."""
         shapes = self._schedule.input(name, index).shapes

@@ -36,17 +36,20 @@ def test_kind_of_a_non_prediction_request_does_not_depend_on_the_dataset_split(k
     ("mechanism", "refused"),
     [
         ({"name": "none"}, PRIVATE),
-        ({"name": "hard-labels"}, PRIVATE | {"statistic", "anchor", "send_consensus", "follow_up"}),
-        ({"name": "dp-sgd"}, PRIVATE | {"statistic", "anchor", "evaluate"}),
+        (
+            {"name": "hard-labels"},
+            PRIVATE | {"statistic", "send", "step", "send_consensus", "follow_up"},
+        ),
+        ({"name": "dp-sgd"}, PRIVATE | {"statistic", "send", "step", "evaluate"}),
         (
             {"name": "pate"},
             PRIVATE
-            | {"statistic", "anchor", "predict_test", "bias"}
+            | {"statistic", "send", "step", "predict_test", "bias"}
             | {"send_consensus", "follow_up", "evaluate"},
         ),
         (
             {"name": "gaussian"},
-            {"train", "anchor", "codistill", "predict_transfer", "predict_test", "bias"}
+            {"train", "codistill", "predict_transfer", "predict_test", "bias"}
             | {"send_consensus", "follow_up", "evaluate"},
         ),
     ],

@@ -164,6 +164,12 @@ class ClassificationServer:
         )
         for notice in opening.notices:
             federation.report(notice)
+        if not opening.runs and federation.num_split_samples:
+            text = (
+                f"Clients held out a tenth of {federation.num_split_samples} samples in vain. "
+                "Set `rounds.protocol = 'one-shot'` to train on all."
+            )
+            federation.report(Notice(text, code="unused_validation_samples"))
         if not opening.asks_teachers:
             self._skip_teachers()
         return federation if opening.runs else None

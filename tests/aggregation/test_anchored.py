@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 from fedkd.aggregation.anchored import anchored_targets, bound_change
 from fedkd.aggregation.ensemble import ArrayEnsemble
-from fedkd.pipeline.rounds import RoundStudent, _independent_change
-from fedkd.pipeline.settings import RoundSettings
+from fedkd.algorithms.anchored import AnchoredRounds, Roster, _Rounds
+from fedkd.pipeline.rounds import Round, RoundStudent
 
 
 def distributions(seed: int, concentration: float = 0.3) -> np.ndarray:
@@ -66,5 +67,8 @@ def test_client_cannot_escape_the_bound_by_answering_only_once(bounded):
     probs = np.stack([student, np.eye(5)[np.zeros(300, int)]], axis=1)
     view = ArrayEnsemble(300, 5, np.array([9.0, 1.0]), probs=probs)
     start = RoundStudent(Path(), np.log(student))
-    change = _independent_change(view, view.teacher_names[1:], start, RoundSettings(1, bounded))
+    federation = SimpleNamespace(distiller=SimpleNamespace(starts={"independent": view}))
+    history = [Round(start, None, "independent")]
+    rounds = _Rounds(AnchoredRounds(bounded=bounded), federation, Roster({}), history)
+    change = rounds._pull_toward(view.teacher_names[1:])
     assert (np.abs(change).sum(axis=1).max() <= 0.05 + 1e-9) == bounded

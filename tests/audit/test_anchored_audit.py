@@ -30,5 +30,5 @@ def test_audit_finds_what_an_anchored_teacher_memorizes_and_names_its_gaps(tmp_p
     assert {"anchored_rounds", "not_attacked"} <= set(codes(result.notes))
     assert "anchored" in describe_audit([read_result(folder)])[1]
 
-    _, held_out = load_client(folder.client(0)).anchored_data().split
+    _, held_out = load_client(folder.client(0)).local_data().split
     assert len(held_out) and set(held_out) <= set(validation_indices(folder.client(0)))

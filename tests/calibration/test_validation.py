@@ -9,13 +9,17 @@ import pytest
 from scipy.special import softmax
 from sklearn.metrics import log_loss
 
+from fedkd.algorithms.anchored import VALIDATION, AnchoredRounds
 from fedkd.calibration.validation import SCALES, ValidationSums, held_out_losses
 from fedkd.errors import ReleaseError
-from fedkd.federation.releases.statistic import PrivateData, Query
-from fedkd.federation.releases.validation import StudentValidation
+from fedkd.federation.protocol.client_config import Facts
+from fedkd.federation.releases.statistic import Query
+from fedkd.federation.releases.steps import IntegerSums
 from tests.errors import raises
 
-QUERY = Query(3, (), {"sha256": ""})
+QUERY = Query(3, ())
+DECLARED = AnchoredRounds().checked_schedule(Facts(3, 50)).kinds[VALIDATION].release
+INTEGERS = IntegerSums(name=VALIDATION, sums=DECLARED)
 
 
 def sample(size: int, a: float = 1.0, b: float = 0.0, offsets=(0, 0, 0), seed: int = 0):
@@ -103,18 +107,16 @@ def test_no_reply_selects_a_model_that_ignores_both_students():
 
 
 def encode(sums: ValidationSums) -> dict[str, np.ndarray]:
-    statistic = StudentValidation()
-    exact = statistic.compute(PrivateData((), np.empty(0, int), None, validation=sums), QUERY)
-    return statistic.unflatten(statistic.encode(exact, QUERY), QUERY)
+    exact = {name: np.rint(DECLARED.scale * array) for name, array in asdict(sums).items()}
+    return INTEGERS.unflatten(INTEGERS.encode(exact, QUERY), QUERY)
 
 
 def test_honest_reply_is_accepted_and_decoded_to_within_its_rounding():
     sums = summarize(*sample(50))
-    statistic = StudentValidation()
-    statistic.check(encode(sums), QUERY, 500)
-    decoded = statistic.decode(encode(sums), statistic.resolution(QUERY))
+    INTEGERS.check(encode(sums), QUERY, 500)
+    decoded = INTEGERS.decode(encode(sums), INTEGERS.resolution(QUERY))
     for name, expected in asdict(sums).items():
-        np.testing.assert_allclose(getattr(decoded, name), expected, atol=1 / 32)
+        np.testing.assert_allclose(decoded[name], expected, atol=1 / 32)
 
 
 @pytest.mark.parametrize(
@@ -125,4 +127,4 @@ def test_reply_that_no_data_can_give_is_rejected(key, factor):
     sums = summarize(*sample(50))
     forged = replace(sums, **{key: factor * getattr(sums, key)})
     with raises(ReleaseError, key=key, code="impossible_sums"):
-        StudentValidation().check(encode(forged), QUERY, 500)
+        INTEGERS.check(encode(forged), QUERY, 500)

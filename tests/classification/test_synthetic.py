@@ -12,6 +12,7 @@ from clients.client import load_client
 from clients.public_sets import accept_generator
 from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_arrays
+from fedkd.algorithms.anchored import TEACHING
 from fedkd.app.experiment.redistill import redistill_run
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.results import read_result
@@ -30,6 +31,7 @@ from tests.classification.scenarios import BRIEF, SIZE, build, hospitals, shops
 from tests.deploy.reviews import reviews
 from tests.errors import raises
 from tests.patients import PATIENT_SCHEMA, patients, symptoms
+from tests.runtime.requests import request_stage
 from tests.wire import expand_bytes
 
 SHORT_TEACHERS = {"teacher.epochs": None, "teacher.max_steps": 20}
@@ -139,7 +141,7 @@ def test_interrupted_run_resumes_without_asking_for_statistics_again(finished, t
     scenario = hospitals(tmp_path, **BRIEF)
 
     def interrupt(direction, message, data):
-        if message.metadata.message_type == "train.anchored":
+        if direction == "down" and request_stage(message) == (TEACHING, 1):
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
@@ -382,6 +384,6 @@ def test_backbones_take_anchored_rounds_and_frozen_ones_need_no_public_images(tm
         source |= {"data.transfer": {"from": "train", "max_samples": 30}, "rounds.count": 2}
     result = run(build(tmp_path, teacher=backbone, student=backbone, **source))
     assert ("embedding_statistics" in releases(result)) != fine_tune
-    assert "anchor" in {entry["kind"] for entry in result.folder.records("ledger")}
+    assert "send" in {entry["kind"] for entry in result.folder.records("ledger")}
     assert accuracy(result) > 0.9
     assert len(fedkd.load_student(result.folder.root / "student").predict(pixels[:2])) == 2

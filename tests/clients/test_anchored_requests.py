@@ -15,25 +15,22 @@ from safetensors.numpy import load_file, save_file
 
 from clients.client import load_client
 from clients.simulation.app import app
+from fedkd import algorithms
 from fedkd._utils.files import hash_file, read_jsonl, read_rows, write_rows
+from fedkd.algorithms.anchored import TEACHING, VALIDATION
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.experiment.prepare import prepare_run
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import write_policy
-from fedkd.federation.privacy.secure_aggregation.terms import (
-    anchor_digest,
-    session_name,
-    validation_digest,
-)
 from fedkd.federation.protocol.messages import ARRAYS, read_refusal, request_content
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import parse_model
 from fedkd.models.serialization import WEIGHTS_FILE
-from server.classification.client_evaluation import iter_student_chunks
 from tests.clients.secagg import make_terms
 from tests.errors import assert_refused
+from tests.runtime.requests import SEND, STEP, StepRequest, student_fields
 from tests.system.small import small
 from tests.wire import expand
 
@@ -48,6 +45,7 @@ class Server:
         self.client = load_client(folder.client(0))
         self.queries = folder.public_inputs("transfer")
         self.transfer_id = fingerprint(self.queries)
+        self.students: dict[int, str] = {}  # the hash of each round's accepted student
 
     def ask(self, message_type: str, index: int, **fields: Any) -> RecordDict:
         grid = InlineGrid(app, 1, {"seed": 0, "run-folder": str(self.folder.root)})
@@ -59,7 +57,7 @@ class Server:
         return expand(reply.content)
 
     def student(self, seed: int = 0, **changes: Any) -> Path:
-        model = parse_model(self.client.config.anchored.student, "student")
+        model = parse_model(self.client.config.algorithm.student, "student")
         names = self.client.config.class_names
         student = model.model_copy(update=changes).build(
             len(names), seed=seed, public_inputs=self.queries, fit_inputs=self.queries
@@ -68,8 +66,10 @@ class Server:
         return folder
 
     def send(self, student: Path, index: int, **changes: Any) -> RecordDict:
-        (chunk,) = iter_student_chunks(student, 2**24)
-        return self.ask("train.round_student", index, **chunk | changes)
+        reply = self.ask(SEND, index, **student_fields(student, index) | changes)
+        if read_refusal(reply) is None:
+            self.students[index] = hash_file(student / WEIGHTS_FILE)
+        return reply
 
     def start(self, index: int) -> str:
         """Send a valid student for a round, and return its hash."""
@@ -77,12 +77,15 @@ class Server:
         assert read_refusal(self.send(student, index)) is None
         return hash_file(student / WEIGHTS_FILE)
 
-    def train(self, index: int, total: int = 800) -> RecordDict:
-        return self.ask("train.anchored", index, total_samples=total)
+    def teaching(self, index: int, total: int = 800) -> StepRequest:
+        return StepRequest(TEACHING, index, self.transfer_id, [self.students.get(index, "")], total)
+
+    def train(self, index: int, total: int = 800, **changes: Any) -> RecordDict:
+        return self.ask(STEP, index, **self.teaching(index, total).fields | changes)
 
     def validate(self, index: int, current: str, first: str) -> RecordDict:
-        digest = validation_digest(current, first, self.transfer_id)
-        return self.ask("query.statistic", index, statistic="validation", sha256=digest)
+        request = StepRequest(VALIDATION, index, self.transfer_id, [current, first])
+        return self.ask(STEP, index, **request.fields)
 
     def require_secure_aggregation(self) -> None:
         replace(self.client.config, secure_aggregation=True).write(self.client.folder)
@@ -105,7 +108,7 @@ def test_round_has_one_student_and_one_teacher_and_retries_get_the_same_answers(
     for _ in range(2):
         server.start(1)
         assert read_refusal(server.train(1)) is None
-        answers.append(server.ask("query.anchored", 1)[ARRAYS]["probs"].numpy())
+        answers.append(server.train(1)[ARRAYS]["probs"].numpy())
         assert read_refusal(server.ask("train.teacher", 0)) is None  # It must not reset the round.
         assert_refused(server.send(server.student(9), 1), PolicyError, key="student")
         assert_refused(server.train(1, total=801), PolicyError, key="total_samples")
@@ -126,9 +129,9 @@ def test_last_student_is_validated_but_gets_no_teacher(server):
 
 def test_steps_out_of_order_are_refused(server):
     assert_refused(server.train(1), ReleaseError, key="student")
-    assert_refused(server.send(server.student(), 2), ReleaseError, key="student")
-    server.start(1)
-    assert_refused(server.ask("query.anchored", 1), ReleaseError, key="teacher")
+    second = server.start(2)
+    assert_refused(server.validate(2, second, second), ReleaseError, key="student")
+    assert_refused(server.train(1), ReleaseError, key="student")
 
 
 @pytest.mark.parametrize("total", [0, -5])
@@ -140,15 +143,15 @@ def test_impossible_total_is_refused(server, total):
 def test_understated_total_gives_no_more_weight_than_being_the_only_client(server):
     answers = []
     for total in (1, server.client.num_samples):
-        shutil.rmtree(server.client.folder / "anchored", ignore_errors=True)
+        shutil.rmtree(server.client.folder / "steps", ignore_errors=True)
         server.start(1)
-        server.train(1, total)
-        answers.append(server.ask("query.anchored", 1)[ARRAYS]["probs"].numpy())
+        answers.append(server.train(1, total)[ARRAYS]["probs"].numpy())
     np.testing.assert_array_equal(*answers)
 
 
 def test_teacher_answers_only_the_queries_of_its_round(server, monkeypatch):
     monkeypatch.setattr("fedkd.pipeline.settings.MAX_ROUND_QUERIES", len(server.queries) - 1)
+    monkeypatch.setattr(algorithms, "_build_schedule", algorithms._build_schedule.__wrapped__)
     server.start(1)
     server.train(1)
     size = len(server.queries)
@@ -158,7 +161,7 @@ def test_teacher_answers_only_the_queries_of_its_round(server, monkeypatch):
         ({"stop": size + 1}, "row_range"),
         ({"set": "test", "transfer_id": test_id}, "transfer_id"),
     ]:
-        assert_refused(server.ask("query.anchored", 1, **fields), ReleaseError, key=key)
+        assert_refused(server.train(1, **fields), ReleaseError, key=key)
 
 
 @pytest.mark.parametrize("index", [1, 2])  # Later rounds reuse the architecture of the first.
@@ -183,10 +186,11 @@ def test_validation_does_not_reuse_predictions_for_private_data_that_has_changed
         return reply[ARRAYS]["losses"].numpy()
 
     first = server.start(1)
+    assert read_refusal(server.validate(1, first, first)) is None
     file = server.client.folder / "private.jsonl"
     write_rows(file, {name: values[::-1] for name, values in read_rows(file).items()})
     after_edit = second_validation()
-    shutil.rmtree(server.client.folder / "anchored")
+    shutil.rmtree(server.client.folder / "steps")
     server.start(1)
     np.testing.assert_array_equal(after_edit, second_validation())
 
@@ -200,14 +204,14 @@ def test_student_that_overflows_causes_no_visible_failure(server):
     digest = hash_file(student / WEIGHTS_FILE)
     replies = server.send(student, 1), server.validate(1, digest, digest), server.train(1)
     assert not any(map(read_refusal, replies))
-    assert np.isfinite(server.ask("query.anchored", 1)[ARRAYS]["probs"].numpy()).all()
+    assert np.isfinite(server.train(1)[ARRAYS]["probs"].numpy()).all()
 
 
 def test_validation_is_only_released_for_the_students_that_the_request_names(server):
     first, current = server.start(1), server.start(2)
     assert read_refusal(server.validate(2, current, first)) is None
-    assert_refused(server.validate(2, first, first), ReleaseError, key="student")
-    assert_refused(server.validate(2, current, current), ReleaseError, key="student")
+    assert_refused(server.validate(2, first, first), ReleaseError, key="inputs")
+    assert_refused(server.validate(2, current, current), ReleaseError, key="inputs")
 
 
 def test_client_with_one_sample_holds_out_none_and_still_teaches(server):
@@ -228,33 +232,35 @@ def test_client_that_declines_or_has_a_mechanism_refuses_every_step(server, poli
     server.train(1)
     write_policy(server.client.folder, PrivacyPolicy(**policy))
     assert_refused(server.send(server.student(), 2), PolicyError)
-    assert_refused(server.ask("query.anchored", 1), PolicyError)
+    assert_refused(server.train(1), PolicyError)
     assert_refused(server.validate(1, digest, digest), PolicyError)
-    assert len(server.client.load_private_data("private")["label"]) == server.client.num_samples
+    client = load_client(server.client.folder)
+    assert len(client.load_private_data("private")["label"]) == client.num_samples
 
 
 def test_secure_client_answers_only_in_a_sum_over_the_same_student_total_and_round(server):
     server.require_secure_aggregation()
     first = server.start(1)
-    server.train(1)
-    assert_refused(server.ask("query.anchored", 1), ReleaseError, key="query")
+    assert_refused(server.train(1), ReleaseError, key="query")
     assert_refused(server.validate(1, first, first), ReleaseError, key="query")
 
-    def masked(student: str, total: int, session_round: int = 1) -> RecordDict:
+    def masked(signed: StepRequest, **settings: Any) -> RecordDict:
         shutil.rmtree(server.client.folder / "secure", ignore_errors=True)
         terms = make_terms(
             sorted([server.client.config.name, "x", "y", "z"]),
-            session=session_name("transfer", server.transfer_id, session_round),
-            settings={
-                "consensus": anchor_digest(student, total),
-                "transfer_id": server.transfer_id,
-                "total_samples": total,
-            },
+            session=signed.session,
+            settings=signed.settings | settings,
             masked=False,
         )
-        return server.ask("query.secagg_masked", 1, terms=terms.model_dump_json())
+        return server.train(1, terms=terms.model_dump_json())
 
-    assert read_refusal(masked(first, 800)) is None
-    assert_refused(masked("another", 800), ReleaseError, key="student")
-    assert_refused(masked(first, 801), ReleaseError, key="student")
-    assert_refused(masked(first, 800, session_round=2), ReleaseError, key="session")
+    honest = server.teaching(1)
+    assert read_refusal(masked(honest)) is None
+    assert_refused(masked(replace(honest, hashes=["another"])), ReleaseError, key="inputs")
+    assert_refused(
+        masked(replace(honest, transfer_id=f"{server.transfer_id}0")), ReleaseError, key="inputs"
+    )
+    assert_refused(masked(replace(honest, total_samples=801)), ReleaseError, key="inputs")
+    assert_refused(masked(replace(honest, index=2)), ReleaseError, key="session")
+    assert_refused(masked(honest, total_samples=801), ReleaseError, key="total_samples")
+    assert_refused(masked(honest, noise_multiplier=1.0), ReleaseError, key="noise_multiplier")

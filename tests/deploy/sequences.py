@@ -15,6 +15,7 @@ from tests.clients.secagg import inbox, make_terms, signatures
 from tests.deploy import hospitals
 from tests.deploy.coordinator import ask
 from tests.deploy.jobs import submit
+from tests.runtime.requests import STEP
 
 AUTOMATIC = "allow_exact_statistics = true\napproval.automatic = true\n"
 STRICT = f"{AUTOMATIC}approval.require_secure_aggregation = true\n"
@@ -80,7 +81,8 @@ class Session:
         for name in self.active:
             values = {"terms": self.terms.model_dump_json(), **fields(name)}
             client = self.root / "clients" / name
-            reply = ask(client, self.job.runs[0], f"query.secagg_{kind}", **values)
+            message_type = STEP if "step" in values else f"query.secagg_{kind}"
+            reply = ask(client, self.job.runs[0], message_type, **values)
             if refusal := read_refusal(reply):
                 self.refusals[name] = refusal
             else:

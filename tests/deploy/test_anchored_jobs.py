@@ -8,6 +8,7 @@ from sklearn.metrics import roc_auc_score
 
 from clients.classification import probe
 from clients.client import load_client
+from fedkd.algorithms.anchored import TEACHING, VALIDATION
 from fedkd.app.audit import trials
 from fedkd.app.audit.attacks.forgery import crafted_student_scores
 from fedkd.app.deploy.approval.decisions import receive_job
@@ -24,6 +25,7 @@ from tests.deploy.coordinator import ask
 from tests.deploy.jobs import approve, details, review, run_job, submit
 from tests.deploy.reviews import configure
 from tests.errors import assert_refused, codes, events, raises
+from tests.runtime.requests import SEND, STEP, StepRequest
 from tests.system.anchored import anchoring_clients, held_out_losses, warned
 
 FOREST = {"model": "sklearn", "estimator": "RandomForestClassifier", "params": {"n_estimators": 5}}
@@ -33,10 +35,13 @@ CONSENT = f"{hospitals.CONSENT}allow_anchored_rounds = true\n"
 def test_client_without_consent_approves_the_job_but_refuses_its_rounds(tmp_path):
     client = hospitals.deploy(tmp_path) / "clients/a"
     job = submit(client.parents[1])
-    assert details(approve(client, job), "allow_anchored_rounds", "allowed") == {False}
-    for message_type in ("train.round_student", "train.anchored", "query.anchored"):
-        reply = ask(client, job.runs[0], message_type, round_number=1)
-        assert_refused(reply, PolicyError, key="allow_validation")
+    assert details(approve(client, job), "step_declined", "kind") == {VALIDATION, TEACHING}
+    for message_type, fields, key in (
+        (SEND, {"input": "student", "input_round": 1}, "input"),
+        (STEP, StepRequest(VALIDATION, 1).fields, "allow_validation"),
+        (STEP, StepRequest(TEACHING, 1).fields, "allow_anchored_rounds"),
+    ):
+        assert_refused(ask(client, job.runs[0], message_type, **fields), PolicyError, key=key)
 
 
 @pytest.mark.slow
@@ -65,7 +70,7 @@ def test_small_deployment_trains_one_shot_teachers(tmp_path, monkeypatch, agreed
 
 
 def test_small_deployment_that_forbids_independent_teachers_gives_no_student(tmp_path):
-    allowed = "allowed_requests = ['describe', 'statistic', 'anchor', 'predict_transfer']\n"
+    allowed = "allowed_requests = ['describe', 'statistic', 'send', 'step', 'predict_transfer']\n"
     root = hospitals.deploy(tmp_path, CONSENT + allowed, size=40)
     with raises(QuorumError, key="clients.quorum", value=0):
         run_job(root, submit(root))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from fedkd._utils.files import read_arrays, read_json
+from fedkd.algorithms.anchored import VALIDATION
 from fedkd.app.deploy.enrollment import admit, trust
 from fedkd.pipeline.local_data import LocalData
 from tests.deploy import hospitals
@@ -12,7 +13,7 @@ from tests.deploy.jobs import run_job, submit
 from tests.deploy.outages import CONSENT, JOBS, SMALL
 from tests.errors import events
 from tests.patients import patients
-from tests.system.anchored import held_out_losses
+from tests.system.anchored import held_out_losses, step_dir
 
 AGREED = {"a": 10, "b": 160, "c": 200, "d": 200}  # Each hospital declares 200 samples.
 
@@ -47,7 +48,8 @@ def test_grown_clients_take_part_in_every_step_at_their_agreed_weight(
         assert not events(run, code=code)
     assert None not in held_out_losses(run)
     assert sorted(shares[:4]) == pytest.approx([size / 570 for size in AGREED.values()])
-    training_sizes = read_arrays(run.at_round(1).validation)["expected"][:, 0].sum(axis=1)
+    sums = read_arrays(step_dir(run, 1, VALIDATION) / "sums.npz")
+    training_sizes = sums["expected"][:, 0].sum(axis=1)
     assert training_sizes / 0.9 == pytest.approx([800] if secure else [*AGREED.values()], rel=0.1)
     assert read_json(run.result)["client_evaluation"]["scores"]["num_samples"] == 200
 

@@ -9,22 +9,21 @@ from pathlib import Path
 import pytest
 
 from clients.client import load_client
+from fedkd.algorithms.anchored import TEACHING, VALIDATION
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.privacy.secure_aggregation.sizes import size_settings
 from fedkd.federation.privacy.secure_aggregation.terms import (
-    anchor_digest,
     session_name,
-    validation_digest,
 )
 from fedkd.federation.protocol.messages import read_refusal
 from fedkd.models import parse_model
 from fedkd.models.safe_load import weights_hash
-from server.classification.client_evaluation import iter_student_chunks
 from tests.deploy.coordinator import ask
 from tests.deploy.jobs import approve, submit
 from tests.deploy.reviews import configure, deploy_reviews
 from tests.deploy.sequences import SECURE, Session
+from tests.runtime.requests import SEND, StepRequest, student_fields
 
 NAMES = "abcd"
 SIZES = dict.fromkeys(NAMES, 50)
@@ -41,19 +40,16 @@ class Coordinator:
         self.queries = job.public[0].transfer
         self.transfer_id = fingerprint(self.queries)
 
-    def ask(self, name, message_type, index, **fields):
-        client = self.root / "clients" / name
-        reply = ask(client, self.job.runs[0], message_type, round_number=index, **fields)
-        assert not read_refusal(reply)
-
     def send_student(self, index, names=NAMES, seed=0):
         config = load_client(self.root / "clients/a/state" / self.job.id / "0").config
-        model = parse_model(config.anchored.student, "student")
+        model = parse_model(config.algorithm.student, "student")
         student = model.build(2, seed=seed, public_inputs=self.queries, fit_inputs=self.queries)
         student.save(folder := self.root / f"student-{seed}", config.class_names)
-        (chunk,) = iter_student_chunks(folder, 2**24)
+        fields = student_fields(folder, index)
         for name in names:
-            self.ask(name, "train.round_student", index, **chunk)
+            assert not read_refusal(
+                ask(self.root / "clients" / name, self.job.runs[0], SEND, **fields)
+            )
         return weights_hash(folder)
 
     def session(self, subject, index, names, settings):
@@ -61,22 +57,18 @@ class Coordinator:
         return Session(self.root, self.job, names, session=name, settings=settings)
 
     def validate(self, student):
-        digest = validation_digest(student, student, self.transfer_id)
-        settings = {"sha256": fingerprint([json.dumps(digest)])}
-        session = self.session("validation", 1, NAMES, settings).set_up()
-        fields = {"statistic": "validation", "sha256": digest, "transfer_id": self.transfer_id}
-        session.upload(round_number=1, **fields)
+        request = StepRequest(VALIDATION, 1, self.transfer_id, [student, student])
+        session = self.session(VALIDATION, 1, NAMES, request.settings).set_up()
+        session.upload(**request.fields)
         return session
 
-    def teach(self, index, student, names=NAMES, sizes=SIZES, total=None, **request):
+    def teach(self, index, student, names=NAMES, sizes=SIZES, total=None):
         """Train teachers and have them upload. ``total`` replaces the one that ``sizes`` give."""
         total = total or sum(sizes.values())
-        for name in names:
-            self.ask(name, "train.anchored", index, total_samples=total)
-        settings = size_settings(SumWeighting(), sizes) | {"total_samples": total}
-        settings |= {"consensus": anchor_digest(student, total), "transfer_id": self.transfer_id}
-        session = self.session("transfer", index, names, settings).set_up()
-        session.upload(**{"round_number": index, "transfer_id": self.transfer_id} | request)
+        request = StepRequest(TEACHING, index, self.transfer_id, [student], total)
+        settings = size_settings(SumWeighting(), sizes) | request.settings
+        session = self.session(TEACHING, index, names, settings).set_up()
+        session.upload(**request.fields)
         return session
 
 
@@ -109,8 +101,8 @@ def refused_keys(session):
 def test_client_with_another_student_is_in_no_sum(server):
     student = server.send_student(1, "abc")
     server.send_student(1, "d", seed=1)
-    assert refused_keys(server.validate(student)) == {"d": "student"}
-    assert refused_keys(server.teach(1, student)) == {"d": "student"}
+    assert refused_keys(server.validate(student)) == {"d": "inputs"}
+    assert refused_keys(server.teach(1, student)) == {"d": "inputs"}
 
 
 @pytest.mark.parametrize("total", [60, 10**9])
@@ -143,23 +135,23 @@ def test_masks_of_a_round_serve_no_other_round_or_release(server):
     student = server.send_student(1)
     session = server.teach(1, student)
     server.send_student(2, "a")
-    server.ask("a", "train.anchored", 2, total_samples=200)
-    digest = validation_digest(student, student, server.transfer_id)
     for request in (
-        {"round_number": 2},
-        {"round_number": 0},
-        {"round_number": 1, "statistic": "validation", "sha256": digest},
+        StepRequest(TEACHING, 2, server.transfer_id, [student], 200).fields,
+        StepRequest(VALIDATION, 1, server.transfer_id, [student, student]).fields,
+        {"round_number": 0},  # the independent teacher
+        {"round_number": 1},
+        {"round_number": 1, "set": TEACHING},
     ):
         session.active = ["a"]
-        assert not session.upload(transfer_id=server.transfer_id, **request)
+        assert not session.upload(**{"transfer_id": server.transfer_id} | request)
         assert refused_keys(session) == {"a": "session"}
 
 
 def test_signed_keys_cannot_be_replayed_in_another_round_or_job(server):
-    signed = server.session("transfer", 1, NAMES, {}).step("keys")
+    signed = server.session(TEACHING, 1, NAMES, {}).step("keys")
     other_job = Coordinator(server.root, new_job(server.root))
     for coordinator, index in ((server, 2), (other_job, 1)):
-        session = coordinator.session("transfer", index, NAMES, {})
+        session = coordinator.session(TEACHING, index, NAMES, {})
         keys = session.step("keys") | {"d": signed["d"]}
         assert not session.step("shares", lambda _, keys=keys: {"keys": json.dumps(keys)})
         assert set(refused_keys(session).values()) == {"keys"}

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 FIRST_ROUND = "(?<!-[23])$"
 STAGES = {
     "plain": FIRST_ROUND,
-    "secure": f"^(round-student|anchor|masked|unmask).*{FIRST_ROUND}",
+    "secure": f"^(send|masked|unmask).*{FIRST_ROUND}",
     "dp": "",
     "dp-rounds": "-[13]$",  # the first round, and the first pass of the validation
     "secure-dp-rounds": "^(private-student|anchor|masked|unmask).*-[13]$",
@@ -137,7 +137,7 @@ def test_rounds_wait_for_a_quorum_whose_disks_stay_full(tmp_path, monkeypatch, u
     federation = Federation(tmp_path, monkeypatch, "secure", timeout=1)
     full = set()
     federation.fault = lambda party, file: "full" if party in full else None
-    federation.at_stage("masked/transfer-1", lambda: full.update("bc"))
+    federation.at_stage("masked/anchored_teacher-1", lambda: full.update("bc"))
     assert federation.work(steps=4) == "waiting"
     full.add("server")  # It cannot even record its failures.
     assert federation.work(steps=8) == "waiting"
@@ -151,7 +151,7 @@ def test_client_that_never_returns_only_ends_the_secure_rounds(tmp_path, monkeyp
     federation = Federation(tmp_path, monkeypatch, "secure", timeout=1)
     gone = federation.offline if fault == "offline" else set()
     federation.fault = lambda party, file: "full" if party in gone else None
-    federation.at_stage("anchor-1", lambda: gone.add("b"))
+    federation.at_stage("keys/anchored_teacher-1", lambda: gone.add("b"))
     assert federation.work(steps=2) == "completed"
     assert events(federation.run, code="rounds_interrupted")
     assert (federation.state("a") / federation.id / "0/student").is_dir()
@@ -159,7 +159,7 @@ def test_client_that_never_returns_only_ends_the_secure_rounds(tmp_path, monkeyp
 
 def test_job_finishes_with_its_best_student_if_the_quorum_never_returns(tmp_path, monkeypatch):
     federation = Federation(tmp_path, monkeypatch, "secure")
-    federation.at_stage("anchor-1", lambda: federation.offline.update("bc"))
+    federation.at_stage("keys/anchored_teacher-1", lambda: federation.offline.update("bc"))
     assert federation.work(steps=20) == "waiting"
     federation.sleep(24 * 3600)
     assert federation.work(steps=2) == "completed"

@@ -83,5 +83,5 @@ def test_client_teaches_from_the_fine_tuned_student_that_it_receives(client, tmp
 
     run = run_job(root, job)
     assert read_result(run).rounds[1]["held_out_loss"] is not None
-    (received,) = client.glob("state/**/anchored/2/student")
+    (received,) = client.glob("state/**/inputs/2/student/student")
     assert weights_hash(received) == weights_hash(run.at_round(1).student("cross-entropy"))

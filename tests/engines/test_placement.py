@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from fedkd.algorithms.anchored import TEACHING, VALIDATION
 from fedkd.app.engines.placement import (
     MachineResources,
+    client_task_options,
     embedding_request,
     find_shortage,
     plan_placement,
     ray_request,
 )
+from fedkd.app.experiment.prepare import prepare_run
 from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.errors import EngineError, ScenarioError
+from fedkd.federation.protocol.messages import request_content
 from tests.errors import raises
+from tests.runtime.requests import SEND, STEP, StepRequest
 from tests.system.small import small
 
 MACHINE = MachineResources(cores=16, gpus=("A100", "H100"), memory=64e9)
@@ -88,3 +94,17 @@ def test_malformed_address_is_blamed_on_its_source(monkeypatch):
         plan_placement(small(Path(), run={"backend": "ray"}))
     with raises(EngineError, key="run.resources.address", code="invalid_address"):
         plan_placement(small(Path(), run={"backend": "ray", "resources": {"address": "head"}}))
+
+
+def test_request_gets_the_resources_of_the_model_that_it_runs(tmp_path):
+    scenario = small(tmp_path)
+    folder = prepare_run(scenario, 0)
+    for message_type, fields, role in (
+        (SEND, {"input": "generator"}, "teacher"),
+        (SEND, {"input": "student", "structure": "hash"}, "student"),
+        (STEP, StepRequest(VALIDATION, 1).fields, "student"),
+        (STEP, StepRequest(TEACHING, 1).fields, "teacher"),
+    ):
+        metadata = SimpleNamespace(message_type=message_type)
+        message = SimpleNamespace(metadata=metadata, content=request_content(fields))
+        assert client_task_options(scenario, folder, ["a"], 0, message)["role"] == role

@@ -36,7 +36,7 @@ def test_interrupted_resumed_and_reused_runs_report_each_round_once(tmp_path, ca
     with pytest.raises(KeyboardInterrupt):
         fedkd.run(scenario, QUICK, callbacks=[interrupted, Interrupt()])
     assert interrupted.steps() == ["begin", 0, 1]
-    assert not list(tmp_path.rglob("rounds/2/round.json")), "round 2 has not started"
+    assert not list(tmp_path.rglob("rounds/2/steps/anchored_teacher")), "round 2 has not started"
     show(tmp_path)
     output = capsys.readouterr()
     for loss in interrupted.losses():

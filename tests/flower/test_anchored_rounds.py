@@ -301,7 +301,7 @@ def test_strict_bound_applies_on_request_or_with_a_robust_rule(options, count, m
         return bound_change(anchor, change, share)
 
     shares = []
-    monkeypatch.setattr("fedkd.pipeline.rounds.bound_change", bound)
+    monkeypatch.setattr("fedkd.algorithms.anchored.bound_change", bound)
     nodes, student = module_nodes(max_steps=2)
     run(nodes, PUBLIC, student, num_rounds=2, class_names=CLASSES, **options)
     assert shares == pytest.approx([1 / 3] * count)
@@ -412,7 +412,7 @@ def test_strategy_gives_the_servers_student(tmp_path):
     names = list(folder.read_manifest().class_names)
     nodes = []
     for index in range(3):
-        own = load_client(folder.client(index)).anchored_data()
+        own = load_client(folder.client(index)).local_data()
         samples = own.inputs.to_python(), np.take(names, own.labels)
         options = {"class_names": names, "perturbation": own.perturbation}
         nodes.append(AnchoredNode(generator.kind, *samples, **options))

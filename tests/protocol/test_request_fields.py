@@ -20,9 +20,9 @@ ROOT = Path(clients.__file__).parent
 # Keys that are not literals, with the fields that they can stand for.
 COMPUTED_KEYS = {
     ("app.py", "ROUND"): ["round_number"],
-    ("anchoring.py", "ROUND"): ["round_number"],
+    ("runtime.py", "ROUND"): ["round_number"],
     ("private_rounds.py", "ROUND"): ["round_number"],
-    ("classification/secure_aggregation.py", "ROUND"): ["round_number"],
+    ("runtime.py", "key"): ["inputs", "history"],
     ("app.py", "GENERATOR_FIELD"): ["generator"],
     ("classification/student.py", "GENERATOR_FIELD"): ["generator"],
     ("decode_generator", "GENERATOR_FIELD"): ["generator"],

@@ -6,19 +6,19 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 
 from clients.simulation.app import app
 from clients.simulation.faults import ClientCrashError
 from fedkd._utils.files import read_json
+from fedkd.algorithms.anchored import TEACHING, VALIDATION
 from fedkd.app.report.results import read_result
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import parse_scenario
-from fedkd.federation.protocol.messages import ROUND
 from fedkd.federation.run_directory import RunDirectory
 from tests.errors import events
+from tests.runtime.requests import request_stage
 from tests.system.hostile import Corruption
 from tests.wire import expand
 
@@ -64,19 +64,26 @@ def kept_round(folder: RunDirectory) -> int:
     return index
 
 
+def step_dir(folder: RunDirectory, index: int, name: str = TEACHING) -> Path:
+    """Return the directory in which the server keeps a step of a round."""
+    return folder.at_round(index).round_dir / "steps" / name
+
+
 def teachers(folder: RunDirectory, index: int) -> list[str]:
     """Return the clients whose anchored teachers count in a round."""
-    return read_json(folder.at_round(index).checkpoint)["clients"]
+    return read_json(step_dir(folder, index) / "clients.json")
 
 
 def validators(folder: RunDirectory, index: int) -> list[str]:
     """Return the clients whose validation of a round's student counts."""
-    return np.load(folder.at_round(index + 1).validation)["clients"].tolist()
+    return read_json(step_dir(folder, index + 1, VALIDATION) / "clients.json")
 
 
 def anchoring_clients(folder: RunDirectory) -> set[str]:
     """Return the clients that trained an anchored teacher in any round."""
-    return {e["client"] for e in folder.records("ledger") if e["request"].startswith("anchor/")}
+    return {
+        e["client"] for e in folder.records("ledger") if e["arrays"] and TEACHING in e["request"]
+    }
 
 
 def warned(folder: RunDirectory, code: str, **fields: Any) -> bool:
@@ -88,7 +95,7 @@ class FaultyClient(ClientApp):
 
     Args:
         index: The client.
-        is_affected: Selects requests by their message type and round.
+        is_affected: Selects requests by their step or message type, and their round.
         corrupt: Edits a reply in place. By default, the client crashes instead.
     """
 
@@ -101,9 +108,8 @@ class FaultyClient(ClientApp):
         self.corrupt = corrupt
 
     def __call__(self, message: Message, context: Context) -> Message:
-        round_index = message.content.config_records["request"].get(ROUND, 0)
         is_target = context.node_config["partition-id"] == self.index
-        if not (is_target and self.is_affected(message.metadata.message_type, round_index)):
+        if not (is_target and self.is_affected(*request_stage(message))):
             return app(message, context)
         if self.corrupt is None:
             raise ClientCrashError

@@ -14,6 +14,7 @@ from typing import Any
 import psutil
 
 from clients.client import load_client
+from fedkd.algorithms.anchored import TEACHING, VALIDATION
 from fedkd.app.deploy import daemon
 from fedkd.app.deploy.approval.data_version import refresh_data
 from fedkd.app.deploy.approval.decisions import approve_job, pending_jobs
@@ -45,9 +46,9 @@ class Deployment:
         for index, folder in enumerate(self.clients):
             imitate_client(folder, scenario, inline, index)
             share_noise(folder, inline.client(index))
-            simulated = load_client(inline.client(index))
-            rounds = "allow_anchored_rounds = true\n" if simulated.anchors else ""
-            rounds += "allow_validation = true\n" if simulated.validates else ""
+            steps = load_client(inline.client(index)).schedule.kinds
+            rounds = "allow_anchored_rounds = true\n" if TEACHING in steps else ""
+            rounds += "allow_validation = true\n" if VALIDATION in steps else ""
             set_policy(folder, f"{consents}{rounds}[approval]\nautomatic = true\n")
             refresh_data(folder)
 

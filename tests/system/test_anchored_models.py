@@ -7,9 +7,9 @@ import pandas as pd
 import pytest
 from sklearn.datasets import load_digits
 
+from fedkd.algorithms.anchored import VALIDATION
 from fedkd.app.report.results import read_result
 from fedkd.app.scenario.load import parse_scenario
-from fedkd.federation.releases import VALIDATION
 from tests.errors import events
 from tests.system.small import run
 

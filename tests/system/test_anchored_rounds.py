@@ -8,15 +8,16 @@ import numpy as np
 import pytest
 
 import fedkd
+from fedkd.algorithms.anchored import TEACHING, VALIDATION
 from fedkd.app.report.page import write_report
 from fedkd.app.report.results import read_result
 from fedkd.app.scenario.load import load_scenario
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.federation._flower.serde import decode_content
-from fedkd.federation.protocol.messages import ROUND
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.kd import KD
 from tests.errors import codes, events
+from tests.runtime.requests import SEND, request_stage
 from tests.system.anchored import (
     CLIENTS,
     DATA,
@@ -29,6 +30,7 @@ from tests.system.anchored import (
     kept_round,
     round_accuracies,
     skewed,
+    step_dir,
     teachers,
     validators,
     warned,
@@ -38,8 +40,8 @@ from tests.system.small import PowerCutError, run, same_result
 
 NAMES = [f"client-{index}" for index in range(4)]
 GAIN = 0.05  # in accuracy over student 0, about half of what two rounds give
-RELEASES = ("query.statistic", "query.anchored", "query.secagg_masked")
-STAGES = ("train.round_student", "train.anchored", *RELEASES)
+RELEASES = ("query.statistic", "query.secagg_masked", VALIDATION, TEACHING)
+STAGES = (SEND, *RELEASES)
 
 
 @pytest.fixture(scope="module")
@@ -128,12 +130,10 @@ def test_secure_aggregation_gives_the_rounds_of_a_plain_run(plain, secure):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("request_type", ["train.anchored", "query.secagg_masked"])
-def test_dropout_ends_secure_rounds_and_keeps_the_best_student(secure, tmp_path, request_type):
-    def is_affected(message_type: str, index: int) -> bool:
-        return (message_type, index) == (request_type, 2 if "train" in request_type else 3)
-
-    folder = run(skewed(tmp_path, privacy=SECURE), client_app=FaultyClient(1, is_affected))
+@pytest.mark.parametrize("stage", [(TEACHING, 2), (VALIDATION, 3)], ids=str)
+def test_dropout_ends_secure_rounds_and_keeps_the_best_student(secure, tmp_path, stage):
+    dropout = FaultyClient(1, lambda *request: request == stage)
+    folder = run(skewed(tmp_path, privacy=SECURE), client_app=dropout)
     assert held_out_losses(folder)[:2] == held_out_losses(secure)[:2]
     assert kept_round(folder) == 1 and warned(folder, "rounds_interrupted")
     assert accuracy(folder) > round_accuracies(folder)[0] + GAIN / 2
@@ -145,10 +145,10 @@ def test_client_that_misses_a_round_costs_only_its_contribution_and_rejoins(plai
     folder = run(skewed(tmp_path), client_app=FaultyClient(0, lambda _, index: index == 2))
     assert [teachers(folder, index) for index in (1, 2)] == [NAMES, NAMES[1:]]
     assert [validators(folder, index) for index in range(3)] == [NAMES, NAMES[1:], NAMES]
-    assert warned(folder, "missing_teachers", clients=NAMES[:1])
+    assert warned(folder, "missing_replies", step=TEACHING, clients=NAMES[:1])
     for name in NAMES[1:]:
         actual, expected = (
-            np.load(each.at_round(2).transfer_predictions / name / "probs.npy")
+            np.load(step_dir(each, 2) / "predictions" / name / "probs.npy")
             for each in (folder, plain)
         )
         np.testing.assert_array_equal(actual, expected)
@@ -174,7 +174,7 @@ class CrashAtEachStage:
     def __call__(self, direction, message, data) -> None:
         if direction == "down":
             fields = decode_content(data).config_records["request"]
-            stage = message.metadata.message_type, fields.get(ROUND, 0)
+            stage = request_stage(message)
             if stage[0] in STAGES and stage[1] and stage not in self.stages:
                 self.stages.add(stage)
                 raise PowerCutError
@@ -212,7 +212,8 @@ def test_federation_mixes_a_declining_client_a_correction_and_anchored_teachers(
     assert warned(folder, "rounds_declined", clients=NAMES[:1])
     assert read_result(folder).has_independent_teachers
     assert anchoring_clients(folder) == set(NAMES[1:])
-    assert not list(folder.client(0).glob("anchored/*"))
+    for name in ("inputs", "steps"):
+        assert [(folder.client(index) / name).exists() for index in (0, 1)] == [False, True]
     assert accuracy(folder) > round_accuracies(folder)[0] + GAIN / 2
 
 
@@ -230,17 +231,13 @@ def test_one_declining_client_rules_out_secure_rounds_for_all(tmp_path):
 
 @pytest.mark.slow
 def test_impossible_secure_validation_is_discarded(tmp_path):
-    def subtract(masked):
-        is_validation = masked.shape[-1] > 100
-        return masked - np.uint32(80_000 * is_validation)
-
     liar = FaultyClient(
         0,
-        lambda name, index: name == "query.secagg_masked" and index > 1,
-        edit_array(subtract, "masked"),
+        lambda name, index: name == VALIDATION and index > 1,
+        edit_array(lambda masked: masked - np.uint32(80_000), "masked"),
     )
     folder = run(skewed(tmp_path, privacy=SECURE), client_app=liar)
-    assert warned(folder, "round_failed", round=1)
+    assert warned(folder, "round_failed", round=2, step=VALIDATION)
     assert kept_round(folder) == 0
 
 
@@ -276,10 +273,7 @@ def test_rounds_need_no_test_set(tmp_path):
 
 @pytest.mark.slow
 def test_impossible_validation_is_refused_and_its_sender_still_teaches(plain, tmp_path):
-    def is_validation(message_type: str, index: int) -> bool:
-        return message_type == "query.statistic" and index > 0
-
-    liar = FaultyClient(0, is_validation, edit_array(np.negative, "losses"))
+    liar = FaultyClient(0, lambda name, _: name == VALIDATION, edit_array(np.negative, "losses"))
     folder = run(skewed(tmp_path), client_app=liar)
     assert len(events(folder, code="impossible_sums", client=NAMES[0])) == 3
     assert validators(folder, 2) == NAMES[1:]

@@ -58,35 +58,38 @@ ROUTES = {
 
 VALIDATION_FIELDS = {"count", "losses", "observed", "expected"}
 COMMON_REPLIES = {
-    "query.describe": {"client", "num_samples", "label_id", "teacher", "anchoring"},
-    "train.round_student": {"bytes"},
+    "query.describe": {"client", "num_samples", "label_id", "teacher", "steps"},
+    "train.send": {"bytes"},
 }
 TRAINING_REPLIES = COMMON_REPLIES | {
     "train.teacher": {"num_samples", "epochs"},
 }
 PLAIN_REPLIES = TRAINING_REPLIES | {
+    "train.step": VALIDATION_FIELDS,
     "query.predict": {"probs", "log_odds", "class_prior"},
     "evaluate.teacher": {"num_samples", "accuracy", "nll"},
 }
-ANCHORED_REPLIES = COMMON_REPLIES | {"train.anchored": {"num_samples"}}
+ANCHORED_REPLIES = COMMON_REPLIES | {
+    "query.describe": COMMON_REPLIES["query.describe"] | {"student_architecture"}
+}
 MASKED_REPLIES = {
     "query.secagg_keys": {"mask", "seal", "confirm"},
     "query.secagg_shares": {"dealings", "messages"},
     "query.secagg_verify": {"complaints"},
     "query.secagg_confirm": {"signature"},
     "query.secagg_masked": {"masked"},
+    "train.step": {"masked"},
     "query.secagg_unmask": {"messages"},
 }
 EXPECTED_REPLIES = {
-    "text": PLAIN_REPLIES | {"query.statistic": {"sketch", "counts", *VALIDATION_FIELDS}},
-    "table": PLAIN_REPLIES
-    | {"query.statistic": {"histograms", "sums", "moments", *VALIDATION_FIELDS}},
+    "text": PLAIN_REPLIES | {"query.statistic": {"sketch", "counts"}},
+    "table": PLAIN_REPLIES | {"query.statistic": {"histograms", "sums", "moments"}},
     "secure text": TRAINING_REPLIES | MASKED_REPLIES,
     "secure table": TRAINING_REPLIES | MASKED_REPLIES,
     "anchored text": ANCHORED_REPLIES
     | {
-        "query.statistic": {"sketch", "counts", *VALIDATION_FIELDS},
-        "query.anchored": {"probs"},
+        "query.statistic": {"sketch", "counts"},
+        "train.step": {"probs", *VALIDATION_FIELDS},
     },
     "anchored secure table": ANCHORED_REPLIES | MASKED_REPLIES,
 }
@@ -291,8 +294,8 @@ def test_client_and_server_ledgers_match(traffic):
 @pytest.mark.parametrize(
     ("route", "releases"),
     [
-        ("text", {"words", "text_statistics", "anchor", "validation"}),
-        ("table", {"table_statistics", "anchor", "validation"}),
+        ("text", {"words", "text_statistics", "send", "validation"}),
+        ("table", {"table_statistics", "send", "validation"}),
         ("public", {"bias"}),
     ],
 )

@@ -9,6 +9,7 @@ import pytest
 
 from fedkd._utils.files import read_json
 from fedkd.federation.protocol.encoding import Encoding, describe_encoding
+from tests.system.anchored import step_dir
 from tests.system.small import run, small
 
 
@@ -23,7 +24,7 @@ def test_quantized_encoding_reduces_traffic_and_preserves_accuracy(
 ) -> None:
     folder = run(small(tmp_path, release={"encoding": encoding, "top_k": 3}))
     for client in read_json(folder.result)["clients"]:
-        stored = np.load(folder.at_round(1).transfer_predictions / client / "probs.npy").dtype
+        stored = np.load(step_dir(folder, 1) / "predictions" / client / "probs.npy").dtype
         assert stored.names == names and (names or stored == np.uint8)
     released = [e["processing"] for e in folder.records("ledger") if e["kind"] == "probabilities"]
     described = describe_encoding("none", encoding, 3, 7)

@@ -12,16 +12,18 @@ from pathlib import Path
 import pytest
 
 from fedkd.federation.run_directory import RunDirectory
+from tests.runtime.requests import STEP
+from tests.system.anchored import step_dir
 from tests.system.small import PowerCutError, brief, power_cut, run, same_result
 
 
-def count_prediction_messages(folder: RunDirectory) -> int:
-    """Count the prediction requests and replies logged so far."""
-    return sum(record.get("kind") == "query.anchored" for record in folder.records("wire"))
+def count_step_messages(folder: RunDirectory) -> int:
+    """Count the requests and replies of steps logged so far."""
+    return sum(record.get("kind") == STEP for record in folder.records("wire"))
 
 
-# Eight messages each: description, words, word counts and description. Then, in each round: the
-# student, its validation, training and predictions.
+# Eight messages each: description, words, word counts, description and generator. Then, in each
+# round: the student, its validation and predictions.
 SLOW = [pytest.param(message, marks=pytest.mark.slow) for message in (12, 21, 36, 41, 60, 77)]
 
 
@@ -49,9 +51,9 @@ def test_resumed_run_does_not_request_stored_predictions_again(
         patch.setattr(f"server.run.{stage}", crash)
         with pytest.raises(PowerCutError):
             run(scenario)
-    before = count_prediction_messages(folder)
+    before = count_step_messages(folder)
     assert same_result(brief_run, run(scenario))
-    assert count_prediction_messages(folder) == before > 0
+    assert count_step_messages(folder) == before > 0
 
 
 @pytest.fixture(scope="module")
@@ -79,13 +81,13 @@ def test_run_resumes_after_sigkill(chunked_run, tmp_path):
         [sys.executable, "-c", code, str(tmp_path)], cwd=Path(__file__).parents[2]
     )
     deadline = time.monotonic() + 120
-    while count_prediction_messages(folder) <= 6:
+    while count_step_messages(folder) <= 14:  # The first eight are for the validation.
         assert process.poll() is None, "the run exited before SIGKILL"
         assert time.monotonic() < deadline, "timed out waiting for predictions"
         time.sleep(0.002)
     process.kill()
     assert process.wait() == -signal.SIGKILL, "the run exited before SIGKILL"
-    assert not folder.at_round(1).checkpoint.is_file(), "killed after the prediction stage"
+    assert not (step_dir(folder, 1) / "clients.json").is_file(), "killed after the prediction stage"
     assert same_result(chunked_run, run(scenario))
 
 

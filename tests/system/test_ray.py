@@ -25,7 +25,7 @@ from fedkd.federation.run_directory import RunDirectory
 from tests.callbacks import History
 from tests.classification.scenarios import BRIEF, hospitals
 from tests.errors import raises
-from tests.system.anchored import held_out_losses, kept_round
+from tests.system.anchored import held_out_losses, kept_round, step_dir
 from tests.system.small import COMMAND, brief, same_result, small, write_scenario
 
 # A worker keeps its script's name if it cannot set its title, which depends on the environment.
@@ -90,10 +90,10 @@ def assert_same_run(expected: RunDirectory, actual: RunDirectory) -> None:
     assert held_out_losses(actual) == held_out_losses(expected) and kept_round(actual) > 0
     sent = [{p: count["up"] for p, count in r["bytes"].items()} for r in (first, second)]
     assert sent[0] == sent[1]
-    for index in (0, 1):
-        predictions = expected.at_round(index).transfer_predictions
-        for file in sorted(predictions.rglob("*.npy")):
-            assert file.read_bytes() == (actual.root / file.relative_to(expected.root)).read_bytes()
+    files = sorted(step_dir(expected, 1).rglob("*.npy"))
+    assert files
+    for file in files:
+        assert file.read_bytes() == (actual.root / file.relative_to(expected.root)).read_bytes()
 
 
 def test_ray_matches_inline_backend_despite_shadowing_packages_and_stale_ray_address(

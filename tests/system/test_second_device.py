@@ -89,7 +89,7 @@ def test_job_with_rounds_matches_the_cpu(job, layer, tmp_path):
         on_device = complete(tiny(tmp_path, changes))
 
     assert passes[layer, SECOND.type] > 10 * passes[layer, "cpu"]  # Loading runs one sample there.
-    assert "anchor" in {entry["kind"] for entry in on_device.records("ledger")}
+    assert "send" in {entry["kind"] for entry in on_device.records("ledger")}
     actual = read_arrays(on_device.predictions_file)
     for name, expected in read_arrays(on_cpu.predictions_file).items():
         if name.startswith("probs/"):

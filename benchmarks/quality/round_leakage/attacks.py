@@ -32,6 +32,7 @@ from clients.public_sets import accept_generator, public_fingerprint
 from clients.statistics import StatisticRequest, release_statistic
 from fedkd._utils.files import read_arrays, read_json
 from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE
+from fedkd.algorithms.anchored import TEACHING
 from fedkd.calibration.validation import UNITS
 from fedkd.data.samples import Samples
 from fedkd.data.types import concat_inputs
@@ -223,7 +224,8 @@ def _teacher_changes(game: Game, features: Array) -> Iterator[Array]:
             continue
         transfer = run.public_inputs("transfer")
         is_anchored = record["teachers"] == "anchored"
-        folder = (run.at_round(index) if is_anchored else run).transfer_predictions
+        step = run.at_round(index).round_dir / "steps" / TEACHING
+        folder = step / "predictions" if is_anchored else run.transfer_predictions
         queries = transfer[query_range(index, len(transfer))] if is_anchored else transfer
         queries = queries[:MAX_KERNEL_QUERIES] if game.is_table else queries
         logits = predict_logits(game.student(max(index - 1, 0)), queries)
@@ -298,7 +300,7 @@ def _ask(game: Game, index: int, data: Samples, generator: Generator) -> tuple[I
         class_names=(*real, *invented),
         public_dir=str(original.public_folder),
         sampling=replace(original.config.sampling, num_samples=size),
-        anchored=None,
+        algorithm=None,
     )
     with TemporaryDirectory() as name:
         folder = Path(name)

@@ -1,0 +1,75 @@
+"""Raw requests for an algorithm's inputs and steps. No other test spells out their format."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from flwr.app import Message
+
+from fedkd.data.types.storage import fingerprint
+from fedkd.federation.privacy.secure_aggregation.terms import session_name
+from server.classification.client_evaluation import iter_student_chunks
+
+SEND = "train.send"
+STEP = "train.step"
+
+
+def student_fields(student: Path, index: int) -> dict[str, Any]:
+    """Return the fields of a ``SEND`` request with a saved student, as the input of a round."""
+    (chunk,) = iter_student_chunks(student, 2**24)
+    return {"input": "student", "input_round": index, "round_number": index, **chunk}
+
+
+@dataclass(frozen=True)
+class StepRequest:
+    """What a server claims about a step, which need not be true.
+
+    Attributes:
+        name: The step.
+        index: Its round.
+        transfer_id: The fingerprint of the queries.
+        hashes: Those of its inputs, in their declared order.
+        total_samples: The size of all clients in a weighted step.
+    """
+
+    name: str
+    index: int
+    transfer_id: str = ""
+    hashes: Sequence[str] = ()
+    total_samples: int = 0
+
+    @property
+    def fields(self) -> dict[str, Any]:
+        """The fields of a ``STEP`` request."""
+        return {
+            "step": self.name,
+            "round_number": self.index,
+            "transfer_id": self.transfer_id,
+            "inputs": self._digest,
+            "total_samples": self.total_samples,
+        }
+
+    @property
+    def session(self) -> str:
+        """The name of its secure sum."""
+        return session_name(self.name, self.transfer_id, self.index)
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """What the members of that sum sign, if the step inherits no state."""
+        total = {"total_samples": self.total_samples} if self.total_samples else {}
+        return {"inputs": self._digest, "history": fingerprint([]), **total}
+
+    @property
+    def _digest(self) -> str:
+        chosen = self.name, self.index, self.transfer_id, self.total_samples, *self.hashes
+        return fingerprint([str(value) for value in chosen])
+
+
+def request_stage(message: Message) -> tuple[str, int]:
+    """Return the step that a request asks for, or else its message type, and its round."""
+    fields = message.content.config_records["request"]
+    return fields.get("step", message.metadata.message_type), fields.get("round_number", 0)
