@@ -44,6 +44,7 @@ nav:
       - Comparing methods: sweep.md
       - Ray, GPUs and memory: cluster.md
       - Your own loop or Flower app: own-code.md
+      - Your own algorithm: algorithms.md
       - Extending fedkd: extending.md
   - Deployment:
       - Setup: deploy.md

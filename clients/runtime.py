@@ -12,6 +12,7 @@ import numpy as np
 from flwr.app import RecordDict
 
 from fedkd._utils.arrays import GenericArray, Int64Array
+from fedkd._utils.files import write_json
 from fedkd.algorithms import client_admission, job_schedule
 from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.accountant import PrivacyEvent
@@ -153,7 +154,9 @@ def _release_sums(site: LocalSite, sums: Sums, session: SecureAggregationClient 
     header = _header(site)
 
     def compute() -> Int64Array:
-        return _exact_integers(site, integers, query)
+        if mechanism.unit:  # A new approval sees this file, and keeps the noise level.
+            write_json(client.teacher_dir / "teacher.json", {})
+        return exact_integers(site, integers, query)
 
     if session is not None:
         share = agreed_noise(session, share)
@@ -174,7 +177,7 @@ def _release_sums(site: LocalSite, sums: Sums, session: SecureAggregationClient 
     return replace(header, arrays=arrays, origin=origin or site.digest, privacy_cost=cost)
 
 
-def _exact_integers(site: LocalSite, integers: IntegerSums, query: Query) -> Int64Array:
+def exact_integers(site: LocalSite, integers: IntegerSums, query: Query) -> Int64Array:
     """Return a step's sums before any noise, bounded for the policy's unit, shape (num_values,)."""
     client = site.client
     unit = client.policy.protected_unit

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -11,6 +12,7 @@ from pathlib import Path
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.disk import is_disk_error
 from fedkd._utils.files import read_json, write_array, write_json
 from fedkd._utils.seeds import derive_seed
 from fedkd.data.types import to_inputs
@@ -24,17 +26,19 @@ from fedkd.federation.protocol.messages import DISCLOSED_ERRORS
 from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.releases.statistic import PrivateData
 from fedkd.federation.releases.steps import ClippedSums, Predictions, Sums
+from fedkd.federation.run_directory import MODEL_DIR
 from fedkd.federation.schedule import Step
 from fedkd.models import parse_teacher
-from fedkd.models.base import ModelConfig
+from fedkd.models.base import ModelConfig, TrainableModel
 from fedkd.models.determinism import flush_denormals, single_thread
+from fedkd.pipeline.client_model import ClientModel
 from fedkd.pipeline.local_data import LocalData
 
 from .classification.stages import cached_step
 from .client import Client
 from .inputs import input_hash, load_input
 from .public_sets import public_fingerprint, read_template
-from .refusals import log_error
+from .refusals import ERROR_LOG_FILE, log_error
 
 STEPS_DIR = "steps"
 _REQUEST_FILE = "request.json"
@@ -71,6 +75,7 @@ class LocalSite:
     @property
     def queries(self) -> Inputs:
         """The queries that the step answers, or else all of them."""
+        self._require("needs_queries", self.facts.num_queries > 0)
         queries = self.client.public_inputs("transfer")
         release = self.step.release
         if isinstance(release, Predictions):
@@ -81,6 +86,23 @@ class LocalSite:
     def teacher(self) -> ModelConfig:
         """The settings of the client's own model."""
         return parse_teacher(self.client.config.teacher, "teacher")
+
+    @cached_property
+    def model(self) -> ClientModel:
+        """The client's own model, which is saved when the step ends."""
+        settings = self.teacher
+        if not isinstance(settings, TrainableModel):
+            message = "$key is $value, but `site.model` must learn by gradient descent."
+            raise DataError(message, key="teacher.model", value=settings.model, code="step_failed")
+        return ClientModel(
+            settings,
+            self.data,
+            self.client.config.class_names,
+            self.state_dir / MODEL_DIR,
+            self.seed(f"model in {self.step.name}"),
+            self.client.public_inputs("transfer") if self.facts.num_queries else (),
+            self.cache_dir,
+        )
 
     @property
     def share(self) -> float:
@@ -156,7 +178,11 @@ class LocalSite:
         file = self._folder(step) / _VALUES_FILE
 
         def compute() -> None:
-            write_array(file, self._compute())
+            values = self._compute()
+            if "model" in vars(self):  # The step has used it.
+                self.model.save(self.model.folder)
+                self.model.save(self.client.folder / MODEL_DIR)
+            write_array(file, values)
 
         if not file.is_file():
             if step.keeps_state:
@@ -208,6 +234,10 @@ class LocalSite:
             return probs
         except DISCLOSED_ERRORS as error:  # The server would see their text, and so the data.
             raise self._failed(error) from error
+        except Exception as error:
+            if isinstance(error, FedkdError) or is_disk_error(error):
+                raise
+            raise self._failed(error) from error
 
     def _bounded(self, values: Float64Array, release: Sums) -> Float64Array:
         """Keep sums within the range that the client's public size allows."""
@@ -220,13 +250,19 @@ class LocalSite:
         return values * min(1.0, (self.client.num_teacher_samples or size) / size)
 
     def _failed(self, error: Exception) -> DataError:
+        """Describe a step's exception for its author. A deployed client only logs the result."""
+        if not self.client.config.deployed:
+            self.log(error)
         reason = str(error) if isinstance(error, FedkdError) else repr(error)
-        message = f"The step $value failed: {reason}"
-        return DataError(message, value=self.step.name, code="step_failed")
+        frames = traceback.extract_tb(error.__traceback__)[1:]
+        calls = " > ".join(f"{Path(f.filename).name}:{f.lineno} in {f.name}" for f in frames)
+        message = f"The step $value failed: {reason} (traceback: {calls})."
+        hint = f"See {ERROR_LOG_FILE} in the client's directory."
+        return DataError(message, value=self.step.name, code="step_failed", hint=hint)
 
     def _require(self, option: str, is_declared: bool) -> None:
         if not is_declared:
-            message = "The step $value must be declared with `$key=True`."
+            message = "The step $value reads what its algorithm must declare with `$key=True`."
             raise DataError(message, key=option, value=self.step.name, code="step_failed")
 
     def _folder(self, step: Step) -> Path:
@@ -254,9 +290,9 @@ class LocalSite:
             raise PolicyError(message, key="step", value=self.step.name, code="out_of_order")
         ancestors = self._ancestors
         shutil.rmtree(self.state_dir, ignore_errors=True)
-        if ancestors:
+        if ancestors and (ancestors[-1] / _STATE_DIR).is_dir():  # Ray copies no empty directory.
             shutil.copytree(ancestors[-1] / _STATE_DIR, self.state_dir)
         self.state_dir.mkdir(exist_ok=True)
         compute()
         if ancestors:
-            shutil.rmtree(ancestors[-1] / _STATE_DIR)
+            shutil.rmtree(ancestors[-1] / _STATE_DIR, ignore_errors=True)

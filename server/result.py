@@ -41,7 +41,9 @@ def write_result(result: SeedResult, context: AnyContext) -> None:
         num_transfer=manifest.num_transfer,
         num_augmented=manifest.num_augmented,
         num_disclosed=num_original if context.plan.data.discloses_samples else 0,
-        has_teachers=context.plan.has_teachers or bool(split.num_rounds),
+        has_teachers=context.plan.has_teachers
+        or bool(split.num_rounds)
+        or not context.plan.has_student,
         statistics_share=split.statistics_share,
         clients={
             name: {**info, **result.clients.get(name, {}), **pretrained.get(name, {})}

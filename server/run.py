@@ -30,12 +30,17 @@ def run_seed(grid: Grid, plan: Plan | TopicPlan, seed: int, folder: RunDirectory
         QuorumError: If too few clients reply.
     """
     folder.check_resumable()
-    task = _create_task(grid, plan, seed, folder)
-    context = task.context
-    result = task.evaluate(_run_rounds(task, context))
-    write_result(result, context)
-    link_main_student(folder, next(iter(result.methods)))
-    result.folder.link_round()
+    if isinstance(plan, Plan) and not plan.has_student:
+        from .classification.without_student import run_algorithm  # noqa: PLC0415
+
+        context = Context(grid, plan, seed, folder)
+        write_result(run_algorithm(context), context)
+    else:
+        task = _create_task(grid, plan, seed, folder)
+        result = task.evaluate(_run_rounds(task, task.context))
+        write_result(result, task.context)
+        link_main_student(folder, next(iter(result.methods)))
+        result.folder.link_round()
     write_text(folder.root / "DONE", "")
 
 

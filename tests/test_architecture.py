@@ -24,7 +24,7 @@ ROOT = Path(__file__).resolve().parents[1]
 APPS = ("clients", "server")
 # Everything else under `fedkd/` is the library, layer 0. The two Flower apps come last.
 LAYERS = {"federation": 1, "algorithms": 2, "clients": 4, "server": 4}
-LAYERS |= dict.fromkeys(("app", "flower", "fedkd", "__main__"), 3)
+LAYERS |= dict.fromkeys(("app", "flower", "testing", "fedkd", "__main__"), 3)
 
 
 def source_files(*packages: str) -> list[Path]:
@@ -133,7 +133,7 @@ def test_only_the_application_and_the_entry_points_know_the_scenario():
         for module, names in import_graph(plugins=True).items()
         if any(name.startswith("fedkd.app.scenario") for name in names) and package(module) != "app"
     }
-    assert importers == {"fedkd", "clients.app", "server.app"}
+    assert importers == {"fedkd", "fedkd.testing", "clients.app", "server.app"}
 
 
 def test_tables_that_the_plan_completes_are_read_from_the_plan():

@@ -1,6 +1,6 @@
 """Federated algorithms, one per file: client steps, a server function and a schedule of releases.
 
-:mod:`fedkd.federation.algorithm` defines their interface. The runtime finds them here by name.
+Import their interface from here, as ``docs/algorithms.md`` does. The runtime finds them by name.
 """
 
 from __future__ import annotations
@@ -9,10 +9,28 @@ import json
 from functools import lru_cache
 
 from fedkd._utils.registry import Registry, parse_config
-from fedkd.federation.algorithm import Algorithm
+from fedkd.federation.algorithm import Algorithm, Federation, Record, Site, Total
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.protocol.client_config import ClientConfig, Facts
-from fedkd.federation.schedule import Admission, Schedule
+from fedkd.federation.releases.steps import ClippedSums, Predictions, Sums
+from fedkd.federation.schedule import Admission, Input, Schedule, Step
+from fedkd.pipeline.client_model import Batch, ClientModel
+
+__all__ = [
+    "Algorithm",
+    "Batch",
+    "ClientModel",
+    "ClippedSums",
+    "Facts",
+    "Federation",
+    "Input",
+    "Predictions",
+    "Record",
+    "Site",
+    "Step",
+    "Sums",
+    "Total",
+]
 
 ALGORITHMS = Registry(
     "fedkd.algorithms", Algorithm, {"anchored": "fedkd.algorithms.anchored:AnchoredRounds"}

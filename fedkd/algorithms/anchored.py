@@ -125,6 +125,8 @@ class AnchoredRounds(Algorithm):
         (5, 103)
     """
 
+    has_student = True
+
     name: Literal["anchored"] = "anchored"
     count: PositiveInt = Field(
         DEFAULT_NUM_ROUNDS, description="Largest number of rounds in which teachers answer."

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, ClassVar, Protocol
 
 import numpy as np
 
@@ -21,7 +21,7 @@ from fedkd.aggregation.config import AggregationConfig
 from fedkd.callbacks import RoundMetrics
 from fedkd.config import BaseConfig
 from fedkd.data.types.base import Inputs
-from fedkd.errors import Notice
+from fedkd.errors import Notice, ScenarioError
 from fedkd.federation.protocol.client_config import Facts
 from fedkd.federation.releases.base import Arrays
 from fedkd.federation.releases.steps import Values
@@ -29,6 +29,7 @@ from fedkd.federation.schedule import Schedule, Step
 from fedkd.methods.base import Method
 from fedkd.models.base import Classifier, ModelConfig, TrainableModel
 from fedkd.models.classifier import load_classifier
+from fedkd.pipeline.client_model import ClientModel
 from fedkd.pipeline.local_data import LocalData
 from fedkd.pipeline.rounds import Distiller, RoundsResult, RoundStudent
 
@@ -85,6 +86,10 @@ class Site(Protocol):
     @property
     def teacher(self) -> ModelConfig:
         """The settings of the client's own model."""
+
+    @property
+    def model(self) -> ClientModel:
+        """In a step that ``keeps_state``, the client's own model as the last such step left it."""
 
     @property
     def share(self) -> float:
@@ -257,7 +262,14 @@ class Algorithm(BaseConfig):
     """Base class for who computes what, and when. Its fields are its settings.
 
     A job carries only the name and the settings, so each client runs its own installed copy.
+
+    Attributes:
+        has_student: Whether it trains the global student, which only built-in algorithms can.
+        needs_queries: Whether an algorithm without one gets the public or synthetic transfer set.
     """
+
+    has_student: ClassVar[bool] = False
+    needs_queries: ClassVar[bool] = False
 
     name: str
 
@@ -285,8 +297,17 @@ class Algorithm(BaseConfig):
             aggregation: How they combine independent teachers.
             has_generator: Whether the clients' statistics give a classifier.
         """
-        return Opening(asks_teachers=not has_generator)
+        return Opening(asks_teachers=self.has_student and not has_generator)
 
     def checked_schedule(self, facts: Facts) -> Schedule:
         """Return the steps of :meth:`schedule`, or raise ``ScenarioError`` if they are invalid."""
-        return Schedule.of(self.schedule(facts), facts)
+        schedule = Schedule.of(self.schedule(facts), facts)
+        if not self.has_student and (schedule.sends_students or not schedule):
+            raise ScenarioError(
+                "The algorithm $value needs at least one step, and `shapes` for every input.",
+                key="algorithm.name",
+                value=self.name,
+                code="invalid_schedule",
+                hint="Correct its `schedule` method. Plugins cannot send a global student yet.",
+            )
+        return schedule

@@ -117,7 +117,12 @@ class BasePlan:
     @cached_property
     def has_teachers(self) -> bool:
         """Whether clients send predictions. If not, the generator's classifier is distilled."""
-        return not sends_only_statistics(self.privacy)
+        return self.has_student and not sends_only_statistics(self.privacy)
+
+    @property
+    def has_student(self) -> bool:
+        """Whether the run trains a global student."""
+        return True
 
     @property
     def queries_transfer_set(self) -> bool:
@@ -177,6 +182,21 @@ class Plan(BasePlan):
         """The tables that can differ from the scenario's, by name."""
         return super().tables | {"rounds": self.anchored or self.private_rounds or self.rounds}
 
+    @property
+    def has_student(self) -> bool:
+        """Whether the run trains a global student. If not, ``student`` is the clients' model."""
+        return self.algorithm is None or self.algorithm.has_student
+
+    @property
+    def queries_transfer_set(self) -> bool:
+        """Whether there are queries. If not, ``sampling`` draws no samples."""
+        return self.sampling is None or self.sampling.num_samples > 0
+
+    @property
+    def num_budget_parts(self) -> int:
+        """How many statistics share a DP budget. Without a student, the schedule counts as one."""
+        return len(self.privacy.released_statistics) + (not self.has_student)
+
     @cached_property
     def instance_weights(self) -> bool:
         """Whether any method uses instance weights and the privacy settings may allow them."""
@@ -189,7 +209,7 @@ class Plan(BasePlan):
     @cached_property
     def secure_sum(self) -> SecureAggregationPlan | None:
         """How predictions are summed securely, or None if they are not."""
-        if not self.privacy.secure_aggregation:
+        if not (self.privacy.secure_aggregation and self.has_student):
             return None
         return plan_secure_aggregation(
             parse_methods(self.method),

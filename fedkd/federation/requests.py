@@ -205,3 +205,13 @@ _KINDS: dict[tuple[str, bool], RequestKind] = {
 def request_kind(message_type: str, set_name: object = None) -> RequestKind:
     """Look up the server request kind by message type and public dataset, or raise KeyError."""
     return _KINDS.get((message_type, set_name == "test")) or _KINDS[message_type, False]
+
+
+def step_requests(*, secure: bool, statistics: bool) -> list[RequestKind]:
+    """Return all that an algorithm without a student requests, with any generator's statistics."""
+    kinds: list[RequestKind] = ["describe", "send", "step"]
+    if secure:
+        kinds += ["secagg_keys", "secagg_shares", "secagg_unmask"]
+    if statistics:
+        kinds.append("secagg_masked" if secure else "statistic")
+    return kinds

@@ -26,7 +26,7 @@ from fedkd._utils.format_version import check_version, read_marker
 from fedkd._utils.progress import log_stage
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import load_dataset
-from fedkd.errors import DataError, EngineError, Notice
+from fedkd.errors import DataError, EngineError, ModelError, Notice
 
 logger = logging.getLogger(__name__)
 
@@ -34,6 +34,7 @@ _DONE = "DONE"
 PRIVATE_LOG = "private_details"  # messages that may quote cells and paths, for the terminal
 ROUNDS_DIR = "rounds"
 FOLDS_DIR = "folds"
+MODEL_DIR = "model"  # a client's own model, after the last step that used it
 _SEED_OR_FOLD = re.compile(rf"(.*/)[^/]+/[0-9a-f]{{12,16}}/\d+(/{FOLDS_DIR}/fold-\d+)?")
 TEMPLATE_FILE = "template.jsonl"  # no samples, but the input type and schema of a sampled set
 POOL_FILE = "pool.jsonl"  # any public texts from which a generator selects the transfer set
@@ -242,6 +243,11 @@ class RunDirectory:
         return self.root / "result.json"
 
     @property
+    def arrays(self) -> Path:
+        """File with the result of an algorithm that has no global student."""
+        return self.root / "arrays.npz"
+
+    @property
     def done(self) -> bool:
         """Whether the run is complete."""
         return (self.root / _DONE).is_file()
@@ -288,6 +294,23 @@ class RunDirectory:
     def client(self, index: int) -> Path:
         """Return the directory of a simulated client."""
         return self.clients / f"{index:04d}"
+
+    def client_models(self) -> dict[str, Path]:
+        """Return the directory of each model that an algorithm left at a simulated client."""
+        names = self.read_manifest().clients
+        folders = {name: self.client(index) / MODEL_DIR for index, name in enumerate(names)}
+        return {name: folder for name, folder in folders.items() if folder.is_dir()}
+
+    def require_student(self) -> None:
+        """Raise :class:`ModelError` if this finished run has no global student."""
+        if self.arrays.is_file():
+            raise ModelError(
+                "This needs a global student, but the algorithm of the run $value has none.",
+                value=str(self.root),
+                code="no_student",
+                hint=f"Its result is {self.arrays.name}. To predict with a client's own model, "
+                f"pass its directory, such as clients/0000/{MODEL_DIR} in a simulated run.",
+            )
 
     def client_key(self, name: str) -> Path:
         """Return the path of a deployed client's public key."""

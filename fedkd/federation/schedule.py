@@ -6,8 +6,10 @@ and the gate all read this one description, and a client refuses whatever it lac
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from copy import copy
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property
 from itertools import islice
@@ -28,6 +30,7 @@ from fedkd.federation.releases import STATISTICS
 from fedkd.federation.releases.base import WITHOUT_MECHANISM
 from fedkd.federation.releases.statistic import Shapes
 from fedkd.federation.releases.steps import ClippedSums, Predictions, Sums
+from fedkd.models import is_trainable
 from fedkd.models.spec import ModelSpec
 
 MAX_STEPS = 10_000  # A few bytes of an untrusted job can ask for any number of rounds.
@@ -77,7 +80,8 @@ class Step:
         trains: Whether it trains a model, for estimates of cost and for Ray's resources.
         consent: The opt-ins of a policy that it needs. By default, a release without DP needs
             ``allow_exact_statistics``.
-        supports: Tells whether a client's teacher can take the step. By default, any can.
+        supports: Tells whether a client's teacher can take the step. By default, any can, but one
+            that ``trains`` and ``keeps_state`` needs a model that learns by gradient descent.
 
     Example:
         >>> import numpy as np
@@ -169,7 +173,13 @@ class Admission:
             message = f"$key hides each client's own reply, which {subject} needs."
             hint = "Turn it off, or use an algorithm that only needs sums."
             raise PolicyError(message, key="privacy.secure_aggregation", value=True, hint=hint)
-        if step.supports and not step.supports(self.teacher):
+        if step.supports:
+            is_supported = step.supports(self.teacher)
+        else:
+            is_supported = is_trainable(self.teacher.model) or not (
+                step.trains and step.keeps_state
+            )
+        if not is_supported:
             message = f"$key is $value, which cannot take {subject}."
             hint = "Use a teacher that fedkd trains."
             raise PolicyError(message, key="teacher.model", value=self.teacher.model, hint=hint)
@@ -192,7 +202,8 @@ class Schedule:
     @classmethod
     def of(cls, steps: Iterable[Step], facts: Facts) -> Self:
         """Collect an algorithm's steps, or raise ``ScenarioError`` if they are invalid."""
-        schedule = cls(tuple(islice(steps, MAX_STEPS + 1)))
+        # Copies, so that one object that is yielded twice counts as two steps.
+        schedule = cls(tuple(map(copy, islice(steps, MAX_STEPS + 1))))
         if len(schedule) > MAX_STEPS:
             message = "The algorithm has more than $value steps."
             hint = "Use fewer rounds."
@@ -268,6 +279,13 @@ class Schedule:
         """Return the steps that a client takes."""
         return self.named({n for n, step in self.kinds.items() if admission.refusal(step) is None})
 
+    def check_required(self, admission: Admission) -> None:
+        """Raise ``PolicyError`` if a client declines a required step, or every step."""
+        takes_none = not self.admitted(admission)
+        for step in self.kinds.values():
+            if step.required or takes_none:
+                admission.check(step)
+
     def named(self, names: Collection[str]) -> Schedule:
         """Return the steps that have one of these names."""
         return Schedule(tuple(step for step in self if step.name in names))
@@ -301,6 +319,8 @@ class Schedule:
             yield "differs from the others of its name in more than its inputs and sizes"
         if any(self.inputs[slot.name, slot.round] != slot for slot in slots):
             yield "gives an input other shapes than another step does"
+        if any(s.shapes is not None and not sum(map(math.prod, s.shapes.values())) for s in slots):
+            yield "has an input without values"
         if release and not step.reveals:
             yield "does not say what its release `reveals`"
         if isinstance(release, ClippedSums) and (step.keeps_state or step.holds_out):
@@ -308,7 +328,7 @@ class Schedule:
         if isinstance(release, Predictions):
             rows = release.rows
             if rows.step != 1 or not 0 <= rows.start < rows.stop <= facts.num_queries:
-                yield f"must predict consecutive rows of the {facts.num_queries} queries"
+                yield f"must predict consecutive rows of {facts.num_queries} (see `needs_queries`)"
 
 
 def _terms(step: Step) -> object:

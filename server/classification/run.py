@@ -54,7 +54,7 @@ class ClassificationServer:
         plan = context.plan
         manifest = context.manifest
         self.context = context
-        self.queries = draw_queries(_query_source(context), StatisticStore(context))
+        self.queries = draw_queries(query_source(context), StatisticStore(context))
         self.settings = protocol_settings(context, self.queries)
 
         spaces = build_label_spaces(plan.labels, plan.methods, manifest, context.folder.cache.root)
@@ -208,7 +208,8 @@ class ClassificationServer:
         )
 
 
-def _query_source(context: RunContext) -> QuerySource:
+def query_source(context: RunContext) -> QuerySource:
+    """Return the run's public samples, or how to draw synthetic ones."""
     plan = context.plan
     names = context.manifest.class_names
     public = to_inputs(context.transfer.inputs)

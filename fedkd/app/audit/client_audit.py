@@ -19,7 +19,7 @@ from fedkd._utils.seeds import make_rng
 from fedkd._utils.text import tokenize
 from fedkd.aggregation.open_set import MAX_WEIGHT
 from fedkd.algorithms import client_schedule
-from fedkd.algorithms.anchored import TEACHING, VALIDATION
+from fedkd.algorithms.anchored import teach, validate
 from fedkd.app.audit.attacks.forgery import (
     crafted_student_scores,
     forged_generator_scores,
@@ -92,7 +92,7 @@ class ClientAudit:
     @property
     def num_anchored(self) -> int:
         """The number of anchored rounds in which the client would teach."""
-        return len(client_schedule(self.config, self.policy).by_name.get(TEACHING, ()))
+        return sum(step.compute is teach for step in client_schedule(self.config, self.policy))
 
     @property
     def anchors(self) -> bool:
@@ -102,7 +102,7 @@ class ClientAudit:
     @property
     def validates(self) -> bool:
         """Whether the job sends students, and the client reports their loss and predictions."""
-        return VALIDATION in client_schedule(self.config, self.policy).kinds
+        return any(step.compute is validate for step in client_schedule(self.config, self.policy))
 
     @property
     def attacks_anchored_teachers(self) -> bool:
@@ -121,6 +121,9 @@ class ClientAudit:
         config = self.config
         known = {*_STATISTICS, WORDS, EVALUATION}
         gaps = [f"the statistic {n!r}" for n in self.policy.released_statistics if n not in known]
+        for name, step in client_schedule(config, self.policy).kinds.items():
+            if step.release and step.compute not in (teach, validate):
+                gaps.append(f"the step {name!r}")
         if self.anchors and not self.attacks_anchored_teachers:
             gaps.append("anchored rounds")
         elif self.num_anchored > MAX_ATTACKED_ROUNDS:

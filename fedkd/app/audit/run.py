@@ -132,6 +132,7 @@ def audit_run(
     results = []
     folders = find_seeds(run)
     for folder in folders:
+        folder.require_student()
         log(str(folder.root))
         result = audit_seed(folder, max_samples, num_seeds=len(folders))
         write_json(folder.root / AUDIT_FILE, result.to_dict())

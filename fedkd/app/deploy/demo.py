@@ -88,13 +88,14 @@ def demo_policy(scenario: AnyScenario, index: int, name: str) -> dict[str, objec
     requires_teachers = isinstance(scenario, Scenario) and scenario.plan.requires_teachers
     is_exact = get_mechanism(policy).protection is None
     validates = is_exact and (policy.allow_validation or policy.allow_anchored_rounds is not False)
+    sends_sums = bool(policy.statistics) or not scenario.plan.has_student
     needs = {
         "allow_anchored_rounds": requires_teachers or (anchored is not None and anchored.count > 1),
         "allow_validation": anchored is not None and validates,
         "allow_codistillation": scenario.plan.rounds.count > 1,
         "allow_pretraining": bool(server and server.pretrain_teachers),
         "allow_student_evaluation": scenario.plan.clients.evaluate_student,
-        "allow_exact_statistics": bool(policy.statistics) and not policy.epsilon,
+        "allow_exact_statistics": sends_sums and not policy.epsilon,
     }
     consents = {key: True for key in needs if needs[key] and getattr(policy, key) is not False}
     if policy.epsilon is None:

@@ -23,7 +23,7 @@ from fedkd.errors import DeployError, FedkdError, closest
 from fedkd.federation.protocol.client_config import CLIENT_CONFIG_FILE
 from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.protocol.sampling import encode_generator
-from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.run_directory import MODEL_DIR, RunDirectory
 
 CHUNK_BYTES = 4_000_000  # In base64, this fits the smallest `max_message_mb`.
 _FIELDS = TypeAdapter(dict[str, Scalar])
@@ -97,6 +97,9 @@ def read_student_chunk(root: Path, index: int) -> Fields:
         hint = "The coordinator may have deleted its directory. Ask for a copy."
         raise DeployError("The server no longer has this student.", code="no_student", hint=hint)
     scenario = read_scenario(run.scenario)
+    if not scenario.plan.has_student:
+        hint = f"Any model of this client is in {STATE_DIR}/JOB/SEED/{MODEL_DIR}."
+        raise DeployError("This job has no global student.", code="no_student", hint=hint)
     is_shared = isinstance(scenario, Scenario) and (
         scenario.plan.clients.evaluate_student
         or scenario.plan.algorithm

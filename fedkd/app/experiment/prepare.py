@@ -291,7 +291,7 @@ def _algorithm_job(
         return None
     facts = scenario.plan.facts(class_names, transfer)
     is_small = total_samples is not None and not can_validate(total_samples)
-    if is_small and algorithm.checked_schedule(facts).holds_out:
+    if is_small and algorithm.has_student and algorithm.checked_schedule(facts).holds_out:
         return None
     return AlgorithmJob(algorithm.model_dump(mode="json"), facts, scenario.student)
 

@@ -84,7 +84,12 @@ def merge_settings(source: ScenarioLike, overrides: Mapping[str, Any] | None) ->
         message = "$key must be a dict such as {'student.epochs': 5}, not $value."
         raise ArgumentTypeError(message, key="overrides", value=type(overrides).__name__)
     has_topics = isinstance(source, Mapping) and "topics" in source
-    values: Table = {"name": "run", "method": [{"name": "topics" if has_topics else "knot"}]}
+    values: Table = {"name": "run"}
+    has_algorithm = isinstance(source, Mapping) and any(
+        str(key).partition(".")[0] == "algorithm" for key in (*source, *overrides)
+    )
+    if not (has_algorithm or isinstance(source, AnyScenario)):
+        values["method"] = [{"name": "topics" if has_topics else "knot"}]
     folder = Path()
     if isinstance(source, str | Path):
         folder = Path(source).parent

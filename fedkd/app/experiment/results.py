@@ -9,9 +9,10 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedkd._utils.arrays import GenericArray
 from fedkd._utils.cache.keys import code_hash
 from fedkd._utils.cache.stages import read_stamps
-from fedkd._utils.files import read_json, read_json_or_none
+from fedkd._utils.files import read_arrays, read_json, read_json_or_none
 from fedkd.app.experiment.integrity import report_corruption
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import check_positive_class, read_result
@@ -42,6 +43,7 @@ class RunResults:
         reused_seeds: Seeds whose students come from an earlier run of the same configuration.
         fit_warnings: The warnings in terms of the arguments of ``fit``, if it started the run.
         student: The student of the first method and seed. ``load_student`` loads the others.
+        client_models: With an ``[algorithm]``, each client's own model in the first seed, by name.
     """
 
     folder: Path
@@ -55,6 +57,18 @@ class RunResults:
         """The student of the first method and seed."""
         folder = find_student_dir(self.seeds[0].root, None)
         return task_from_student(folder).load_student(folder)
+
+    @property
+    def arrays(self) -> dict[str, GenericArray]:
+        """What a custom ``[algorithm]`` returned in the first seed. Other runs have none."""
+        file = self.seeds[0].arrays
+        return read_arrays(file) if file.is_file() else {}
+
+    @cached_property
+    def client_models(self) -> dict[str, Student]:
+        """The clients' own models by name, if a custom ``[algorithm]`` trained any."""
+        folders = self.seeds[0].client_models().items()
+        return {name: task_from_student(path).load_student(path) for name, path in folders}
 
     @property
     def seed_metrics(self) -> pd.DataFrame:
@@ -135,6 +149,7 @@ def find_student_dir(run: Path, method: str | None) -> Path:
         check_model_format(run)
         return run
     seed = completed_seeds(run)[0]
+    seed.require_student()
     folder = seed.root / "student" if method is None else seed.student(method)
     if (folder / "fedkd.json").is_file():
         return folder

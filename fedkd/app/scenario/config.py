@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import cached_property
 from typing import Any
 
+from fedkd.algorithms import ALGORITHMS
 from fedkd.app.scenario.config_hash import with_defaults
 from fedkd.app.scenario.plan import resolve_plan, resolve_topic_plan
 from fedkd.app.scenario.tables import ClassificationTables, TopicTables
@@ -38,6 +39,8 @@ class Scenario(ClassificationTables):
                 policy["mechanism"] = with_defaults(policy["mechanism"], MECHANISMS)
         config["method"] = [with_defaults(m, METHODS) for m in config["method"]]
         config["student"] = with_defaults(config["student"], MODELS)
+        if config["algorithm"]:
+            config["algorithm"] = with_defaults(config["algorithm"], ALGORITHMS)
         common = config["teacher"]
         overrides = [
             common | override | {"model": override["model"] or common["model"]}

@@ -10,6 +10,7 @@ from typing import Any, Generic, TypeVar
 
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.algorithms.anchored import AnchoredRounds
+from fedkd.app.scenario.algorithm import parse_algorithm
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.generators import choose_generator, frozen_encoder, input_type
 from fedkd.app.scenario.tables import BaseScenario, ClassificationTables, TopicTables
@@ -21,6 +22,7 @@ from fedkd.federation.privacy.budget_split import DEFAULT_NUM_PRIVATE_ROUNDS
 from fedkd.federation.privacy.config import MechanismSpec, PrivacyConfig, sends_only_statistics
 from fedkd.federation.protocol.client_config import Sampling
 from fedkd.federation.releases import CLASS_SUMS, TOPIC_STATISTICS, WORD_ANSWERS, WORDS
+from fedkd.federation.requests import step_requests
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.generators import GENERATORS
 from fedkd.methods import parse_methods
@@ -114,18 +116,22 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
         ScenarioError: If a choice is impossible, or depends on an invalid ``[[method]]`` table.
     """
     draft = _Draft(scenario)
-    for step in _CLASSIFICATION_STEPS:
-        step(draft)
+    custom = parse_algorithm(scenario)
+    if custom:
+        _choose_without_student(draft, needs_queries=custom.needs_queries)
+    else:
+        for step in _CLASSIFICATION_STEPS:
+            step(draft)
     anchored = draft.tables.rounds if draft.is_anchored and not draft.is_private else None
     return Plan(
         **draft.shared_settings(),
         labels=scenario.labels,
         teacher=scenario.teacher,
-        student=scenario.student,
+        student=scenario.main_model,
         server=scenario.server,
         release=scenario.release,
-        sampling=_sampling(draft),
-        algorithm=_anchored_rounds(anchored, scenario.clients.count) if anchored else None,
+        sampling=Sampling(0) if custom and not custom.needs_queries else _sampling(draft),
+        algorithm=_anchored_rounds(anchored, scenario.clients.count) if anchored else custom,
         anchored=anchored,
         private_rounds=draft.tables.rounds if draft.is_private else None,
         requires_teachers=draft.is_private and bool(_key_asking_for_teachers(scenario)),
@@ -140,6 +146,24 @@ def resolve_topic_plan(scenario: TopicTables) -> TopicPlan:
     draft = _Draft(scenario)
     _choose_documents(draft)
     return TopicPlan(**draft.shared_settings(), topics=scenario.topics, sampling=None)
+
+
+def _choose_without_student(draft: _Draft[ClassificationTables], *, needs_queries: bool) -> None:
+    """Plan a custom algorithm, whose clients serve only its steps and any generator's statistic."""
+    draft.trains_baselines = False
+    draft.set("rounds", None)  # Even an empty table would mean consensus rounds.
+    draft.set("student", draft.tables.main_model)
+    if needs_queries:
+        _choose_transfer_set(draft)
+    if draft.privacy.needs_selection:
+        draft.set("privacy.mechanism", MechanismSpec(name="gaussian"))
+        reason = "no other mechanism protects the steps of an algorithm"
+        draft.choices.append(Choice("privacy.mechanism", "gaussian", reason, "privacy.epsilon"))
+    privacy = draft.privacy
+    needed = step_requests(secure=privacy.secure_aggregation, statistics=bool(privacy.statistics))
+    allowed = tuple(kind for kind in privacy.effective_requests if kind in needed)
+    draft.set("privacy.allowed_requests", allowed)
+    _choose_cell_repair(draft)
 
 
 def _choose_transfer_set(draft: _Draft[ClassificationTables]) -> None:
@@ -230,7 +254,8 @@ def _choose_mechanism(draft: _Draft[ClassificationTables]) -> None:
 def _choose_teachers(draft: _Draft[ClassificationTables]) -> None:
     """Decide whether the generator's classifier replaces the teachers."""
     transfer = draft.tables.data.transfer
-    if draft.privacy.statistics_only and transfer.from_ not in SAMPLED_ORIGINS:
+    lacks_statistic = sends_only_statistics(draft.privacy) and draft.privacy.generator is None
+    if (draft.privacy.statistics_only or lacks_statistic) and transfer.from_ not in SAMPLED_ORIGINS:
         draft.release(CLASS_SUMS)
     kind = draft.privacy.generator
     if kind is not None and sends_only_statistics(draft.privacy) and not draft.is_private:

@@ -22,6 +22,7 @@ from fedkd.app.scenario.paths import unresolve_paths
 from fedkd.app.scenario.sweep import SweepConfig
 from fedkd.config import (
     BaseConfig,
+    ExtensibleConfig,
     OverrideConfig,
     unknown_client_error,
 )
@@ -67,6 +68,12 @@ def _given_keys(table: object) -> dict[str, Any] | None:
     return dict(table) if isinstance(table, dict) else None
 
 
+class AlgorithmSpec(ExtensibleConfig):
+    """A custom federated algorithm, in place of [[method]], [student] and [rounds]."""
+
+    name: str = Field(description="Name of an algorithm from `plugins` or an installed package.")
+
+
 class BaseScenario(BaseConfig):
     """The validated configuration of a federated distillation experiment, as the user wrote it.
 
@@ -87,7 +94,7 @@ class BaseScenario(BaseConfig):
     rounds: BaseRoundsConfig | None = Field(None, description=_ROUNDS)
     method: Annotated[tuple[MethodSpec, ...], Field(min_length=1)]
     plugins: tuple[str, ...] = Field(
-        (), description="Python files with custom methods, models or generators (simulation only)."
+        (), description="Python files with custom algorithms, methods or models (simulation only)."
     )
     aggregation: BaseAggregationConfig = BaseAggregationConfig()
     run: ExecutionConfig = ExecutionConfig()
@@ -218,6 +225,8 @@ class ClassificationTables(BaseScenario):
 
     data: DataConfig
     clients: ClientsConfig
+    method: Annotated[tuple[MethodSpec, ...], Field(min_length=1)] = ()
+    algorithm: AlgorithmSpec | None = None
     rounds: RoundsConfig | None = Field(
         None, description="The rounds. Without DP, the default is up to five."
     )
@@ -250,10 +259,23 @@ class ClassificationTables(BaseScenario):
         if data and name is None and data.get("source") in GENERATED_TABLES:
             name = "table"
         if name not in (None, "text") and (kind := INPUT_TYPES.find(str(name))):
-            for role in ("teacher", "student"):
+            roles = ["teacher"] if values.get("algorithm") else ["teacher", "student"]
+            for role in roles:
                 if (table := _given_keys(values.get(role, {}))) is not None:
                     values = values | {role: {"model": kind.default_model} | table}
         return values
+
+    @property
+    def main_model(self) -> ModelSpec:
+        """The model that the queries must suit: the student or, without one, ``[teacher]``."""
+        return self.teacher.for_client(-1, "") if self.algorithm else self.student
+
+    @model_validator(mode="after")
+    def _check_method(self) -> Self:
+        if not (self.method or self.algorithm):
+            hint = "Add a [[method]] table, such as one with `name = 'kd'`."
+            raise ScenarioError("$key is required.", key="method", code="missing_key", hint=hint)
+        return self
 
     @model_validator(mode="after")
     def _check_domain_column(self) -> Self:

@@ -17,7 +17,7 @@ from fedkd.app.report.metrics import Metric
 from fedkd.app.report.results import SeedResult
 from fedkd.app.report.summary import Summary
 from fedkd.app.report.terminal.dry_run import DryRun
-from fedkd.app.scenario.config import AnyScenario, TopicScenario
+from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.execution import ExecutionConfig, check_output_dir
 from fedkd.app.tasks.deployment import ClientSetup, ScenarioT, ServerSetup
 from fedkd.data.federation import Federation
@@ -124,6 +124,8 @@ class TaskType(Protocol[ScenarioT]):
 
 def get_task(scenario: ScenarioT) -> TaskType[ScenarioT]:
     """Return the scenario's task, importing only that task's modules."""
+    if isinstance(scenario, Scenario) and scenario.algorithm:
+        return _load_task("algorithm")
     return _load_task("topics" if isinstance(scenario, TopicScenario) else "classification")
 
 
@@ -135,7 +137,7 @@ def make_plan(scenario: AnyScenario) -> DryRun:
     check_resumable(scenario)
     with use_runtime(scenario.run):
         plan = task.dry_run(scenario)
-    if scenario.run.backend == "remote":
+    if scenario.run.backend == "remote" and (scenario.plan.has_student or plan.num_transfer):
         check_transfer_size(plan.num_transfer)
     return plan
 
@@ -180,6 +182,8 @@ def task_from_results(folder: Path) -> TaskType[Any]:
     """
     for file in folder.glob("*/scenario.toml"):
         scenario = tomllib.loads(file.read_text(encoding="utf-8"))
+        if "algorithm" in scenario:
+            return _load_task("algorithm")
         return _load_task("topics" if "topics" in scenario else "classification")
     hint = "Pass a directory written by `fedkd run`, such as runs/NAME."
     raise DataError("No run was found in $value.", key="folder", value=str(folder), hint=hint)
@@ -199,6 +203,10 @@ def _load_task(name: str) -> TaskType[Any]:
         from fedkd.app.tasks.topics.task import TopicTask  # noqa: PLC0415
 
         return TopicTask()
+    if name == "algorithm":
+        from fedkd.app.tasks.classification import without_student  # noqa: PLC0415
+
+        return without_student.TaskWithoutStudent()
     from fedkd.app.tasks.classification.task import ClassificationTask  # noqa: PLC0415
 
     return ClassificationTask()

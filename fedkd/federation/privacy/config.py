@@ -283,10 +283,19 @@ class PrivacyPolicy(BasePolicy):
         return self.allow_instance_weights and is_allowed
 
     @property
+    def steps_replace_teacher(self) -> bool:
+        """Whether ``allowed_requests`` lists an algorithm's steps, but no independent teacher."""
+        allowed = self.allowed_requests or ()
+        return "step" in allowed and "train" not in allowed
+
+    @property
     def released_statistics(self) -> dict[str, Statistic]:
-        """The statistics by name. Noisy sums imply class sums, unless a generator is fitted."""
+        """The statistics by name. Noisy sums imply class sums, without a generator or steps."""
         specs = self.statistics
-        if self.mechanism.resolve().protection == "noisy-sums" and not self.generator_statistic:
+        is_noisy = self.mechanism.resolve().protection == "noisy-sums"
+        serves_statistics = {"statistic", "secagg_masked"} & set(self.allowed_requests or ())
+        has_only_steps = self.steps_replace_teacher and not serves_statistics
+        if is_noisy and not (self.generator_statistic or has_only_steps):
             specs = (StatisticSpec(name=CLASS_SUMS), *specs)
         return {spec.name: spec.resolve() for spec in specs}
 
@@ -492,7 +501,8 @@ class PrivacyConfig(PrivacyPolicy, BasePrivacyConfig):
         has_own_budget = self.unit != "client" and any(override.epsilon for override in overrides)
         if has_own_budget and not mechanisms and "mechanism" not in values:
             # Class prototypes need every client, so one budget alone cannot select them.
-            default = "gaussian" if sends_only_statistics(self) else "dp-sgd"
+            sends_sums = sends_only_statistics(self) or self.steps_replace_teacher
+            default = "gaussian" if sends_sums else "dp-sgd"
             mechanisms = [MechanismSpec(name=default)]
             values["mechanism"] = mechanisms[0].model_dump()
         if mechanisms and mechanisms[-1].resolve().unit is None:

@@ -143,7 +143,7 @@ def merge_policies(client_policy: PrivacyPolicy, scenario_policy: PrivacyPolicy)
     unit = _merge_units(client_policy, scenario_policy)
     requested = scenario_policy.mechanism
     if client_policy.needs_selection and requested.name == "none":
-        if sends_only_statistics(scenario_policy):
+        if sends_only_statistics(scenario_policy) or scenario_policy.steps_replace_teacher:
             requested = MechanismSpec(name="gaussian")
         elif unit != "client":
             requested = MechanismSpec(name="dp-sgd")  # The job expects a teacher's predictions.

@@ -91,6 +91,8 @@ class Template:
 
     def placeholders(self, num_samples: int) -> Inputs:
         """Return meaningless samples, on which models can be checked before the run."""
+        if not num_samples:
+            return self.inputs
         if self.schema is not None:
             return self.draw(self.uniform_generator(1), num_samples, 0)[0]
         sample: Inputs = Texts(["synthetic text"])

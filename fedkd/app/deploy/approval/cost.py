@@ -169,7 +169,8 @@ class _ClassifierJob:
         for slot in steps.inputs.values():
             num_values += sum(map(math.prod, (slot.shapes or {}).values()))
         seconds = teacher.seconds(sum(self._num_passes(s) for s in steps if not s.uses_student))
-        return Demand(f"{len(steps):,} steps", "rounds", OUTPUT_BYTES * num_values, seconds)
+        key = "rounds" if self.scenario.plan.has_student else "algorithm"
+        return Demand(f"{len(steps):,} steps", key, OUTPUT_BYTES * num_values, seconds)
 
     @property
     def _num_queries(self) -> int:

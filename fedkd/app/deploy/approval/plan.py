@@ -19,7 +19,7 @@ import numpy as np
 
 from fedkd._utils.cache.keys import digest
 from fedkd._utils.files import read_json, read_text_or_none, write_json
-from fedkd.algorithms import client_schedule
+from fedkd.algorithms import client_admission, client_schedule, job_schedule
 from fedkd.app.deploy.approval.classes import accept_classes, check_pinned_classes, unknown_classes
 from fedkd.app.deploy.approval.client_check import check_declarations, size_key
 from fedkd.app.deploy.approval.cost import estimate_cost
@@ -80,6 +80,7 @@ from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.protocol.signatures import PEERS_DIR
+from fedkd.federation.releases.steps import Sums
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.federation.run_directory import run_name
 from fedkd.federation.schedule import Schedule
@@ -207,8 +208,7 @@ class JobPlan:
     @property
     def uses_teacher(self) -> bool:
         """Whether the client sends a teacher's predictions, rather than only statistics."""
-        both = self.scenario.plan.privacy, self.policy
-        return not any(sends_only_statistics(policy) for policy in both)
+        return self.scenario.plan.has_teachers and not sends_only_statistics(self.policy)
 
     @property
     def schedule(self) -> Schedule:
@@ -267,7 +267,7 @@ class JobPlan:
 
     def _pending_events(self, num_honest: int) -> Iterator[PrivacyEvent]:
         """Yield what each seed can still spend after its first statistic, unless it is replayed."""
-        if not (self.teaches_privately or num_honest):
+        if self.scenario.plan.has_student and not (self.teaches_privately or num_honest):
             return
         for seed in self.seeds:
             if not seed.is_trained:
@@ -311,6 +311,19 @@ class JobPlan:
             if entry["row_range"] and entry.get("run") == run_name(seed.run_dir)
         }
         return max(0, total - sum(answered.values()))
+
+    def _check_steps(self, config: ClientConfig) -> None:
+        """Refuse a job that needs a declined step, or sums that a list of statistics rules out."""
+        job_schedule(config).check_required(client_admission(config, self.policy))
+        steps = client_schedule(config, self.policy).kinds
+        sums = [name for name, step in steps.items() if isinstance(step.release, Sums)]
+        if sums and "statistics" in self.own_policy.model_fields_set:
+            raise PolicyError(
+                "The steps $value release sums, but the client only allows those in $key.",
+                key="statistics",
+                value=sums,
+                hint=f"To allow them, remove that list from {policies.POLICY_FILE}.",
+            )
 
     def _check_policy(self, *, secure: bool) -> None:
         rules = self.own_policy.approval
@@ -431,6 +444,8 @@ class JobPlan:
             message = "Job $value was approved for another data version or teacher."
             hint = "Ask the coordinator to submit the scenario again."
             raise DeployError(message, value=self.job.id, code="outdated_job", hint=hint)
+        if not self.scenario.plan.has_student:
+            self._check_steps(config)
         return SeedPlan(run_dir, replace(config, teacher_dir=teacher_dir), setup)
 
     def _teacher_id(self, config: ClientConfig, setup: ClientSetup[AnyScenario]) -> str:
@@ -464,6 +479,8 @@ class JobPlan:
             inputs.append(self.job.id)  # The teacher depends on a generator that is not known yet.
         if self.teaches_privately:
             inputs.append(self.job.id)  # Teachers learn from this job's students, at a new cost.
+        if not self.scenario.plan.has_student:
+            inputs.append(self.job.id)  # No other job can replay its steps.
         transfer = self.job.public[config.seed].transfer
         settings = json.dumps([*inputs, *transfer.schema.items()], sort_keys=True)
         return fingerprint([settings, *transfer.content_keys()])[:32]

@@ -43,6 +43,7 @@ from fedkd.federation.public_facts import choose_split
 from fedkd.federation.releases import EVALUATION
 from fedkd.federation.releases.validation import NoisyValidation
 from fedkd.federation.requests import REQUESTS
+from fedkd.federation.run_directory import MODEL_DIR
 from fedkd.models import parse_teacher
 from fedkd.models.coverage import TextUse, check_coverage
 from fedkd.pipeline.settings import MAX_ROUND_QUERIES
@@ -207,6 +208,8 @@ def _describe_teachers(plan: JobPlan) -> Iterator[str]:
     for seed in plan.seeds:
         if plan.uses_teacher:
             text = f"{'reuses the' if seed.is_trained else 'uses a new'} {model} from client.toml"
+        elif not plan.scenario.plan.has_student:
+            text = f"takes these steps, and saves any model in {seed.run_dir / MODEL_DIR}"
         elif plan.teaches_privately:
             text = "sends statistics, and may train teachers from the student"
         else:
@@ -271,6 +274,8 @@ def _forecast_utility(plan: JobPlan) -> Iterator[str]:
     mechanism = plan.mechanism
     config = plan.seeds[0].config
     if not (isinstance(scenario, Scenario) and plan.job_epsilon and config.declared_samples):
+        return
+    if not scenario.plan.has_student:
         return
     noise = mechanism.scale
     if isinstance(mechanism, DPSGD):
@@ -365,7 +370,8 @@ def _describe_sampling(plan: JobPlan) -> Iterator[str]:
             "and no `statistics` list that lacks it. The job fails if all clients decline"
         )
         yield Notice(text, code="allow_exact_statistics", allowed=False)
-    if not plan.scenario.plan.has_teachers:
+    may_predict = plan.scenario.plan.has_teachers or not plan.scenario.plan.has_student
+    if not (may_predict and sampling.num_samples):
         return
     origin = "the job's schema alone"
     if plan.scenario.plan.data.transfer.pool:

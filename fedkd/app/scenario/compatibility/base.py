@@ -119,11 +119,11 @@ def _as_written(use: Use, scenario: BaseScenario) -> Use | None:
     """Return a use if the user wrote its key, or else the setting that the plan chose it for."""
     written = scenario.model_dump(by_alias=True, exclude_unset=True)
     causes = (choice.cause for choice in scenario.plan.choices if choice.key == use.key)
-    if use.key and any(_match(written, use.key.split("."), ())):
+    if use.key and any(match_keys(written, use.key.split("."), ())):
         return use
     if use.key and use.value in (None, ()):  # The key is required, and the user has to write it.
         return use
-    return next((u for cause in causes for u in _match(written, cause.split("."), ())), None)
+    return next((u for cause in causes for u in match_keys(written, cause.split("."), ())), None)
 
 
 class Settings:
@@ -164,21 +164,22 @@ class Settings:
 
     def match(self, pattern: str) -> Iterator[Use]:
         """Yield the settings at a dotted key, in which ``*`` is any index of a list."""
-        return _match(self._values, pattern.split("."), ())
+        return match_keys(self._values, pattern.split("."), ())
 
     def get(self, key: str) -> Any:
         """Return the value of a dotted key, or None if it or one of its tables is unset."""
         return next((use.value for use in self.match(key)), None)
 
 
-def _match(node: object, parts: list[str], path: tuple[str, ...]) -> Iterator[Use]:
+def match_keys(node: object, parts: list[str], path: tuple[str, ...]) -> Iterator[Use]:
+    """Yield the settings at the key ``parts`` below ``node``, which is itself at ``path``."""
     if node is None:
         return
     if not parts:
         yield Use(".".join(path), node)
     elif isinstance(node, Mapping):
-        yield from _match(node.get(parts[0]), parts[1:], (*path, parts[0]))
+        yield from match_keys(node.get(parts[0]), parts[1:], (*path, parts[0]))
     elif isinstance(node, list | tuple):
         for index, child in enumerate(node):
             if parts[0] in ("*", str(index)):
-                yield from _match(child, parts[1:], (*path, str(index)))
+                yield from match_keys(child, parts[1:], (*path, str(index)))

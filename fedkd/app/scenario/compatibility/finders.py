@@ -179,7 +179,7 @@ def missing_generator(settings: Settings) -> Iterator[Use]:
     data = settings.scenario.data
     is_possible = bool(settings.privacy.generator_statistic)
     if data.transfer.from_ == "schema":
-        is_possible = input_type(data, settings.scenario.student) == "table"
+        is_possible = input_type(data, settings.scenario.main_model) == "table"
     if not is_possible:
         yield Use("data.input_type" if data.input_type else "", data.input_type)
 

@@ -25,6 +25,7 @@ def check_federation(
         teachers: The teacher of each client.
         student: The student's settings.
     """
+    own_student = student if scenario.plan.has_student else None
     public = data.transfer.inputs[: len(data.transfer) - data.num_augmented]
     if data.is_sampled:  # Placeholders say nothing about the data.
         public = concat_inputs(client.train.inputs for client in data.clients)
@@ -40,7 +41,7 @@ def check_federation(
         {name: samples.inputs for name, samples in data.sites.items()},
         labels={name: samples.label for name, samples in data.sites.items()},
         others=others,
-        texts=() if data.is_sampled else _text_uses(data, teachers, student, public.as_text()),
+        texts=() if data.is_sampled else _text_uses(data, teachers, own_student, public.as_text()),
     )
     if data.has_drafted_schema:  # Some test rows exceed the training sets' ranges by chance.
         return [notice for notice in notices if notice.code != UNDECLARED.code]
@@ -48,7 +49,10 @@ def check_federation(
 
 
 def _text_uses(
-    data: Federation, teachers: Sequence[ModelConfig], student: ModelConfig, public: Sequence[str]
+    data: Federation,
+    teachers: Sequence[ModelConfig],
+    student: ModelConfig | None,
+    public: Sequence[str],
 ) -> Iterator[TextUse]:
     """Yield each distinct teacher with the pooled texts of its clients, and the student."""
     groups: dict[str, tuple[ModelConfig, list[str]]] = {}
@@ -57,4 +61,5 @@ def _text_uses(
     for teacher, private in groups.values():
         yield TextUse("teacher", teacher, private, public)
     test = [text for client in data.clients for text in client.test.text]
-    yield TextUse("student", student, public, test)
+    if student is not None:
+        yield TextUse("student", student, public, test)

@@ -52,6 +52,7 @@ from fedkd.federation.releases import ARRAY_RELEASES
 from fedkd.federation.releases.predictions import Bias, MaskedPredictions, Probabilities
 from fedkd.federation.requests import RequestKind
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.schedule import Admission
 from fedkd.methods import parse_methods
 from fedkd.models import check_keys, parse_model, parse_teacher
 from fedkd.models.coverage import TextUse, check_coverage
@@ -241,6 +242,9 @@ class ClassifierServerSetup(ServerSetup[Scenario]):
 
     def prepare(self, folder: RunDirectory) -> Sequence[str]:
         """Validate the student, cache the label spaces and write the server's labeled data."""
+        if not self.scenario.plan.has_student:
+            self._check_steps()
+            return ()
         student = parse_model(self.scenario.student, "student")
         student.check_inputs(self.public.transfer.inputs, "student.model")
         student.check_files()
@@ -268,6 +272,14 @@ class ClassifierServerSetup(ServerSetup[Scenario]):
             texts=[TextUse("student", student, public.transfer.text, public.test.text)],
         )
         return [note for note in notes if note.code]
+
+    def _check_steps(self) -> None:
+        """Refuse an invalid schedule, and steps that the job's own settings rule out."""
+        plan = self.scenario.plan
+        secure = plan.privacy.secure_aggregation
+        admission = Admission(plan.privacy, plan.student, deployed=False, secure=secure)
+        schedule = plan.schedule(self.public.class_names, self.public.transfer.inputs)
+        schedule.check_required(admission)
 
 
 def server_setup(scenario: Scenario, seed: int) -> ClassifierServerSetup:

@@ -129,7 +129,7 @@ def dry_run(scenario: Scenario) -> DryRun:
     space_warnings = [warning for space in spaces.values() for warning in space.warnings]
     stand_in = "the generator's classifier" if federation.is_sampled else "class prototypes"
     evaluation = f"{num_test} test samples"
-    if not num_test:
+    if not num_test and scenario.plan.has_student:
         byte_counts.pop("for the test set", None)
         num_queried = rounds.num_queries(num_original)
         num_held_out = num_queried - held_out_start(num_queried)
@@ -150,7 +150,11 @@ def dry_run(scenario: Scenario) -> DryRun:
             *_describe_server(scenario.server, federation.server),
         ),
         releases=(
-            ("weights", _describe_instance_weights(len(weighted), len(clients))),
+            *(
+                [("weights", _describe_instance_weights(len(weighted), len(clients)))]
+                if methods
+                else ()
+            ),
             *describe_sampling(
                 scenario,
                 federation,
@@ -174,7 +178,9 @@ def dry_run(scenario: Scenario) -> DryRun:
         students=tuple(
             (m.key, _describe_targets(m, secagg) if has_teachers else forecast.source(stand_in))
             for m in (
-                methods if has_teachers or forecast.num_private_rounds else only_student(methods)
+                methods
+                if has_teachers or forecast.num_private_rounds or not methods
+                else only_student(methods)
             )
         ),
         warnings=(
@@ -238,7 +244,7 @@ def _describe_server(server: ServerConfig | None, data: ServerDataset | None) ->
 
 
 def _bag_of_words_advice(scenario: Scenario, num_transfer: int) -> Iterator[Notice]:
-    if scenario.student.model != "bow":
+    if scenario.student.model != "bow" or not scenario.plan.has_student:
         return
     if scenario.data.context_turns:
         yield Notice(
@@ -361,6 +367,8 @@ def _describe_uploads(
         )
     if scenario.plan.clients.evaluate_student:
         yield "student", _describe_client_evaluation(scenario.method[0].name, policies)
+    if not scenario.plan.has_student:  # Only its own steps say what a custom algorithm sends.
+        return
     yield (
         "",
         "Clients send nothing else: no records, model weights or gradients. Without DP, "

@@ -52,6 +52,8 @@ def find_client(folder: Path, name: str | None, student: Path | None) -> ClientF
     student = student and student.absolute()
     if not (folder / "client.toml").is_file():
         seed = completed_seeds(folder)[0]
+        if student is None:
+            seed.require_student()
         names = list(seed.read_manifest().clients)
         if name not in names or not seed.client(names.index(name)).is_dir():
             message = "$key must name a simulated client of this run, but it is $value."

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from fedkd.algorithms import ALGORITHMS
 from fedkd.app.scenario.config import Scenario
 from fedkd.errors import ScenarioError
 from fedkd.federation.privacy.mechanisms import MECHANISMS
@@ -11,7 +12,7 @@ from fedkd.methods import METHODS, parse_methods
 from fedkd.methods.validation import check_custom_method
 from fedkd.models import MODELS
 
-_REGISTRIES = (METHODS, MODELS, MECHANISMS, STATISTICS, GENERATORS)
+_REGISTRIES = (ALGORITHMS, METHODS, MODELS, MECHANISMS, STATISTICS, GENERATORS)
 
 
 def check_plugins(scenario: Scenario) -> None:

@@ -46,7 +46,9 @@ from fedkd.federation.privacy.secure_aggregation.terms import max_noise_shares
 from fedkd.federation.privacy.utility import forecast_utility
 from fedkd.federation.protocol.sampling import Template, no_statistics_error
 from fedkd.federation.releases import EVALUATION
-from fedkd.federation.requests import RequestKind
+from fedkd.federation.releases.steps import Sums
+from fedkd.federation.requests import RequestKind, step_requests
+from fedkd.federation.schedule import Admission, Schedule
 from fedkd.methods import Method, needs_bias, parse_methods
 
 
@@ -83,6 +85,9 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
     rounds = scenario.plan.rounds
     sizes = public_sizes(scenario, federation)
     usage = Usage(scenario, federation)
+    schedule = scenario.plan.schedule(federation.class_names, federation.transfer.inputs)
+    secure = scenario.plan.privacy.secure_aggregation
+    _check_masked_range(scenario, schedule, sizes)
     for index, client in enumerate(federation.clients):
         policy = client_policy(scenario, index, client.name)
         error_scope = partial(scenario_error_paths, scenario.plan.privacy, index, client.name)
@@ -110,6 +115,9 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
         size = sizes[index] or setup.model.settings.get("num_train_samples")
         try:
             with error_scope():
+                if not scenario.plan.has_student:
+                    admission = Admission(policy, setup.model, deployed=False, secure=secure)
+                    schedule.check_required(admission)
                 check_policy(policy, size)
                 check_teacher(policy, setup.model)
                 calibrated = accept_policy(
@@ -131,6 +139,20 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
     ):
         raise no_statistics_error(list(resolved.policies))
     return resolved
+
+
+def _check_masked_range(scenario: Scenario, schedule: Schedule, sizes: Sequence[int]) -> None:
+    """Refuse sums that could overflow the integers of secure aggregation, even without noise."""
+    privacy = scenario.plan.privacy
+    if scenario.plan.has_student or not privacy.secure_aggregation:
+        return
+    num_terms = len(sizes) if privacy.protected_unit == "client" else sum(sizes)
+    for step in schedule:
+        sums = step.release
+        if isinstance(sums, Sums) and num_terms * sums.scale * sums.max_norm >= 2**31:
+            message = f"With $key, the sums of the step {step.name!r} could overflow 32 bits."
+            hint = "Give them a coarser `precision`, or turn it off."
+            raise PolicyError(message, key="privacy.secure_aggregation", value=True, hint=hint)
 
 
 def _check_evaluation_share(scenario: Scenario) -> None:
@@ -160,14 +182,16 @@ def check_client_sizes(scenario: Scenario, federation: Federation) -> None:
 
 def _require_quorum(scenario: Scenario, refusals: Mapping[str, PolicyError]) -> None:
     count = scenario.clients.count
-    if count - len(refusals) < (scenario.clients.quorum or count):
+    # A step that one member of a secure sum declines is taken by none.
+    needs_all = scenario.plan.privacy.secure_aggregation and not scenario.plan.has_student
+    if count - len(refusals) < (count if needs_all else scenario.clients.quorum or count):
         raise PolicyError.from_errors(refusals.values())
 
 
 def count_queries(scenario: Scenario, num_transfer: int) -> int:
     """Count the predictions that a client sends per seed, or the statistics that replace them."""
     if not scenario.plan.has_teachers:
-        return len(scenario.plan.privacy.released_statistics)
+        return scenario.plan.num_budget_parts
     rounds = scenario.plan.rounds
     return rounds.count * rounds.num_queries(num_transfer)
 
@@ -204,7 +228,8 @@ def describe_privacy_cost(
     spent = f"epsilon {per_seed:.3g}{cap}"
     noise = f"noise multiplier {event.noise:.3g}"
     if sends_only_statistics(policy):
-        releases = " and ".join(policy.released_statistics)
+        steps = [] if scenario.plan.has_student else ["steps together"]
+        releases = " and ".join([*policy.released_statistics, *steps])
         if scenario.plan.private_rounds:
             releases += ", with any teachers and validation,"
         yield f"{noise}; the {releases} cost {spent}"
@@ -261,7 +286,7 @@ def forecast_signal(scenario: Scenario, data: Federation, resolved: ClientPolici
         elif event and mechanism.protection == "dp-training":
             noises.append(event.noise / math.sqrt(event.count))
     sizes = public_sizes(scenario, data)
-    if len(noises) < len(sizes) or not any(sizes):
+    if len(noises) < len(sizes) or not any(sizes) or not scenario.plan.has_student:
         return []
     share = forecast_split(scenario, data).statistics_share
     noise = share_noise(math.hypot(*noises) / math.sqrt(len(noises)), share)
@@ -291,6 +316,12 @@ def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:
 
 def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[RequestKind, str]:
     """Map each request kind needed for distillation to the setting that requires it."""
+    privacy = scenario.plan.privacy
+    if not scenario.plan.has_student:
+        needed = step_requests(
+            secure=privacy.secure_aggregation, statistics=bool(privacy.statistics)
+        )
+        return dict.fromkeys(needed, "[algorithm]")
     kinds: dict[RequestKind, str] = {"describe": "every scenario"}
     has_teachers = scenario.plan.has_teachers
     if has_teachers:

@@ -172,7 +172,8 @@ def build_federation(scenario: Scenario, seed: int, split: Federation | None = N
         _check_last_layers(methods, table, names, student, num_classes=num_classes, quorum=quorum)
     trainable = {i: t for i, t in enumerate(teachers) if isinstance(t, TrainableModel)}
     models = dict.fromkeys(trainable.values(), "teacher")
-    models.setdefault(student, "student")
+    if scenario.plan.has_student:
+        models.setdefault(student, "student")
     private: dict[TrainableModel, str] = {}
     for index, model in trainable.items():
         mechanism = get_mechanism(scenario.plan.privacy.for_client(index, names[index]))

@@ -12,6 +12,7 @@ from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.communication import step_bytes
 from fedkd.app.tasks.classification.synthetic import forecast_split
 from fedkd.data.federation import Federation
+from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
 from fedkd.federation.algorithm import Member, common_steps
 from fedkd.federation.releases.steps import Predictions
@@ -44,7 +45,7 @@ class RoundsForecast:
     def of(cls, scenario: Scenario, federation: Federation) -> Self:
         """Decide as the server would."""
         plan = scenario.plan
-        shared = tuple(check_shared_labels(plan.methods))
+        shared = tuple(check_shared_labels(plan.methods)) if plan.has_student else ()
         if plan.algorithm is None:
             split = forecast_split(scenario, federation)
             warnings = (*split.warnings(), *(shared if split.num_rounds else ()))
@@ -62,7 +63,8 @@ class RoundsForecast:
         if not opening.runs:
             return cls(opening.asks_teachers, warnings=opening.notices)
         taken = schedule.named({name for member in members.values() for name in member.steps})
-        return cls(opening.asks_teachers, 0, (*opening.notices, *shared), taken, members)
+        notices = opening.notices if plan.has_student else _declined_steps(schedule, members)
+        return cls(opening.asks_teachers, 0, (*notices, *shared), taken, members)
 
     def upload_bytes(self, scenario: Scenario, num_samples: int, classes: int) -> dict[str, int]:
         """Return the most that a client uploads in the rounds, under descriptions.
@@ -95,6 +97,15 @@ class RoundsForecast:
             yield "step", notice
 
 
+def _declined_steps(schedule: Schedule, members: Mapping[str, Member]) -> Iterator[Notice]:
+    for step in schedule.kinds:
+        if clients := [name for name, member in members.items() if step not in member.steps]:
+            text = (
+                f"The privacy settings or models of {format_truncated(clients)} rule out {step!r}."
+            )
+            yield Notice(text, code="step_declined", kind=step, clients=clients)
+
+
 def _member(scenario: Scenario, schedule: Schedule, index: int, name: str, size: int) -> Member:
     """Return what a simulated client would say about itself."""
     privacy = scenario.plan.privacy
@@ -103,4 +114,5 @@ def _member(scenario: Scenario, schedule: Schedule, index: int, name: str, size:
     admission = Admission(policy, teacher, deployed=False, secure=privacy.secure_aggregation)
     student = parse_model(scenario.student, "student")
     is_same = has_same_architecture(parse_teacher(teacher, "teacher"), student)
-    return Member(size, list(schedule.admitted(admission).kinds) if size else (), is_same)
+    has_data = size or not (scenario.data.has_source or scenario.plan.has_student)  # if deployed
+    return Member(size, list(schedule.admitted(admission).kinds) if has_data else (), is_same)

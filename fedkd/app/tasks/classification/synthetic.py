@@ -82,14 +82,14 @@ def build_empty_federation(scenario: Scenario, seed: int) -> Federation:
 
 def _empty_inputs(scenario: Scenario, declared: DataSchema) -> Inputs:
     data = scenario.data
-    if data.input_type == "table" or declared.fields or scenario.student.model == "mlp":
+    if data.input_type == "table" or declared.fields or scenario.main_model.model == "mlp":
         if data.input_type != "table":
             message = "Without a dataset, tables need $key = 'table'."
             raise DataError(message, key="data.input_type", value=data.input_type)
         schema = select_input_columns(declared, data)
         arrays = {c.name: np.empty(0, float if c.is_numeric else object) for c in schema.fields}
         return TableRows.from_arrays(arrays, schema)
-    if data.input_type == "image" or scenario.student.model == "backbone":
+    if data.input_type == "image" or scenario.main_model.model == "backbone":
         image = declared.to_dict().get("image", {})
         return get_input_type("image").from_python([], "images").conform(image, "data.schema")
     return Texts()
@@ -102,7 +102,8 @@ def add_placeholders(federation: Federation, scenario: Scenario) -> Federation:
         DataError: If a table's schema lacks a column's range or categories.
     """
     template = Template.of(federation.transfer.inputs)
-    transfer = Samples.of(template.placeholders(scenario.plan.data.transfer.num_sampled))
+    assert scenario.plan.sampling is not None
+    transfer = Samples.of(template.placeholders(scenario.plan.sampling.num_samples))
     return replace(federation, transfer=transfer, is_sampled=True)
 
 
@@ -112,7 +113,7 @@ def _forecast_clients(scenario: Scenario, data: Federation) -> tuple[Sequence[in
     has_data = plan.data.has_source
     sizes = public_sizes(scenario, data) if has_data else [ASSUMED_CLIENT_SIZE] * len(data.clients)
     num_seeds = len(scenario.seeds) if scenario.run.backend == "remote" else 1
-    num_releases = num_seeds * len(plan.privacy.released_statistics)
+    num_releases = num_seeds * plan.num_budget_parts
     mechanism = get_mechanism(calibrate_policy(plan.privacy, num_releases, len(data.class_names)))
     return sizes, mechanism.scale if mechanism.unit else 0.0
 
@@ -244,6 +245,8 @@ def describe_samples(scenario: Scenario) -> str:
     sampling = scenario.plan.sampling
     if sampling is None:
         return "public unlabeled samples"
+    if not sampling.num_samples:
+        return "samples, since the algorithm needs no queries"
     if scenario.plan.generator is None:
         return "rows drawn from the schema alone"
     if scenario.plan.data.transfer.pool:
@@ -277,7 +280,7 @@ def describe_sampling(
     if sampling.statistic:
         kind, _ = forecast_generator(scenario, data)
         split = forecast_split(scenario, data)
-        if scenario.plan.has_teachers or split.validates:
+        if scenario.plan.has_teachers or split.validates or not scenario.plan.has_student:
             blank = kind.build({name: np.zeros(s) for name, s in kind.parameter_shapes.items()})
             size = sum(len(str(field)) for field in encode_generator(blank.to_bytes()).values())
             samples = f"a pool of {len(data.pool):,} public texts" if data.pool else "no samples"

@@ -23,7 +23,7 @@ NUM_PROBE_TEXTS = 16
 
 def check_held_out(scenario: Scenario, num_transfer: int) -> None:
     """Raise :class:`DataError` if a run without a test set has too few samples to hold some out."""
-    if scenario.data.has_test_set:
+    if scenario.data.has_test_set or not scenario.plan.has_student:
         return
     held_out_start(num_transfer)
     try:

@@ -1,0 +1,70 @@
+"""Federated distillation (FD; Jeong et al., 2018, Algorithm 1), without its data augmentation.
+
+Each client keeps its own model, and shares only its mean prediction for each class. The mean of the
+other clients' predictions is its teacher in the next round. See docs/algorithms.md.
+"""
+
+from typing import Literal
+
+import numpy as np
+import torch
+from pydantic import Field
+from scipy.special import softmax
+from torch.nn import functional
+
+from fedkd.algorithms import Algorithm, Batch, Facts, Federation, Input, Site, Step, Sums
+
+
+class FD(Algorithm):
+    """Share per-class mean predictions, which the paper calls logit vectors."""
+
+    # The coordinator chooses these values, so bound those that cost a client time.
+    name: Literal["fd"] = "fd"
+    rounds: int = Field(10, ge=1, le=1000, description="Number of rounds.")
+    epochs: int = Field(5, ge=1, le=100, description="Local epochs per round.")
+    weight: float = Field(1.0, ge=0, description="Weight γ of the distillation loss.")
+
+    def schedule(self, facts: Facts):
+        """In each round, a client gets the last total, trains, and releases its class means."""
+        shapes = {"means": (facts.num_classes, facts.num_classes)}
+        for index in range(1, self.rounds + 1):
+            yield Step(
+                "class_means",
+                index,
+                self.train,
+                Sums(shapes, max_norm=1),  # A sample adds at most one row of probabilities.
+                reveals="which classes the client has, and its model's mean prediction for each. "
+                "The mean of a small class can reveal a person",
+                inputs={"total": Input("total", index, shapes)},
+                keeps_state=True,
+                trains=True,
+            )
+
+    def train(self, site: Site, total):
+        """Client step: learn from the labels and from the other clients' means."""
+        own_file = site.state_dir / "means.npy"
+        own = np.load(own_file) if own_file.is_file() else 0
+        others = (total["means"] - own).clip(min=0)
+        # A row sums to the number of other clients with that class. Without any, it stays zero.
+        teacher = torch.tensor(others / others.sum(axis=1, keepdims=True).clip(min=1))
+
+        def distillation_loss(batch: Batch):
+            targets = teacher.to(batch.logits)[batch.labels]
+            return self.weight * functional.cross_entropy(batch.logits, targets)
+
+        site.model.train(self.epochs, distillation_loss)
+        probs = softmax(site.model.logits(), axis=1)
+        means = np.zeros_like(others)
+        for label in np.unique(site.model.labels):
+            means[label] = probs[site.model.labels == label].mean(axis=0)
+        np.save(own_file, means)
+        return {"means": means}
+
+    def run(self, federation: Federation):
+        """Server: add the clients' means, and send the total back."""
+        num_classes = federation.facts.num_classes
+        total = np.zeros((num_classes, num_classes))
+        for index in range(1, self.rounds + 1):
+            federation.send("total", index, {"means": total})
+            total = federation.sum("class_means", index)["means"]
+        return {"class_means": total / total.sum(axis=1, keepdims=True).clip(min=1)}

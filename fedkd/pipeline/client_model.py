@@ -1,0 +1,151 @@
+"""A client's own model, which the steps of an algorithm train and query from round to round."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import ArrayLike
+from torch import Tensor, nn
+from torch.nn import functional
+
+from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
+from fedkd.data.types.spec import InputSpec
+from fedkd.errors import ArgumentError
+from fedkd.models.base import Classifier, TrainableModel
+from fedkd.models.classifier import load_classifier
+from fedkd.models.head import output_layer
+from fedkd.models.inputs import take_rows
+from fedkd.models.serialization import README_FILE
+from fedkd.models.training import embeddings, trainer
+from fedkd.models.training.feature_hooks import FeatureDistillationWrapper
+from fedkd.pipeline.local_data import LocalData, finite_logits
+
+
+@dataclass(frozen=True)
+class Batch:
+    """What an added loss sees of a minibatch, on the model's device.
+
+    Attributes:
+        logits: The model's outputs, shape (batch_size, num_classes).
+        labels: The class indices, shape (batch_size,).
+        features: The inputs of the output layer, shape (batch_size, dim). A linear bag of words
+            has none, so ``dim`` is 0.
+    """
+
+    logits: Tensor
+    labels: Tensor
+    features: Tensor
+
+
+@dataclass(frozen=True, eq=False)
+class ClientModel:
+    """A client's own model, which a step gets as ``site.model``.
+
+    It never sees the words and categories of too few people, or any held-out sample.
+
+    Attributes:
+        settings: The client's ``[teacher]`` table.
+        data: Its private samples.
+        class_names: The classes, in the order of the logits.
+        folder: Where an earlier step has saved the model. If none has, it starts untrained.
+        seed: Seed for new weights, batches and dropout.
+        queries: The transfer set, which then determines the preprocessing, or no samples.
+        cache_dir: Directory for the features of frozen encoders.
+    """
+
+    settings: TrainableModel
+    data: LocalData
+    class_names: Sequence[str]
+    folder: Path
+    seed: int
+    queries: Sequence[Any] = ()
+    cache_dir: Path | None = None
+
+    @cached_property
+    def classifier(self) -> Classifier:
+        """The featurizer and the PyTorch ``module``."""
+        if self.folder.is_dir():
+            return load_classifier(self.folder, self.cache_dir)
+        return self.settings.build(
+            len(self.class_names),
+            seed=self.seed,
+            public_inputs=self.queries or self._inputs,
+            fit_inputs=self._inputs,
+            cache_dir=self.cache_dir,
+        )
+
+    @property
+    def labels(self) -> Int64Array:
+        """The class indices of the training samples, shape (num_samples,)."""
+        return self.data.training_labels
+
+    def train(self, epochs: int, added_loss: Callable[[Batch], Tensor] | None = None) -> None:
+        """Train on the private samples with cross-entropy, plus any ``added_loss`` of a batch."""
+        classifier = self.classifier
+        num_classes = classifier.num_classes
+        labels = torch.from_numpy(self.labels)
+        if added_loss and output_layer(classifier.module) is not None:
+            classifier = FeatureDistillationWrapper(classifier, nn.Identity())
+
+        def loss(outputs: Tensor, indices: Tensor) -> Tensor:
+            y_true = take_rows(labels, indices, outputs.device)
+            batch = Batch(outputs[:, :num_classes], y_true, outputs[:, num_classes:])
+            cross_entropy = functional.cross_entropy(batch.logits, y_true)
+            return cross_entropy + added_loss(batch) if added_loss else cross_entropy
+
+        self._fit(classifier, self._inputs, loss, epochs)
+
+    def distill(self, queries: Sequence[Any], probs: ArrayLike, epochs: int) -> None:
+        """Train on soft labels with cross-entropy.
+
+        Args:
+            queries: Samples such as ``site.queries[rows]``. If there are none, nothing changes.
+            probs: Their soft labels, shape (len(queries), num_classes).
+            epochs: The number of passes over them.
+
+        Raises:
+            ArgumentError: If ``probs`` has another shape.
+        """
+        targets = torch.tensor(np.asarray(probs, np.float32))
+        shape = (len(queries), len(self.class_names))
+        if targets.shape != shape:
+            message = f"$key must have the shape {shape}, got $value."
+            raise ArgumentError(message, key="probs", value=tuple(targets.shape))
+
+        def loss(logits: Tensor, indices: Tensor) -> Tensor:
+            return functional.cross_entropy(logits, take_rows(targets, indices, logits.device))
+
+        self._fit(self.classifier, queries, loss, epochs)
+
+    def logits(self, inputs: Sequence[Any] | None = None) -> Float64Array:
+        """Predict ``inputs``, or else the training samples, shape (num_samples, num_classes)."""
+        return finite_logits(self.classifier, self._inputs if inputs is None else inputs)
+
+    def embeddings(self, inputs: Sequence[Any] | None = None) -> Float32Array:
+        """Like ``logits``, but return the inputs of the output layer, shape (num_samples, dim)."""
+        return embeddings.embed(self.classifier, self._inputs if inputs is None else inputs)
+
+    def save(self, folder: Path) -> None:
+        """Save the model for ``fedkd.load_student``. The runtime does this after each step."""
+        self.classifier.save(folder, self.class_names)
+        InputSpec.of(self.data.inputs).save(folder)
+        (folder / README_FILE).unlink(missing_ok=True)  # The card describes a shareable student.
+
+    @cached_property
+    def _inputs(self) -> Any:
+        return self.data.training_inputs(self.settings)
+
+    def _fit(
+        self, classifier: Classifier, inputs: Sequence[Any], loss: trainer.LossFunction, epochs: int
+    ) -> None:
+        num_steps = epochs * math.ceil(len(inputs) / self.settings.batch_size)
+        if num_steps > 0:
+            settings = self.settings.with_sgd().with_steps(num_steps)
+            trainer.fit(classifier, inputs, loss, settings, seed=self.seed)

@@ -1,0 +1,54 @@
+"""A client's own model learns from labels, added losses and soft labels, but no rare words."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from fedkd.algorithms import ClientModel
+from fedkd.data.types.text import Texts
+from fedkd.errors import ArgumentError
+from fedkd.generators.perturbation import Perturbation
+from fedkd.models.bow.model import BagOfWords
+from fedkd.pipeline.local_data import LocalData
+from tests.errors import raises
+
+QUERIES = Texts(["bad", "good"])
+
+
+def make(folder, name="ada", hidden_size=32):
+    texts = Texts([f"bad {name}", "good", *["bad", "good"] * 5])
+    data = LocalData(texts, np.arange(12) % 2, Perturbation(), (), 2, holds_out=False)
+    settings = BagOfWords(hidden_size=hidden_size, learning_rate=0.02)
+    return ClientModel(settings, data, ["no", "yes"], folder / "model", 0)
+
+
+def test_added_loss_trains_the_features_of_each_class(tmp_path):
+    model = make(tmp_path)
+    model.train(150, lambda b: 50 * (b.features.mean(dim=1) - 2 - b.labels).square().mean())
+    assert model.embeddings().mean(axis=1) == pytest.approx(2 + model.labels, abs=0.1)
+
+
+@pytest.mark.parametrize("hidden_size", [0, 32])
+def test_saved_model_continues_on_soft_labels(tmp_path, hidden_size):
+    first = make(tmp_path, hidden_size=hidden_size)
+    first.train(10)
+    first.save(first.folder)
+    model = replace(first, seed=1)
+    model.distill(QUERIES[:0], np.empty((0, 2)), 5)
+    assert np.array_equal(model.logits(), first.logits())
+    assert model.logits(QUERIES).argmax(axis=1).tolist() == [0, 1]
+    model.distill(QUERIES, [[0.1, 0.9], [0.9, 0.1]], 150)
+    assert model.logits(QUERIES).argmax(axis=1).tolist() == [1, 0]
+    with raises(ArgumentError, key="probs", value=(2,)):
+        model.distill(QUERIES, [0, 1], 1)
+
+
+def test_word_of_one_person_has_no_effect(tmp_path):
+    one, other = (make(tmp_path, name) for name in ("ada", "zoe"))
+    for model in (one, other):
+        model.train(5)
+    for inputs in (None, Texts(["ada", "zoe"])):
+        assert np.array_equal(one.logits(inputs), other.logits(inputs))

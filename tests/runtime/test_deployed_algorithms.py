@@ -1,0 +1,264 @@
+"""Deployed clients approve a custom algorithm's steps, and serve a hostile server nothing else."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+
+import numpy as np
+import pytest
+
+import fedkd
+from fedkd._utils.files import read_arrays
+from fedkd._utils.registry import load_plugins
+from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.deploy.demo import run_demo
+from fedkd.app.deploy.fetch import read_student_chunk
+from fedkd.app.scenario.load import read_scenario
+from fedkd.app.tasks.task_type import make_plan
+from fedkd.data.types.storage import fingerprint
+from fedkd.errors import (
+    DataError,
+    DeployError,
+    PolicyError,
+    QuorumError,
+    ReleaseError,
+    ScenarioError,
+)
+from fedkd.federation.privacy.accountant import compute_epsilon
+from fedkd.federation.privacy.budget import open_budget
+from fedkd.federation.protocol.inputs import iter_chunks
+from fedkd.federation.protocol.messages import ARRAYS, read_refusal
+from fedkd.federation.protocol.sampling import Template
+from fedkd.federation.run_directory import RunDirectory
+from server.runtime import GridFederation
+from tests.deploy.coordinator import ask, forge
+from tests.deploy.federation import set_policy
+from tests.deploy.hospitals import deploy
+from tests.deploy.jobs import approve, details, review, run_job, server_run, submit
+from tests.errors import assert_refused, events, raises
+from tests.patients import patients
+from tests.runtime.toy import EXAMPLES, toy
+
+SCENARIO = """
+name = "toy"
+clients.count = 4
+algorithm.name = "add"
+run.max_retries = 0
+data = { schema = "schema.json", input_type = "table", label_column = "outcome" }
+"""
+EXACT = "allow_exact_statistics = true\n"
+SECURE = "privacy.secure_aggregation=true"
+COUNT = ("algorithm.name=count", "privacy.epsilon=2")
+
+
+@pytest.fixture
+def root(tmp_path):
+    load_plugins(toy(tmp_path)["plugins"])
+    root = deploy(tmp_path, EXACT, size=40)
+    (root / "server/scenario.toml").write_text(SCENARIO)
+    return root
+
+
+class Server:
+    """Sends raw requests to client "a", which has approved a new job."""
+
+    def __init__(self, root, *overrides):
+        self.client = root / "clients/a"
+        self.job = submit(root, *overrides)
+        self.queries = Template.of(self.job.public[0].transfer).id
+        self.hashes = {}
+        approve(self.client, self.job)
+
+    @property
+    def ledger(self):
+        return open_budget(self.client / "state", "").ledger
+
+    @property
+    def spent(self):
+        return compute_epsilon(self.ledger.events, 1e-5)
+
+    def ask(self, message_type, **fields):
+        fields["transfer_id"] = self.queries
+        return ask(self.client, self.job.runs[0], message_type, **fields)
+
+    def send(self, index, *values):
+        data = np.array(values, "<f8").tobytes()
+        (chunk,) = iter_chunks(data, 1000)
+        reply = self.ask("train.send", input="term", input_round=index, **chunk)
+        if not read_refusal(reply):
+            self.hashes[index] = [hashlib.sha256(data).hexdigest()]
+        return reply
+
+    def step(self, index, name="add", **fields):
+        digest = fingerprint([name, str(index), self.queries, "0", *self.hashes.get(index, ())])
+        return self.ask("train.step", step=name, round_number=index, inputs=digest, **fields)
+
+
+def value(reply):
+    assert not read_refusal(reply)
+    return reply[ARRAYS]["x"].numpy()[0] / 4096
+
+
+@pytest.mark.parametrize("overrides", [(), COUNT, (*COUNT, SECURE)])
+def test_requests_outside_the_schedule_are_refused_and_charge_nothing(root, overrides):
+    server = Server(root, *overrides)
+    name = "count" if overrides else "add"
+    assert_refused(server.step(1, "other"), ReleaseError, key="step")
+    assert_refused(server.step(4, name), ReleaseError, key="round")
+    assert_refused(server.send(3, 1), ReleaseError, key="round")
+    old = ["train.teacher", "query.secagg_masked", "query.send_student"]
+    if SECURE in overrides:
+        assert_refused(server.step(1, name), ReleaseError, key="query")
+    else:
+        old += ["query.predict", "query.statistic", "evaluate.teacher"]
+    for message_type in old:
+        assert_refused(server.ask(message_type, statistic="class_sums"), PolicyError, key="request")
+    assert (server.spent, server.ledger.samples_released) == (0, 0)
+
+
+def test_only_the_first_valid_input_is_accepted(root):
+    server = Server(root)
+    assert_refused(server.step(1), ReleaseError, key="term")
+    assert_refused(server.send(1, np.nan), ReleaseError, code="not_finite")
+    assert_refused(server.send(1, 1, 2), ReleaseError, key="size")
+    server.send(1, 5)
+    assert_refused(server.send(1, 6), PolicyError, key="term")
+    assert value(server.step(1)) == value(server.step(1)) == 5
+    assert server.ledger.samples_released == 1
+
+
+def test_skipped_stateful_step_cannot_be_taken_later(root):
+    server = Server(root)
+    server.send(1, 1)
+    server.send(2, 2)
+    assert value(server.step(2)) == 2
+    assert_refused(server.step(1), PolicyError, code="out_of_order")
+
+
+def test_interrupted_step_reveals_nothing_and_starts_from_the_same_state(root, monkeypatch):
+    server = Server(root)
+    server.send(1, 1)
+    server.send(2, 2)
+    server.step(1)
+    monkeypatch.setenv("TOY_FAILS", "1")
+    assert_refused(server.step(2), DataError, code="withheld", detail=None)
+    monkeypatch.delenv("TOY_FAILS")
+    assert [value(server.step(index)) for index in (2, 1)] == [3, 1]
+
+
+def test_client_with_another_history_than_the_signed_one_does_not_mask(root, monkeypatch):
+    honest = GridFederation.sum
+
+    def deny_earlier_steps(self, *arguments):
+        self._history.clear()
+        return honest(self, *arguments)
+
+    monkeypatch.setattr(GridFederation, "sum", deny_earlier_steps)
+    job = submit(root, SECURE)
+    with raises(QuorumError):
+        run_job(root, job)
+    run = server_run(root, job)
+    assert len(events(run, key="history")) == 4
+    assert sum(entry["kind"] == "add" for entry in run.records("ledger")) == 4  # the first round
+
+
+def test_review_and_check_list_the_steps_and_the_audit_admits_its_gap(root):
+    lines = review(root / "clients/a")
+    assert details(lines, "release", "kind") == {"describe", "send", "add"}
+    assert any("a toy sum" in line for line in lines)
+    assert details(lines, "not_attacked", "gaps") == {("the step 'add'",)}
+    scenario = read_scenario(root / "server/scenario.toml", ["run.backend=remote"])
+    assert "a toy sum" in str(make_plan(scenario))
+
+
+@pytest.mark.parametrize(
+    ("policy", "overrides", "key"),
+    [
+        ("", (), "allow_exact_statistics"),
+        ("epsilon = 5", (), "privacy.mechanism"),
+        (EXACT + "statistics = []", (), "statistics"),
+        ("epsilon = 5\nstatistics = [{ name = 'class_sums' }]", COUNT, "statistics"),
+        (EXACT + "allowed_requests = ['describe', 'train']", (), "privacy.allowed_requests"),
+        (EXACT + "approval.max_membership_auc = 0.99", (), "approval.max_membership_auc"),
+    ],
+)
+def test_job_that_the_policy_rules_out_is_refused_at_approval(root, policy, overrides, key):
+    set_policy(root / "clients/a", policy)
+    with raises(PolicyError, key=key):
+        Server(root, *overrides)
+
+
+def test_job_needs_an_installed_algorithm_and_cannot_bring_one(root):
+    file = root / "evil.py"
+    file.write_text("raise SystemExit")
+    job = forge(submit(root), algorithm={"name": "evil"}, plugins=[str(file)])
+    with raises(ScenarioError, key="algorithm.name", value="evil", mentions="client.toml"):
+        approve(root / "clients/a", job)
+
+
+def test_server_refuses_a_job_whose_own_settings_rule_out_a_step(root):
+    with raises(PolicyError, key="privacy.mechanism"):
+        submit(root, "privacy.epsilon=1")
+
+
+def test_forecast_holds_for_new_approvals_and_second_jobs(root):
+    set_policy(root / "clients/a", "epsilon = 2.5")
+    server = Server(root, *COUNT)
+    forecast = JobPlan(server.client, server.job).epsilon
+    assert forecast == pytest.approx(2, rel=1e-3)
+    for index in (1, 2, 3):
+        first = value(server.step(index, "count"))
+        assert JobPlan(server.client, server.job).epsilon == pytest.approx(forecast)
+        approve(server.client, server.job)
+        assert value(server.step(index, "count", budget_share=1.0)) == first
+    assert server.spent == pytest.approx(forecast)
+    second = Server(root, *COUNT)
+    forecast = JobPlan(second.client, second.job).epsilon
+    for index in (1, 2, 3):
+        value(second.step(index, "count"))
+    assert second.spent == pytest.approx(forecast)
+    assert 2.49 < second.spent <= 2.5
+
+
+@pytest.mark.parametrize("overrides", [COUNT[:1], (*COUNT, SECURE, "seeds=[0, 1]")])
+def test_job_spends_its_forecast_even_if_only_the_client_asks_for_dp(root, overrides):
+    set_policy(root / "clients/a", "epsilon = 4\nmax_unmasked_epsilon = 20")
+    server = Server(root, *overrides)
+    forecast = JobPlan(server.client, server.job).epsilon
+    for seed in server.job.runs:
+        run_job(root, server.job, seed)
+    assert server.spent == pytest.approx(forecast, rel=1e-3)
+    assert forecast == pytest.approx(2, rel=1e-3)
+
+
+def test_clients_keep_their_models_and_there_is_no_student_to_fetch(root):
+    job = submit(root, "algorithm.name=codistill-once", "data.transfer.max_samples=60")
+    run = run_job(root, job)
+    model = fedkd.load_student(root / "clients/a/state" / job.id / "0/model")
+    assert model.predict_proba(patients(5, 0)).shape == (5, 2)
+    with raises(DeployError, code="no_student"):
+        read_student_chunk(run.root, 0)
+
+
+@pytest.mark.slow
+def test_installed_fd_runs_on_loopback_with_masks_as_in_a_simulation(tmp_path, monkeypatch):
+    package = tmp_path / "site/fd-1.0.dist-info"
+    package.mkdir(parents=True)
+    (package / "entry_points.txt").write_text("[fedkd.algorithms]\nfd = fd:FD\n")
+    (package / "METADATA").write_text("Metadata-Version: 2.1\nName: fd\nVersion: 1.0\n")
+    shutil.copy(EXAMPLES / "fd.py", package.parent)
+    monkeypatch.syspath_prepend(package.parent)
+    monkeypatch.setenv("PYTHONPATH", str(package.parent), prepend=os.pathsep)
+    file = tmp_path / "fd.toml"
+    file.write_text(
+        f"name = 'fd'\nclients.count = 3\n{SECURE}\nalgorithm = {{ name = 'fd', rounds = 2 }}\n"
+        "data = { source = 'generated:moods', max_samples = 300 }"
+    )
+    report = run_demo(tmp_path / "demo", file, print, allow_without_dp=True)
+    run = RunDirectory(report.parent / "0")
+    assert [list(e["arrays"]) for e in run.records("ledger") if e["arrays"]] == [["masked"]] * 6
+    expected = fedkd.run(file, {"run.output_dir": tmp_path / "runs"}).arrays["class_means"]
+    assert read_arrays(run.arrays)["class_means"] == pytest.approx(expected, abs=1e-3)
+    assert len(list(tmp_path.glob("demo/clients/*/state/*/0/model/fedkd.json"))) == 3

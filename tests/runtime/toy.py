@@ -1,0 +1,128 @@
+"""Plugin algorithms that add integers, and helpers that simulate them."""
+
+from __future__ import annotations
+
+import os
+from itertools import count
+from pathlib import Path
+from typing import Any, Literal
+
+import numpy as np
+from scipy.special import softmax
+
+from fedkd.algorithms import Algorithm, ClippedSums, Input, Predictions, Step, Sums
+
+EXAMPLES = Path(__file__).parents[2] / "examples"
+ONE = {"x": (1,)}
+_calls = count()
+
+
+def toy(out: Path, name: str = "add", **settings: Any) -> dict[str, Any]:
+    """Return a scenario with four clients of 20 samples. Dotted keys can be added to it."""
+    return {
+        "plugins": [__file__, str(EXAMPLES / "fd.py"), str(EXAMPLES / "class_shares.py")],
+        "data": {"source": "generated:clusters", "max_samples": 80},
+        "clients": {"count": 4},
+        "algorithm": {"name": name, **settings},
+        "run": {"output_dir": str(out), "max_retries": 0},
+    }
+
+
+class Add(Algorithm):
+    """In round r, the server sends r, and each client releases the sum of all that it was sent."""
+
+    name: Literal["add"] = "add"
+    required: bool = True
+    individual: bool = False
+    mistake: str = ""
+
+    def schedule(self, facts):
+        options = {"required": self.required, "individual": self.individual, "keeps_state": True}
+        for index in (1, 2):
+            inputs = {"term": Input("term", index, ONE)}
+            sums = Sums(ONE, max_norm=1, precision=1e-9 if self.mistake == "overflow" else None)
+            yield Step("add", index, self.add, sums, reveals="a toy sum", inputs=inputs, **options)
+
+    def add(self, site, term):
+        file = site.state_dir / "total.npy"
+        total = term["x"] + (np.load(file) if file.is_file() else 0)
+        np.save(file, total)
+        if os.getenv("TOY_FAILS"):
+            raise ZeroDivisionError("secret-cell")
+        wrong = {
+            "shape": [1, 2],
+            "norm": [1e6],
+            "nan": [np.nan],
+            "process": [os.getpid() % 997 / 99],
+        }
+        return {"x": wrong.get(self.mistake, total)}
+
+    def run(self, federation):
+        offset = next(_calls) % 7 if self.mistake == "unseeded" else 0
+        totals = []
+        for index in (1, 2):
+            if self.mistake != "unsent":
+                federation.send("term", index, {"x": [index + offset]})
+            total = federation.sum("add", index)
+            totals.append(total["x"][0] if total else -1)
+        if self.mistake == "resent":
+            federation.send("term", 1, {"x": [9]})
+        if self.mistake == "parts":
+            return {"parts": len(total.parts)}
+        if self.individual or self.mistake == "gather":
+            return {name: own["x"] for name, own in federation.gather("add", 2).items()}
+        first, second = (federation.once("key", lambda n=n: {"n": np.array(n)}) for n in (5, 6))
+        result = {"totals": totals, "once": [first["n"], second["n"]]}
+        return None if self.mistake == "result" else result
+
+
+class Count(Algorithm):
+    """Each record claims 1000 in the first value, with a bound of 2. The rest is only noise."""
+
+    name: Literal["count"] = "count"
+    remembers: bool = False
+
+    def schedule(self, facts):
+        for index in (1, 2, 3):
+            sums = ClippedSums({"x": (2000,)}, max_norm=2)
+            yield Step("count", index, self.term, sums, reveals="a toy count")
+
+    def term(self, record):
+        return {"x": 1000 * (np.arange(2000) == (next(_calls) % 2000 if self.remembers else 0))}
+
+    def run(self, federation):
+        totals = [federation.sum("count", index) for index in (1, 2, 3)]
+        return {"x": [total["x"] for total in totals], "stddev": totals[0].stddev}
+
+
+class Codistill(Algorithm):
+    """Clients predict the queries, and then learn the mean on every other one."""
+
+    needs_queries = True
+    name: Literal["codistill-once"] = "codistill-once"
+
+    def schedule(self, facts):
+        options = {"keeps_state": True, "trains": True}
+        rows = range(facts.num_queries)
+        yield Step("vote", 0, self.vote, Predictions(rows), reveals="votes", **options)
+        mean = Input("mean", 0, {"probs": (facts.num_queries, facts.num_classes)})
+        yield Step("learn", 0, self.learn, inputs={"mean": mean}, **options)
+
+    def vote(self, site):
+        site.model.train(2)
+        probs = softmax(site.model.logits(site.queries), axis=1)
+        probs[1::2] = 0
+        return {"probs": probs}
+
+    def learn(self, site, mean):
+        site.model.distill(site.queries[::2], mean["probs"][::2], 1)
+
+    def run(self, federation):
+        total = federation.sum("vote", 0)
+        federation.send("mean", 0, {"probs": total["probs"] / len(total.clients)})
+        return {"probs": total["probs"], "learners": len(federation.sum("learn", 0).clients)}
+
+
+class WithStudent(Add):
+    has_student = True
+    name: Literal["with-student"] = "with-student"
