@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import json
 from functools import lru_cache
+from importlib import import_module
+from typing import TYPE_CHECKING
 
 from fedkd._utils.registry import Registry, parse_config
 from fedkd.federation.algorithm import Algorithm, Federation, Record, Site, Total
@@ -14,7 +16,9 @@ from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.protocol.client_config import ClientConfig, Facts
 from fedkd.federation.releases.steps import ClippedSums, Predictions, Sums
 from fedkd.federation.schedule import Admission, Input, Schedule, Step
-from fedkd.pipeline.client_model import Batch, ClientModel
+
+if TYPE_CHECKING:
+    from fedkd.pipeline.client_model import Batch, ClientModel
 
 __all__ = [
     "Algorithm",
@@ -35,6 +39,13 @@ __all__ = [
 ALGORITHMS = Registry(
     "fedkd.algorithms", Algorithm, {"anchored": "fedkd.algorithms.anchored:AnchoredRounds"}
 )
+
+
+def __getattr__(name: str) -> object:
+    """Import ``Batch`` and ``ClientModel`` on demand, since they need PyTorch."""
+    if name not in __all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module("fedkd.pipeline.client_model"), name)
 
 
 def job_schedule(config: ClientConfig) -> Schedule:

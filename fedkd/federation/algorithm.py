@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any, ClassVar, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
 import numpy as np
 
@@ -29,9 +29,11 @@ from fedkd.federation.schedule import Schedule, Step
 from fedkd.methods.base import Method
 from fedkd.models.base import Classifier, ModelConfig, TrainableModel
 from fedkd.models.classifier import load_classifier
-from fedkd.pipeline.client_model import ClientModel
 from fedkd.pipeline.local_data import LocalData
 from fedkd.pipeline.rounds import Distiller, RoundsResult, RoundStudent
+
+if TYPE_CHECKING:
+    from fedkd.pipeline.client_model import ClientModel
 
 
 @dataclass(frozen=True)
