@@ -26,7 +26,13 @@ from fedkd.errors import LedgerError, PolicyError, ReleaseError, rescope_error_k
 from fedkd.federation.privacy.policy import check_requests
 from fedkd.federation.protocol.client_config import check_agreement
 from fedkd.federation.protocol.compression import compress_reply
-from fedkd.federation.protocol.fields import REFUSED, REFUSED_CODE, REFUSED_KEY, Fields
+from fedkd.federation.protocol.fields import (
+    GENERATOR_FIELD,
+    REFUSED,
+    REFUSED_CODE,
+    REFUSED_KEY,
+    Fields,
+)
 from fedkd.federation.protocol.messages import (
     ROUND,
     Failure,
@@ -37,7 +43,6 @@ from fedkd.federation.protocol.messages import (
 )
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.protocol.request_fields import CheckedFields
-from fedkd.federation.protocol.sampling import GENERATOR_FIELD
 from fedkd.federation.requests import REQUESTS, request_kind
 from fedkd.models.training.checkpoints import checkpointing
 

@@ -8,10 +8,9 @@ from fedkd._utils.files import atomic_open, read_json_or_none
 from fedkd.algorithms import job_schedule
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.algorithm import ReceivedStudent
-from fedkd.federation.protocol.fields import Fields
+from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields
 from fedkd.federation.protocol.inputs import VALUE_BYTES, unpack_arrays
 from fedkd.federation.protocol.messages import Metrics
-from fedkd.federation.protocol.sampling import GENERATOR_FIELD
 from fedkd.federation.releases.steps import Values
 from fedkd.federation.schedule import Input
 from fedkd.models import TrainableModel, parse_model

@@ -13,9 +13,9 @@ from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import fingerprint, load_dataset
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.protocol.client_config import ClientConfig
-from fedkd.federation.protocol.fields import Fields
+from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields
 from fedkd.federation.protocol.release import RowRange
-from fedkd.federation.protocol.sampling import GENERATOR_FIELD, Template, decode_generator
+from fedkd.federation.protocol.sampling import Template, decode_generator
 from fedkd.federation.run_directory import GENERATOR_FILE, TEMPLATE_FILE
 from fedkd.generators import load_generator
 

@@ -29,9 +29,8 @@ from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.privacy.secure_aggregation.sizes import size_settings
 from fedkd.federation.privacy.secure_aggregation.terms import session_name
 from fedkd.federation.protocol.encoding import probability_dtype, round_trip
-from fedkd.federation.protocol.fields import Fields, Scalar
+from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields, Scalar
 from fedkd.federation.protocol.inputs import flatten_arrays, unpack_arrays
-from fedkd.federation.protocol.sampling import GENERATOR_FIELD
 from fedkd.federation.releases.base import Arrays
 from fedkd.federation.releases.statistic import Query
 from fedkd.federation.releases.steps import IntegerSums, Predictions, Sums, Values

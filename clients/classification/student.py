@@ -25,10 +25,9 @@ from fedkd.data.types.spec import InputSpec
 from fedkd.errors import FedkdError, ReleaseError
 from fedkd.federation.privacy.budget import LOCK_FILE
 from fedkd.federation.privacy.config import sends_only_statistics
-from fedkd.federation.protocol.fields import Fields
+from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields
 from fedkd.federation.protocol.messages import Metrics
 from fedkd.federation.protocol.request_fields import CheckedFields
-from fedkd.federation.protocol.sampling import GENERATOR_FIELD
 from fedkd.models import Classifier, TrainableModel, classifier, parse_model
 from fedkd.models.determinism import flush_denormals, single_thread
 from fedkd.models.rowwise import RowwiseLinear

@@ -49,7 +49,6 @@ from fedkd.generators.perturbation import COUNT_NOISE
 from fedkd.methods.base import Method
 from fedkd.models import can_anchor
 from fedkd.models.base import EstimatorModel, TrainableModel
-from fedkd.pipeline.local_data import finite_logits
 from fedkd.pipeline.rounds import (
     MIN_HELD_OUT_SAMPLES,
     UNANSWERED,
@@ -92,6 +91,8 @@ def validate(site: Site, student: ReceivedStudent, first: ReceivedStudent) -> Va
 
 def teach(site: Site, student: ReceivedStudent) -> Values:
     """Client step: train a teacher on what the student gets wrong, and predict the queries."""
+    from fedkd.pipeline.local_data import finite_logits  # noqa: PLC0415  # imports PyTorch
+
     teacher = site.teacher
     assert isinstance(teacher, TrainableModel | EstimatorModel), "others decline the step"
     probs = site.data.teach(

@@ -28,12 +28,11 @@ from fedkd.federation.releases.steps import Values
 from fedkd.federation.schedule import Schedule, Step
 from fedkd.methods.base import Method
 from fedkd.models.base import Classifier, ModelConfig, TrainableModel
-from fedkd.models.classifier import load_classifier
-from fedkd.pipeline.local_data import LocalData
 from fedkd.pipeline.rounds import Distiller, RoundsResult, RoundStudent
 
 if TYPE_CHECKING:
     from fedkd.pipeline.client_model import ClientModel
+    from fedkd.pipeline.local_data import LocalData
 
 
 @dataclass(frozen=True)
@@ -52,6 +51,8 @@ class ReceivedStudent:
 
     def load(self) -> Classifier:
         """Return a new copy, which the step may train."""
+        from fedkd.models.classifier import load_classifier  # noqa: PLC0415  # imports PyTorch
+
         return load_classifier(self._folder, self._cache_dir)
 
 

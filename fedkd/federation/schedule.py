@@ -25,7 +25,7 @@ from fedkd.federation.privacy.config import (
 )
 from fedkd.federation.privacy.policy import check_accepts, check_requests
 from fedkd.federation.protocol.client_config import Facts
-from fedkd.federation.protocol.sampling import GENERATOR_FIELD
+from fedkd.federation.protocol.fields import GENERATOR_FIELD
 from fedkd.federation.releases import STATISTICS
 from fedkd.federation.releases.base import WITHOUT_MECHANISM
 from fedkd.federation.releases.statistic import Shapes

@@ -24,7 +24,7 @@ from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.data.types.text import Texts
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.public_features import frozen_features
-from fedkd.federation.protocol.fields import Fields, Scalar
+from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields, Scalar
 from fedkd.federation.releases.statistic import Query
 from fedkd.federation.run_directory import POOL_FILE, TEMPLATE_FILE
 from fedkd.generators import (
@@ -34,8 +34,6 @@ from fedkd.generators import (
     schema_generator,
 )
 from fedkd.models.spec import ModelSpec
-
-GENERATOR_FIELD = "generator"
 
 
 @dataclass(frozen=True)
