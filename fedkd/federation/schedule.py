@@ -327,7 +327,9 @@ class Schedule:
             yield "sees one record at a time, so it cannot keep state or hold out samples"
         if isinstance(release, Predictions):
             rows = release.rows
-            if rows.step != 1 or not 0 <= rows.start < rows.stop <= facts.num_queries:
+            if type(rows) is not range:
+                yield "must give `Predictions` a range, such as `range(facts.num_queries)`"
+            elif rows.step != 1 or not 0 <= rows.start < rows.stop <= facts.num_queries:
                 yield f"must predict consecutive rows of {facts.num_queries} (see `needs_queries`)"
 
 

@@ -98,7 +98,11 @@ class ClientModel:
             y_true = take_rows(labels, indices, outputs.device)
             batch = Batch(outputs[:, :num_classes], y_true, outputs[:, num_classes:])
             cross_entropy = functional.cross_entropy(batch.logits, y_true)
-            return cross_entropy + added_loss(batch) if added_loss else cross_entropy
+            total = cross_entropy + added_loss(batch) if added_loss else cross_entropy
+            if total.numel() != 1:
+                message = "$key must return a scalar, such as a mean, but its shape is $value."
+                raise ArgumentError(message, key="added_loss", value=tuple(total.shape))
+            return total.squeeze()
 
         self._fit(classifier, self._inputs, loss, epochs)
 
@@ -111,13 +115,17 @@ class ClientModel:
             epochs: The number of passes over them.
 
         Raises:
-            ArgumentError: If ``probs`` has another shape.
+            ArgumentError: If ``probs`` has another shape, or negative values as logits do.
         """
         targets = torch.tensor(np.asarray(probs, np.float32))
         shape = (len(queries), len(self.class_names))
         if targets.shape != shape:
             message = f"$key must have the shape {shape}, got $value."
             raise ArgumentError(message, key="probs", value=tuple(targets.shape))
+        if (targets < 0).any():
+            message = "$key must hold probabilities, but contains $value."
+            hint = "Apply softmax to logits, and clip rounding errors at 0."
+            raise ArgumentError(message, key="probs", value=float(targets.min()), hint=hint)
 
         def loss(logits: Tensor, indices: Tensor) -> Tensor:
             return functional.cross_entropy(logits, take_rows(targets, indices, logits.device))

@@ -52,3 +52,20 @@ def test_word_of_one_person_has_no_effect(tmp_path):
         model.train(5)
     for inputs in (None, Texts(["ada", "zoe"])):
         assert np.array_equal(one.logits(inputs), other.logits(inputs))
+
+
+def test_boolean_mask_selects_queries():
+    assert list(QUERIES[np.array([False, True])]) == ["good"]
+    assert list(QUERIES[[False, False]]) == []
+    with pytest.raises(IndexError):
+        QUERIES[[True]]
+
+
+def test_logits_are_refused_as_soft_labels(tmp_path):
+    with raises(ArgumentError, key="probs", value=-2):
+        make(tmp_path).distill(QUERIES, [[-2, 3], [1, 0]], 1)
+
+
+def test_added_loss_must_be_a_scalar(tmp_path):
+    with raises(ArgumentError, key="added_loss", value=(2,)):
+        make(tmp_path).train(1, lambda batch: batch.logits.mean(dim=0))

@@ -102,6 +102,8 @@ def test_mistakes_in_an_algorithm_are_named(tmp_path, mistake, error, fields):
         [replace(STEP, inputs={"a": Input("a", 1, {"x": (0, 3)})})],
         [replace(STEP, inputs={"a": Input("a", 1, ONE), "b": Input("a", 1, {"x": (2,)})})],
         [replace(STEP, release=Predictions(range(5)))],
+        [replace(STEP, release=Predictions(5))],
+        [replace(STEP, release=Predictions([0, 1]))],
         [replace(STEP, release=ClippedSums(ONE, max_norm=1), keeps_state=True)],
     ],
 )
@@ -243,3 +245,10 @@ def test_tutorial_runs_and_shows_the_shipped_examples(tmp_path, monkeypatch):
         for line in () if language else text.splitlines():
             run_cli(*line.split()[1:])
     assert fedkd.run("shares.toml").arrays["shares"].sum() == pytest.approx(1)
+
+
+@pytest.mark.parametrize(("name", "encoding"), [("add", "int64"), ("codistill-once", "float16")])
+def test_plan_describes_only_what_the_algorithm_sends(tmp_path, name, encoding):
+    plan = fedkd.plan(toy(tmp_path, name))
+    assert encoding in dict(plan.releases)["sends"]
+    assert not re.search("knot|metrics", str(plan.data + plan.releases), re.IGNORECASE)

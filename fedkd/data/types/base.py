@@ -143,6 +143,8 @@ class Inputs(Sequence[Any], Digestible):
         if isinstance(index, int | np.integer):
             return self.sample(int(index))
         rows = np.arange(*index.indices(len(self))) if isinstance(index, slice) else index
+        if np.asarray(rows).dtype == bool:  # A mask would otherwise select the rows 0 and 1.
+            rows = np.arange(len(self))[np.asarray(rows)]
         return self.select(np.asarray(rows, np.int64))
 
     def digest_parts(self) -> object:

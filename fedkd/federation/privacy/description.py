@@ -145,13 +145,20 @@ def describe_collusion(epsilon: float) -> Notice:
     return Notice(text, code="unmasked_epsilon", epsilon=epsilon)
 
 
-def disclaimers(privacy: PrivacyConfig | None, *, has_groups: bool = False) -> tuple[str, ...]:
-    """Return the limitations of a privacy configuration, given whether people have IDs."""
+def disclaimers(
+    privacy: PrivacyConfig | None, *, has_groups: bool = False, has_student: bool = True
+) -> tuple[str, ...]:
+    """Return the limitations of a privacy configuration, given whether people have IDs.
+
+    A run without a student is a custom algorithm, which releases no metrics.
+    """
     lines = ["A client's participation, name, sample count and teacher type are not protected."]
     specs = [privacy.mechanism, *(table.mechanism for table in privacy.override)] if privacy else []
     lines += [describe_trust(privacy)] if privacy and privacy.secure_aggregation else []
     units = {spec.resolve().unit for spec in specs if spec is not None} or {None}
-    if None in units:
+    if None in units and not has_student:
+        lines.append("Without a privacy guarantee, any release can allow membership inference.")
+    elif None in units:
         lines.append(
             "Without a privacy guarantee, a teacher's predictions can reveal its class "
             "distribution and, if it overfits, allow membership inference. Metrics on local test "

@@ -46,7 +46,7 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
         entry for result in results for entry in read_jsonl(result.folder.root / LEDGER_FILE)
     )
     return (
-        f"Clients sent {format_bytes(sent)}, including evaluation, with {privacy}.",
+        f"Clients sent {format_bytes(sent)} in total, with {privacy}.",
         *([describe_collusion(worst)] if worst and guarantee.unit else []),
         *([] if results[0].has_teachers else [NO_TEACHERS]),
         *describe_disclosed(results),

@@ -53,6 +53,8 @@ from fedkd.federation.privacy.secure_aggregation.plan import (
     SecureAggregationPlan,
 )
 from fedkd.federation.releases import EVALUATION
+from fedkd.federation.releases.steps import Predictions
+from fedkd.federation.schedule import Schedule
 from fedkd.methods import Method, needs_bias, parse_methods
 from fedkd.methods.knot import KNOT
 from fedkd.models import parse_teachers
@@ -143,7 +145,7 @@ def dry_run(scenario: Scenario) -> DryRun:
         clients=clients,
         data=(
             ("engine", f"{run.backend}: {plan_placement(scenario)}"),
-            ("classes", describe_labels(spaces[scenario.labels.geometry])),
+            ("classes", describe_labels(spaces[scenario.labels.geometry], with_cost=bool(methods))),
             ("transfer", f"{num_original} {describe_samples(scenario)}; {evaluation}"),
             *queries,
             *(("text", note) for note in federation.text_loss),
@@ -162,7 +164,7 @@ def dry_run(scenario: Scenario) -> DryRun:
                 sends_students=forecast.schedule.sends_students,
                 asks_teachers=is_independent,
             ),
-            *_describe_uploads(scenario, byte_counts, policies),
+            *_describe_uploads(scenario, byte_counts, policies, forecast.schedule),
             *forecast.describe(scenario),
             ("limits", usage.describe(seeds_per_budget(scenario))),
             *_describe_privacy(scenario, federation, resolved),
@@ -170,7 +172,9 @@ def dry_run(scenario: Scenario) -> DryRun:
             *(
                 ("not claimed", sentence)
                 for sentence in disclaimers(
-                    scenario.plan.privacy, has_groups=bool(scenario.data.group_column)
+                    scenario.plan.privacy,
+                    has_groups=bool(scenario.data.group_column),
+                    has_student=scenario.plan.has_student,
                 )
             ),
             *_describe_adversaries(scenario, [client.name for client in federation.clients]),
@@ -338,15 +342,22 @@ def _plan_clients(
 
 
 def _describe_uploads(
-    scenario: Scenario, byte_counts: Mapping[str, int], policies: Sequence[PrivacyPolicy]
+    scenario: Scenario,
+    byte_counts: Mapping[str, int],
+    policies: Sequence[PrivacyPolicy],
+    schedule: Schedule,
 ) -> Iterator[PlanItem]:
     """Describe each client's uploads, given their size in bytes by purpose."""
     masked = scenario.plan.privacy.secure_aggregation
-    encoding = "int64" if not scenario.plan.has_teachers else str(scenario.release.encoding)
+    predicts = scenario.plan.has_teachers or any(
+        isinstance(step.release, Predictions) for step in schedule
+    )
+    encoding = str(scenario.release.encoding) if predicts else "int64"
     encoding = "masked, 4 bytes per value" if masked else f"{encoding}, before compression"
     parts = ", ".join(f"{format_bytes(count)} {purpose}" for purpose, count in byte_counts.items())
     total = format_bytes(sum(byte_counts.values()))
-    extra = "metadata" if all(policy.protected_unit for policy in policies) else "metrics"
+    is_private = all(policy.protected_unit for policy in policies)
+    extra = "metrics" if scenario.plan.has_student and not is_private else "metadata"
     yield "sends", f"{total} per client ({encoding}): {parts}; plus a few bytes of {extra}"
     for name, text in describe_statistics(scenario.plan.privacy, secure=masked).items():
         yield "statistic", Notice(f"{name}: {text}", code="release", kind=name)

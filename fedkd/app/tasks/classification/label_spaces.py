@@ -88,8 +88,8 @@ def declared_positive(settings: LabelsConfig, class_names: Sequence[str]) -> int
         raise ScenarioError.from_errors([error]) from None
 
 
-def describe_labels(space: LabelSpace) -> str:
-    """Format the class names with their coordinates, in class index order."""
+def describe_labels(space: LabelSpace, *, with_cost: bool) -> str:
+    """Format the class names with their coordinates, in index order, and optionally the cost."""
     positions: Sequence[str] = [""] * len(space.names)
     if space.geometry == "matrix":
         positions = [f" (row {row})" for row in range(1, len(space.names) + 1)]
@@ -99,5 +99,7 @@ def describe_labels(space: LabelSpace) -> str:
     names = ", ".join(f"{name}{at}" for name, at in zip(space.names, positions, strict=True))
     if len(space.names) > MAX_CLASSES and not any(positions):
         names = f"{len(space.names)} classes ({format_truncated(space.names)})"
+    if not with_cost:
+        return names
     hint = " (all errors cost the same, so KNOT acts like KD)" if space.geometry == "onehot" else ""
     return f"{names}; ground cost {space.geometry}{hint}"
