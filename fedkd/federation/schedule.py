@@ -327,10 +327,9 @@ class Schedule:
             yield "sees one record at a time, so it cannot keep state or hold out samples"
         if isinstance(release, Predictions):
             rows = release.rows
-            if type(rows) is not range:
-                yield "must give `Predictions` a range, such as `range(facts.num_queries)`"
-            elif rows.step != 1 or not 0 <= rows.start < rows.stop <= facts.num_queries:
-                yield f"must predict consecutive rows of {facts.num_queries} (see `needs_queries`)"
+            is_consecutive = isinstance(rows, range) and rows.step == 1
+            if not is_consecutive or not 0 <= rows.start < rows.stop <= facts.num_queries:
+                yield f"must predict a range of the {facts.num_queries} rows (see `needs_queries`)"
 
 
 def _terms(step: Step) -> object:
