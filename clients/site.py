@@ -262,7 +262,7 @@ class LocalSite:
 
     def _require(self, option: str, is_declared: bool) -> None:
         if not is_declared:
-            message = "The step $value reads what its algorithm must declare with `$key=True`."
+            message = "The step $value reads what its algorithm must declare by setting $key."
             raise DataError(message, key=option, value=self.step.name, code="step_failed")
 
     def _folder(self, step: Step) -> Path:
