@@ -161,8 +161,12 @@ def _release_sums(site: LocalSite, sums: Sums, session: SecureAggregationClient 
     if session is not None:
         share = agreed_noise(session, share)
         return session.mask(*add_noise_share(session, header, site.digest, share, compute))
-    if not noise:
+    if not isinstance(sums, ClippedSums):  # They have no noise, and the site stores them.
         return replace(header, arrays=integers.unflatten(compute(), query))
+    purpose = repr((client.run_name, site.digest, share))
+    if not noise:  # Each retry would otherwise pass over all records again.
+        exact, _ = client.release_once(purpose, mechanism.name, lambda _: {"values": compute()})
+        return replace(header, arrays=integers.unflatten(exact["values"], query))
     event = PrivacyEvent("gaussian", noise)
 
     def draw(stream: NoiseStream) -> dict[str, GenericArray]:
@@ -170,7 +174,6 @@ def _release_sums(site: LocalSite, sums: Sums, session: SecureAggregationClient 
             get_gate(client).accountant.check_budget(event)
         return {"values": share.add_to(compute(), stream)}
 
-    purpose = repr((client.run_name, site.digest, share))
     noisy, origin = client.release_once(purpose, mechanism.name, draw)
     arrays = integers.unflatten(noisy["values"], query)
     cost = PrivacyCost(event=event.to_dict())

@@ -173,6 +173,11 @@ class Admission:
             message = f"$key hides each client's own reply, which {subject} needs."
             hint = "Turn it off, or use an algorithm that only needs sums."
             raise PolicyError(message, key="privacy.secure_aggregation", value=True, hint=hint)
+        if step.weighted and self.secure and not step.release:
+            # False totals could single out the largest client in its state, and so in a later sum.
+            message = f"$key cannot verify the total size for {subject}, which has no release."
+            hint = "Read `site.share` in the step that releases the weighted values."
+            raise PolicyError(message, key="privacy.secure_aggregation", value=True, hint=hint)
         if step.supports:
             is_supported = step.supports(self.teacher)
         else:

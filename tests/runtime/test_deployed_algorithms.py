@@ -129,6 +129,19 @@ def test_only_the_first_valid_input_is_accepted(root):
     assert server.ledger.samples_released == 1
 
 
+def test_exact_clipped_sums_are_computed_once(root):
+    server = Server(root, "algorithm.name=count", "algorithm.remembers=true")  # never the same
+    first, second = (server.step(1, "count")[ARRAYS]["x"].numpy() for _ in range(2))
+    assert np.array_equal(first, second)
+    assert server.ledger.samples_released == 1
+
+
+def test_total_size_that_no_peer_signs_cannot_reach_a_secure_sum(root):
+    job = Server(root, "algorithm.name=weigh-locally").job
+    with raises(PolicyError, key="privacy.secure_aggregation"):
+        approve(root / "clients/a", forge(job, privacy={"secure_aggregation": True}))
+
+
 def test_skipped_stateful_step_cannot_be_taken_later(root):
     server = Server(root)
     server.send(1, 1)

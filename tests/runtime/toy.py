@@ -126,3 +126,18 @@ class Codistill(Algorithm):
 class WithStudent(Add):
     has_student = True
     name: Literal["with-student"] = "with-student"
+
+
+class WeighLocally(Algorithm):
+    """A local step leaves the client's share in its state, for a later sum to use."""
+
+    name: Literal["weigh-locally"] = "weigh-locally"
+
+    def schedule(self, facts):
+        yield Step("weigh", 1, self.weigh, weighted=True, keeps_state=True)
+
+    def weigh(self, site):
+        np.save(site.state_dir / "share.npy", site.share)
+
+    def run(self, federation):
+        return {"clients": len(federation.sum("weigh", 1).clients)}
