@@ -148,7 +148,9 @@ def test_example_scenarios_are_listed_and_resolved_by_name(tmp_path):
     assert "quickstart " in listed.stdout
     assert all(len(line.split()) > 3 for line in lines if line[:1].islower())
     result = fedkd("check", "quickstart", cwd=tmp_path)
-    assert (result.returncode, "warning" in result.stdout) == (0, False), result.stderr
+    assert result.returncode == 0, result.stderr
+    (warning,) = (line for line in result.stdout.splitlines() if "warning" in line)
+    assert "soft labels" in warning  # Its two methods share the rounds.
 
 
 def test_schema_lists_keys_with_defaults(tmp_path):

@@ -32,6 +32,8 @@ def architecture_hash(folder: Path) -> str:
     values = {key: value for key, value in metadata.values.items() if key != _PATH_KEY}
     if metadata.kind == "backbone":  # Its name can be a local path too.
         values["settings"] = values["settings"] | {"name": None}
+    # A scaling that is fitted to generated rows differs between machines in its last bits.
+    values = json.loads(json.dumps(values), parse_float=lambda text: f"{float(text):.9g}")
     tokenizer = read_json_or_none(folder / "tokenizer.json") or {}
     tokenizer |= {"truncation": None}  # state left over from the last call
     structure = [metadata.kind, metadata.class_names, values, tokenizer]

@@ -374,9 +374,9 @@ def test_backbones_take_anchored_rounds_and_frozen_ones_need_no_public_images(tm
     from tests.models.tiny_backbone import save_checkpoint
 
     save_checkpoint(tmp_path / "resnet")
-    pixels = np.random.default_rng(0).integers(0, 100, (120, 16, 16, 3), np.uint8)
+    pixels = np.random.default_rng(0).integers(0, 100, (400, 16, 16, 3), np.uint8)
     pixels[1::2, ..., 0] += 150
-    np.savez(tmp_path / "images.npz", x=pixels, y=np.arange(120) % 2)
+    np.savez(tmp_path / "images.npz", x=pixels, y=np.arange(400) % 2)
     backbone = {"model": "backbone", "name": str(tmp_path / "resnet")}
     source = {"data.source": str(tmp_path / "images.npz")}
     if fine_tune:

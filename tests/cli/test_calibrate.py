@@ -163,9 +163,14 @@ def test_predict_reads_a_data_file_instead_of_classifying_its_name(student, tmp_
         run_cli("predict", student, "absent.csv")
 
 
-def test_os_error_on_an_output_path_is_printed_without_traceback(student, monkeypatch, capsys):
-    monkeypatch.setattr("sys.argv", ["fedkd", "calibrate", str(student), "a.csv", "x" * 300])
+@pytest.mark.parametrize(("is_output", "status"), [(True, "2"), (False, "1")])
+def test_os_error_on_a_path_is_printed_without_traceback(
+    student, monkeypatch, capsys, is_output, status
+):
+    # An output directory is checked before any work, so it counts as bad input.
+    arguments = [str(student), "a.csv", "x" * 300] if is_output else ["x" * 300, "a.csv"]
+    monkeypatch.setattr("sys.argv", ["fedkd", "calibrate", *arguments])
     monkeypatch.setattr("fedkd.app.cli.app.tune_gc", lambda: None)
-    with pytest.raises(SystemExit, match="1"):
+    with pytest.raises(SystemExit, match=status):
         main()
     assert "x" * 300 in capsys.readouterr().err

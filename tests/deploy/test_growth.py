@@ -70,7 +70,7 @@ def test_noisy_sums_of_grown_clients_stand_for_the_samples_in_them(tmp_path, kin
 @pytest.mark.slow
 def test_grown_topic_clients_keep_their_frequent_words(topic_deployment):
     def vocabulary():
-        job = submit(topic_deployment, "topics.vocabulary.max_df=0.5")
+        job = submit(topic_deployment)
         return set(read_json(run_job(topic_deployment, job).topics_checkpoint(0))["vocabulary"])
 
     before = vocabulary()
