@@ -57,7 +57,7 @@ from .inputs import receive_input
 from .private_rounds import PrivateRound
 from .public_sets import accept_generator
 from .refusals import check_refusals, refusal_message
-from .runtime import serve_step
+from .runtime import requested_step, serve_step
 from .secure_aggregation import SecureAggregationClient
 from .statistics import release_statistic
 
@@ -135,12 +135,13 @@ def _reply(handler: Handler, client: Client, message: Message) -> RecordDict:
     kind = request_kind(message_type, fields.get("set"))
     index = int(fields.get(ROUND, 0))
     client = replace(client, round=index) if kind == "codistill" else client.at_round(index)
+    asked = requested_step(client, fields) if kind == "step" else kind
     activity = ACTIVITY.busy() if message_type.startswith("train.") else nullcontext()
     with activity, open_gate(client, fields) as gate:
-        gate.authorize(kind, fields)
+        gate.authorize(asked, fields)
         if GENERATOR_FIELD in fields:
             accept_generator(client.folder, client.config, fields)
-        return gate.release_reply(kind, _handle(handler, client, fields), fields)
+        return gate.release_reply(asked, _handle(handler, client, fields), fields)
 
 
 def _handle(handler: Handler, client: Client, fields: Fields) -> Release | RecordDict:

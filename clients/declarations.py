@@ -18,13 +18,13 @@ from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases import ARRAY_RELEASES
 from fedkd.federation.releases.base import ArrayRelease, ArraySpec, Declaration, Protections
 from fedkd.federation.releases.predictions import Masked, PrivateProbabilities
-from fedkd.federation.requests import REQUESTS, RequestKind
+from fedkd.federation.requests import RequestSpec
 from fedkd.federation.schedule import Schedule
 
 
-def check_scalars(kind: RequestKind, content: RecordDict, policy: PrivacyPolicy) -> None:
+def check_scalars(kind: str, spec: RequestSpec, content: RecordDict, policy: PrivacyPolicy) -> None:
     """Refuse a reply of scalars with a field that is undeclared or that DP does not cover."""
-    declared = REQUESTS[kind].scalar_reply
+    declared = spec.scalar_reply
     mechanism = get_mechanism(policy)
     if declared is None or content.array_records or set(content) - {METRICS, DESCRIPTION}:
         raise _undeclared(kind, "records")
@@ -35,9 +35,9 @@ def check_scalars(kind: RequestKind, content: RecordDict, policy: PrivacyPolicy)
         raise _undeclared(kind, error.key) from error
 
 
-def check_release_kind(kind: RequestKind, release: Release, declared: type[Declaration]) -> None:
+def check_release_kind(spec: RequestSpec, release: Release, declared: type[Declaration]) -> None:
     """Refuse a release that is not a declared reply to this kind of request."""
-    if not issubclass(declared, REQUESTS[kind].releases):
+    if not issubclass(declared, spec.releases):
         raise _undeclared(release.kind, "kind")
 
 

@@ -13,6 +13,7 @@ from flwr.app import RecordDict
 
 from fedkd._utils.arrays import Float64Array, GenericArray
 from fedkd._utils.files import file_lock
+from fedkd.algorithms import client_admission
 from fedkd.errors import PolicyError
 from fedkd.federation._flower.serde import content_bytes, encode_content
 from fedkd.federation.privacy.budget import (
@@ -47,7 +48,8 @@ from fedkd.federation.protocol.release import PrivacyCost, Release, RowRange
 from fedkd.federation.releases import NOISY_VALIDATION
 from fedkd.federation.releases.base import Declaration
 from fedkd.federation.releases.predictions import PrivateProbabilities, Probabilities
-from fedkd.federation.requests import REQUESTS, RequestKind
+from fedkd.federation.requests import REQUESTS, RequestKind, RequestSpec
+from fedkd.federation.schedule import Step
 
 from .accounting import ClientAccountant, teacher_origin
 from .client import Client
@@ -74,7 +76,7 @@ class Gate:
         """The privacy accounting under this policy and budget."""
         return ClientAccountant(self.client, self.policy, self.budget)
 
-    def authorize(self, kind: RequestKind, fields: Fields) -> None:
+    def authorize(self, asked: RequestKind | Step, fields: Fields) -> None:
         """Raise :class:`PolicyError` if the policy forbids a request, before it is handled."""
         policy = self.policy
         if self.client.config.deployed:  # An approval may be older than the need for consent.
@@ -82,9 +84,13 @@ class Gate:
             check_dp_consent(own, policy or PrivacyPolicy())
             if own.approval.automatic:  # Otherwise, the operator has weighed all jobs together.
                 claim_data(self.client, self.budget.ledger.history)
+        if isinstance(asked, Step):
+            client_admission(self.client.config, self.client.policy).check(asked)
         if policy is None:
             return
-        if kind not in policy.effective_requests:
+        kind, spec = _declared(asked)
+        # An input is accepted if a step that reads it is.
+        if isinstance(asked, str) and asked not in (*policy.effective_requests, "send"):
             raise PolicyError(
                 "The client's policy does not allow $value requests.",
                 key="request",
@@ -100,12 +106,12 @@ class Gate:
         is_follow_up = kind == "follow_up" and self.client.config.deployed
         if is_follow_up and self.accountant.unaccounted_training(get_mechanism(policy)):
             raise PolicyError("Request the teacher's predictions first.", code="unpaid_teacher")
-        if REQUESTS[kind].spends_budget:
+        if spec.spends_budget:
             row_range = int(fields.get("start", 0)), int(fields.get("stop", 0))
             self._check_max_queries(row_range, repeated=self._was_released(fields, row_range))
 
     def release_reply(
-        self, kind: RequestKind, reply: Release | RecordDict, fields: Fields
+        self, asked: RequestKind | Step, reply: Release | RecordDict, fields: Fields
     ) -> RecordDict:
         """Apply the privacy mechanism, record the reply in the ledger and return it for sending.
 
@@ -115,18 +121,19 @@ class Gate:
                 conflicts with an earlier release.
             ReleaseError: If it does not match its declaration.
         """
+        kind, spec = _declared(asked)
         request = str(fields.get("request_id", ""))
         name = self.client.config.name
         policy = self.policy or PrivacyPolicy()
         if isinstance(reply, Release):
-            check_release_kind(kind, reply, self._declaration(reply))
+            check_release_kind(spec, reply, self._declaration(reply))
             content, entry = self._prepare_release(reply, request)
             self._check_max_queries(
                 reply.row_range, repeated=self.budget.ledger.has_released(entry)
             )
         else:
             content = self._filter_metrics(kind, reply)
-            check_scalars(kind, content, policy)
+            check_scalars(kind, spec, content, policy)
             data = encode_content(content)
             entry = metrics_entry(name, request, kind, get_metric_names(content), data)
             entry = self.budget.tag_entry(entry)
@@ -136,9 +143,7 @@ class Gate:
         attach_receipt(content, self.budget.record(entry, self.client.sign_entry))
         return content
 
-    def _remember_scalars(
-        self, kind: RequestKind, entry: LedgerEntry, fields: Fields
-    ) -> LedgerEntry:
+    def _remember_scalars(self, kind: str, entry: LedgerEntry, fields: Fields) -> LedgerEntry:
         """Tie exact sizes and metrics to their samples, and note who is in a confirmed sum."""
         is_exact = not (self.policy and self.policy.protected_unit)
         if is_exact and kind in ("describe", "train", "codistill", "evaluate"):
@@ -294,7 +299,7 @@ class Gate:
                 value=policy.max_bytes,
             )
 
-    def _filter_metrics(self, kind: RequestKind, content: RecordDict) -> RecordDict:
+    def _filter_metrics(self, kind: str, content: RecordDict) -> RecordDict:
         """Report the declared sample count and, under DP, no other training metrics."""
         if kind != "train":
             return content
@@ -331,6 +336,14 @@ def charge_training(client: Client) -> None:
     """
     if client.config.deployed:
         get_gate(client).accountant.charge_training()
+
+
+def _declared(asked: RequestKind | Step) -> tuple[str, RequestSpec]:
+    """Return the ledger's name for a request's reply of scalars, and what any reply may contain."""
+    if isinstance(asked, str):
+        return asked, REQUESTS[asked]
+    scalars = asked.spec.scalar_reply
+    return scalars.kind if scalars else "step", asked.spec
 
 
 def _steps(release: Release) -> list[str]:

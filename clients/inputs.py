@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import math
-
 from fedkd._utils.files import atomic_open, read_json_or_none
 from fedkd.algorithms import job_schedule
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.algorithm import ReceivedStudent
 from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields
-from fedkd.federation.protocol.inputs import VALUE_BYTES, unpack_arrays
+from fedkd.federation.protocol.inputs import unpack_arrays
 from fedkd.federation.protocol.messages import Metrics
 from fedkd.federation.releases.steps import Values
 from fedkd.federation.schedule import Input
@@ -47,12 +45,14 @@ def receive_input(client: Client, fields: Fields) -> Metrics:
         return receive_student(client, fields, download.folder, model, dict, template=earlier)
 
     def store(data: bytes) -> dict[str, object]:
-        unpack_arrays(data, shapes)
+        arrays = unpack_arrays(data, shapes, slot.dtype)
+        if slot.check:
+            slot.check(arrays)
         with atomic_open(download.folder / _ARRAYS_FILE) as file:
             file.write(data)
         return {}
 
-    return download.receive(fields, VALUE_BYTES * sum(map(math.prod, shapes.values())), store)
+    return download.receive(fields, slot.num_bytes, store)
 
 
 def input_hash(client: Client, slot: Input) -> str:
@@ -68,7 +68,7 @@ def load_input(client: Client, slot: Input) -> Values | ReceivedStudent:
     """Return a received input as a step gets it. Arrays are read-only."""
     folder = _download(client, slot).folder
     if slot.shapes is not None:
-        return unpack_arrays((folder / _ARRAYS_FILE).read_bytes(), slot.shapes)
+        return unpack_arrays((folder / _ARRAYS_FILE).read_bytes(), slot.shapes, slot.dtype)
     sha256 = input_hash(client, slot)
     return ReceivedStudent(
         _student_settings(client), sha256, folder / STUDENT_DIR, client.cache_dir

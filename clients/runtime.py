@@ -13,7 +13,7 @@ from flwr.app import RecordDict
 
 from fedkd._utils.arrays import GenericArray, Int64Array
 from fedkd._utils.files import write_json
-from fedkd.algorithms import client_admission, job_schedule
+from fedkd.algorithms import job_schedule
 from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.budget_split import share_noise
@@ -30,12 +30,18 @@ from fedkd.federation.protocol.release import PrivacyCost, Release, check_field
 from fedkd.federation.releases.predictions import MaskedPredictions, Probabilities
 from fedkd.federation.releases.statistic import STATISTIC_ROWS, PrivateData, Query
 from fedkd.federation.releases.steps import ClippedSums, IntegerSums, Predictions, Sums
+from fedkd.federation.schedule import Step
 
 from .client import Client
 from .gate import get_gate
 from .secure_aggregation import SecureAggregationClient
 from .site import LocalSite
 from .statistics import add_noise_share, agreed_noise
+
+
+def requested_step(client: Client, fields: Fields) -> Step:
+    """Return the step that a request names, or raise ``ReleaseError`` if it is not scheduled."""
+    return job_schedule(client.config).step(str(fields["step"]), int(fields.get(ROUND, 0)))
 
 
 def serve_step(
@@ -45,16 +51,15 @@ def serve_step(
 
     Args:
         client: The client.
-        fields: The untrusted request.
+        fields: The untrusted request, which the gate has authorized.
         site_type: The class that runs the step's function.
 
     Raises:
-        PolicyError: If the client declines the step, or has taken it with other inputs.
+        PolicyError: If the client has taken the step with other inputs.
         ReleaseError: If the step is not scheduled, lacks an input, or would not be masked with
             peers that got the same inputs.
     """
-    step = job_schedule(client.config).step(str(fields["step"]), int(fields.get(ROUND, 0)))
-    client_admission(client.config, client.policy).check(step)
+    step = requested_step(client, fields)
     total = int(fields["total_samples"]) if step.weighted else 0
     if step.weighted and total < 1:
         raise ReleaseError("$key must be positive, not $value.", key="total_samples", value=total)

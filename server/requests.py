@@ -54,8 +54,9 @@ from fedkd.federation.protocol.receipts import (
     read_client_registry,
 )
 from fedkd.federation.protocol.release import RowRange, malformed
-from fedkd.federation.requests import REQUESTS, request_kind
+from fedkd.federation.requests import REQUESTS, RequestSpec, request_kind
 from fedkd.federation.run_directory import PRIVATE_LOG, RunDirectory, run_name
+from fedkd.federation.schedule import Step
 
 from .outages import Availability, Patience, is_transient
 from .store import ReleaseStore
@@ -79,6 +80,7 @@ class Request:
         request_id: Identifier that is stable across retries and restarts.
         fields: Request parameters.
         max_reply_bytes: Size limit of the reply, both as sent and after decompression.
+        step: The step that it asks for, whose declaration the reply must match.
     """
 
     client: str
@@ -86,6 +88,12 @@ class Request:
     request_id: str
     fields: dict[str, Scalar] = field(default_factory=dict)
     max_reply_bytes: int = 65_536
+    step: Step | None = None
+
+    @property
+    def spec(self) -> RequestSpec:
+        """What the reply may contain."""
+        return self.step.spec if self.step else REQUESTS[request_kind(self.message_type)]
 
     def at_round(self, index: int) -> Request:
         """Tag the request with a zero-based round index. Requests of round 0 are unchanged."""
@@ -215,8 +223,7 @@ class RequestDispatcher:
         self.send(missing, accept, title)
 
     def _would_overspend(self, request: Request) -> bool:
-        rules = REQUESTS[request_kind(request.message_type)]
-        return rules.spends_budget and request.client in self.out_of_budget
+        return request.spec.spends_budget and request.client in self.out_of_budget
 
     def _is_final(self, request: Request, failure: Failure) -> bool:
         """Return whether a request failed permanently (policy or budget); log exhausted budgets."""
@@ -401,13 +408,14 @@ def ledger_entry(request: Request, content: RecordDict, reveals: str = "") -> Le
         except (KeyError, TypeError, ValueError) as error:
             raise malformed("privacy_cost", error) from error
     client = request.client
-    kind = request_kind(request.message_type)
+    kind: str = request_kind(request.message_type)
     if kind == "describe":  # the request was addressed to a node alias
         client = str(parse_description(content).get("client"))
     names = get_metric_names(content)
-    declared = REQUESTS[kind].scalar_reply
+    declared = request.spec.scalar_reply
     if declared is not None:
         declared.check_fields(names)
+        kind = declared.kind if request.step else kind
     return metrics_entry(client, request.request_id, kind, names, encode_content(content))
 
 

@@ -64,6 +64,10 @@ class GridFederation:
     def __init__(self, context: RunContext, algorithm: Algorithm, generator: Fields) -> None:
         self.algorithm = algorithm
         self.seed = context.seed
+        self.clients = context.clients
+        self.quorum = context.quorum
+        self.folder = context.folder  # that of the current round
+        self._sampled = frozenset(context.clients)
         self.facts = context.plan.facts(context.manifest.class_names, context.transfer.inputs)
         self._context = context
         self._schedule = algorithm.checked_schedule(self.facts)
@@ -104,17 +108,41 @@ class GridFederation:
         members = self.members.values()
         return sum(m.num_samples for m in members if self._schedule.named(m.steps).holds_out)
 
+    def begin_round(self, index: int, among: Collection[str]) -> None:
+        """Give a round its own clients, quorum and directory."""
+        context = self._context
+        self._sampled = frozenset(among)
+        required_replies = context.plan.clients.required_replies
+        self.quorum = required_replies(len(among), deployed=context.is_deployed)
+        self.folder = context.dispatcher.folder = context.folder.at_round(index)
+        context.dispatcher.title_prefix = f"round {index + 1}: "
+        context.progress.start()
+
+    def present(self) -> dict[str, Member]:
+        """Ask who is there now."""
+        context = self._context
+        sizes = discover_clients(context.dispatcher, self.clients, self.quorum, context.label_id)
+        return {c: self._member(c, size) for c, size in sizes.items() if c in self._sampled}
+
+    def lacks_budget(self, error: QuorumError) -> bool:
+        """Return whether exhausted privacy budgets caused the error."""
+        exhausted = self._context.dispatcher.out_of_budget
+        # A secure sum cannot continue without any one of its members.
+        breaks_sum = error.code == "secagg_members_missing" and exhausted >= set(error.value)
+        return breaks_sum or len(self._sampled - exhausted) < self.quorum
+
     def send(self, name: str, index: int, value: Mapping[str, Any] | RoundStudent) -> None:
         """Check and store an input."""
-        shapes = self._schedule.input(name, index).shapes
+        slot = self._schedule.input(name, index)
+        shapes = slot.shapes
         if shapes is None:
             if not isinstance(value, RoundStudent):
                 message = "The input $value declares no $key, so it must be a student."
                 raise ReleaseError(message, key="shapes", value=name)
             self._sent[name, index] = (value.folder, weights_hash(value.folder))
             return
-        data = flatten_arrays(value, shapes).tobytes()
-        unpack_arrays(data, shapes)  # Every client would refuse what this does.
+        data = flatten_arrays(value, shapes).astype(slot.dtype).tobytes()
+        unpack_arrays(data, shapes, slot.dtype)  # Every client would refuse what this does.
         file = self._journal / str(index) / "inputs" / f"{name}.bin"
         if not file.is_file():
             with atomic_open(file) as stream:
@@ -162,20 +190,21 @@ class GridFederation:
 
     def report(self, event: RoundMetrics | Notice) -> None:
         """Record and show the outcome of a round, or a warning."""
-        if isinstance(event, RoundMetrics):
+        if isinstance(event, Notice):
+            self.folder.warn(event)
+        elif not self.folder.origin.is_file():  # `fedkd redistill` has no rounds.
             self._context.progress.end_round(event)
-        else:
-            self._context.folder.warn(event)
+
+    def _member(self, client: str, size: int) -> Member:
+        fields = self._context.dispatcher.descriptions[client]
+        steps = str(fields.get("steps", "")).split()
+        return Member(size, steps, bool(fields.get("student_architecture")))
 
     def _discover(self) -> dict[str, Any]:
         context = self._context
         dispatcher = context.dispatcher
         sizes = discover_clients(dispatcher, context.clients, context.quorum, context.label_id)
-        members = {}
-        for client, size in self._eligible(sizes).items():
-            fields = dispatcher.descriptions[client]
-            steps = str(fields.get("steps", "")).split()
-            members[client] = asdict(Member(size, steps, bool(fields.get("student_architecture"))))
+        members = {c: asdict(self._member(c, size)) for c, size in self._eligible(sizes).items()}
         return {"members": members, "noise": dispatcher.noise_multipliers}
 
     def _eligible(self, sizes: Mapping[str, int]) -> dict[str, int]:

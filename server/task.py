@@ -68,13 +68,14 @@ class Context(Generic[PlanT_co]):
         dispatcher = self.dispatcher
         if not dispatcher.nodes:  # A resumed run may not have contacted any client yet.
             discover_clients(dispatcher, self.clients, 1, self.label_id)
+        previous = dispatcher.folder
         dispatcher.folder = self.folder.at_round(index)
         dispatcher.reveals = reveals
         try:
             with dispatcher.folder.stage(stage, shown=False):
                 yield
         finally:
-            dispatcher.folder = self.folder
+            dispatcher.folder = previous
             dispatcher.reveals = ""
 
 

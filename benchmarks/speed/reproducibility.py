@@ -69,7 +69,7 @@ TOPIC_WORDS = {
     "labels": {},
     "clients": {"count": 3},
     "topics": {"teacher": {"num_topics": 6}, "student": {"num_topics": 6}},
-    "method": {},
+    "method": [{"name": "topics"}],
     "run": {"baselines": False},
 }
 SECURE = {"privacy": {"secure_aggregation": True}}

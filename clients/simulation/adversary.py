@@ -22,7 +22,7 @@ from fedkd.federation.protocol.encoding import probability_dtype
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.inputs import flatten_arrays, unpack_arrays
 from fedkd.federation.protocol.release import Release
-from fedkd.federation.releases.steps import Predictions
+from fedkd.federation.releases.steps import Predictions, Sums
 from fedkd.federation.requests import STEP
 from fedkd.methods.subclass.query import FollowUpQuery
 
@@ -91,7 +91,7 @@ class AdversarySite(LocalSite):
             probs = honest.astype(np.float32).astype(np.float64).reshape(step.num_queries, -1)
             return attack.poison_probabilities(probs, f"round {step.round}", self.queries).ravel()
         shapes = ValidationSums.shapes(self.facts.num_classes)
-        if step.release is None or step.release.shapes != shapes:
+        if not isinstance(step.release, Sums) or step.release.shapes != shapes:
             return honest
         rounds = list(self.client.schedule.by_name[step.name])
         progress = rounds.index(step.round) / max(len(rounds) - 1, 1)

@@ -21,7 +21,7 @@ from fedkd.aggregation.config import AggregationConfig
 from fedkd.callbacks import RoundMetrics
 from fedkd.config import BaseConfig
 from fedkd.data.types.base import Inputs
-from fedkd.errors import Notice, ScenarioError
+from fedkd.errors import Notice, QuorumError, ScenarioError
 from fedkd.federation.protocol.client_config import Facts
 from fedkd.federation.releases.base import Arrays
 from fedkd.federation.releases.steps import Values
@@ -207,12 +207,29 @@ class Federation(Protocol):
         """The seed of the run."""
 
     @property
+    def clients(self) -> Sequence[str]:
+        """The names of all clients of the job, present or not."""
+
+    @property
     def members(self) -> Mapping[str, Member]:
         """The clients that were present when the run began, by name."""
 
     @property
     def distiller(self) -> Distiller:
         """Trains the global student, if the algorithm has one."""
+
+    def begin_round(self, index: int, among: Collection[str]) -> None:
+        """Start a round that has its own sample of clients, and its own students."""
+
+    def present(self) -> Mapping[str, Member]:
+        """Ask which of the round's clients are there now. The answer is not journaled.
+
+        Raises:
+            QuorumError: If they are too few.
+        """
+
+    def lacks_budget(self, error: QuorumError) -> bool:
+        """Return whether exhausted privacy budgets caused an error, so that no retry can help."""
 
     def send(self, name: str, index: int, value: Mapping[str, Any] | RoundStudent) -> None:
         """Set the input of round ``index``. A client gets it before the first step that reads it.

@@ -97,13 +97,13 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         protected_by=replies.CodistillationMetrics.protected_by,
     ),
     "send": RequestSpec(
-        (SEND,), releases=(replies.InputReceipt,), protected_by=replies.InputReceipt.protected_by
+        (SEND,), releases=(replies.InputReceipt,), protected_by=frozenset({None, "noisy-sums"})
     ),
     # The schedule decides which of these a step releases, and whether it may be sent unmasked.
     "step": RequestSpec(
         (STEP,),
         releases=(Probabilities, MaskedPredictions, Sums, replies.StepReceipt),
-        protected_by=replies.InputReceipt.protected_by,
+        protected_by=frozenset({None, "noisy-sums"}),
         public_set="transfer",
     ),
     "private_round": RequestSpec(

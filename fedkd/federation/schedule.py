@@ -13,7 +13,9 @@ from copy import copy
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property
 from itertools import islice
-from typing import Any, Self
+from typing import Any, Literal, Self
+
+import numpy as np
 
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import Notice, PolicyError, ReleaseError, ScenarioError
@@ -27,9 +29,19 @@ from fedkd.federation.privacy.policy import check_accepts, check_requests
 from fedkd.federation.protocol.client_config import Facts
 from fedkd.federation.protocol.fields import GENERATOR_FIELD
 from fedkd.federation.releases import STATISTICS
-from fedkd.federation.releases.base import WITHOUT_MECHANISM
+from fedkd.federation.releases.base import WITHOUT_MECHANISM, Protections
+from fedkd.federation.releases.replies import StepReceipt
 from fedkd.federation.releases.statistic import Shapes
-from fedkd.federation.releases.steps import ClippedSums, Predictions, Sums
+from fedkd.federation.releases.steps import (
+    ClippedSums,
+    Outputs,
+    Predictions,
+    Scalars,
+    StepRelease,
+    Sums,
+    Values,
+)
+from fedkd.federation.requests import RequestKind, RequestSpec
 from fedkd.models import is_trainable
 from fedkd.models.spec import ModelSpec
 
@@ -46,11 +58,21 @@ class Input:
         round: The round in which it does.
         shapes: The shapes of its arrays, whose values must be finite. None stands for the weights
             of the job's student.
+        dtype: The precision in which the arrays are sent.
+        check: Takes the arrays as they arrive, and raises ``ReleaseError`` to refuse them.
     """
 
     name: str
     round: int
     shapes: Shapes | None = None
+    _: KW_ONLY
+    dtype: Literal["float16", "float32", "float64"] = "float64"
+    check: Callable[[Values], None] | None = None
+
+    @property
+    def num_bytes(self) -> int:
+        """The size of its arrays, or 0 for the student."""
+        return np.dtype(self.dtype).itemsize * sum(map(math.prod, (self.shapes or {}).values()))
 
     @property
     def is_student(self) -> bool:
@@ -82,6 +104,7 @@ class Step:
             ``allow_exact_statistics``.
         supports: Tells whether a client's teacher can take the step. By default, any can, but one
             that ``trains`` and ``keeps_state`` needs a model that learns by gradient descent.
+        request: Its name in a policy's ``allowed_requests``.
 
     Example:
         >>> import numpy as np
@@ -95,7 +118,7 @@ class Step:
     name: str
     round: int
     compute: Callable[..., Mapping[str, Any] | None]
-    release: Sums | Predictions | None = None
+    release: StepRelease | None = None
     _: KW_ONLY
     reveals: str = ""
     inputs: Mapping[str, Input] = field(default_factory=dict)
@@ -107,6 +130,22 @@ class Step:
     trains: bool = False
     consent: tuple[ConsentKey, ...] = ()
     supports: Callable[[ModelSpec], bool] | None = None
+    request: RequestKind = "step"
+
+    @property
+    def protections(self) -> Protections:
+        """The types of privacy mechanism under which a client takes it."""
+        # A function of all samples has no bound. Even its failure or delay could reveal a record.
+        if self.release is None or isinstance(self.release, Outputs | Scalars):
+            return WITHOUT_MECHANISM
+        return self.release.protections
+
+    @property
+    def spec(self) -> RequestSpec:
+        """What the gate and the server's ledger allow as its reply."""
+        replies = self.release.replies if self.release else (StepReceipt,)
+        has_arrays = self.release is not None and not isinstance(self.release, Scalars)
+        return RequestSpec((), replies, public_set="transfer" if has_arrays else None)
 
     @property
     def num_queries(self) -> int:
@@ -154,9 +193,7 @@ class Admission:
         """Raise ``PolicyError``, with the responsible key, if the client declines a step."""
         subject = f"the step {step.name!r}"
         mechanism = get_mechanism(self.policy)
-        # Even without a release, a failure or a delay could reveal a record.
-        protections = step.release.protected_by if step.release else WITHOUT_MECHANISM
-        if mechanism.protection not in protections:
+        if mechanism.protection not in step.protections:
             raise PolicyError(
                 f"$key is $value, which does not protect {subject}.",
                 key="privacy.mechanism",
@@ -164,10 +201,12 @@ class Admission:
                 code="unprotected",
                 hint="Only the 'gaussian' mechanism covers a step, and only with `ClippedSums`.",
             )
-        check_requests(self.policy, {"send": subject, "step": subject})
+        check_requests(self.policy, {step.request: subject})
+        if step.request == "step":
+            check_requests(self.policy, {"send": subject})
         for key in step.consent:
             check_accepts(self.policy, key, deployed=self.deployed)
-        if step.release and not (step.consent or mechanism.unit):
+        if step.release and step.request == "step" and not (step.consent or mechanism.unit):
             check_accepts(self.policy, "allow_exact_statistics", deployed=self.deployed)
         if step.individual and self.secure:
             message = f"$key hides each client's own reply, which {subject} needs."
@@ -314,7 +353,8 @@ class Schedule:
             if not _NAME.fullmatch(name) or name in (GENERATOR_FIELD, "masked"):
                 yield f"uses the name {name!r}, which is reserved or not a lowercase identifier"
         first = self.kinds[step.name]
-        if step is first and (step.name in RESERVED_NAMES or STATISTICS.find(step.name)):
+        is_ledger_kind = step is first and not isinstance(release, Outputs | Scalars)
+        if is_ledger_kind and (step.name in RESERVED_NAMES or STATISTICS.find(step.name)):
             yield "has the name of another request or release"
         if not all(0 <= index < MAX_STEPS for index in (step.round, *(s.round for s in slots))):
             yield f"needs rounds from 0 to {MAX_STEPS - 1}"
@@ -324,17 +364,25 @@ class Schedule:
             yield "differs from the others of its name in more than its inputs and sizes"
         if any(self.inputs[slot.name, slot.round] != slot for slot in slots):
             yield "gives an input other shapes than another step does"
-        if any(s.shapes is not None and not sum(map(math.prod, s.shapes.values())) for s in slots):
+        if any(not (slot.is_student or slot.num_bytes) for slot in slots):
             yield "has an input without values"
-        if release and not step.reveals:
-            yield "does not say what its release `reveals`"
-        if isinstance(release, ClippedSums) and (step.keeps_state or step.holds_out):
-            yield "sees one record at a time, so it cannot keep state or hold out samples"
-        if isinstance(release, Predictions):
-            rows = release.rows
-            is_consecutive = isinstance(rows, range) and rows.step == 1
-            if not is_consecutive or not 0 <= rows.start < rows.stop <= facts.num_queries:
-                yield f"must predict a range of the {facts.num_queries} rows (see `needs_queries`)"
+        yield from _release_problems(step, facts)
+
+
+def _release_problems(step: Step, facts: Facts) -> Iterator[str]:
+    """Yield the ways in which a step does not suit its release, as predicates."""
+    release = step.release
+    if release and not step.reveals:
+        yield "does not say what its release `reveals`"
+    if isinstance(release, Outputs) and not step.individual:
+        yield "releases arrays that cannot be summed, so it must be `individual`"
+    if isinstance(release, ClippedSums) and (step.keeps_state or step.holds_out):
+        yield "sees one record at a time, so it cannot keep state or hold out samples"
+    if isinstance(release, Predictions):
+        rows = release.rows
+        is_consecutive = isinstance(rows, range) and rows.step == 1
+        if not is_consecutive or not 0 <= rows.start < rows.stop <= facts.num_queries:
+            yield f"must predict a range of the {facts.num_queries} rows (see `needs_queries`)"
 
 
 def _terms(step: Step) -> object:

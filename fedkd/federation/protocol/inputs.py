@@ -16,7 +16,6 @@ from fedkd.federation.protocol.fields import Scalar
 
 MAX_BYTES_IN_FLIGHT = 2**28  # summed over all clients
 MAX_CHUNK_BYTES = 2**23
-VALUE_BYTES = 8
 _DTYPE = "<f8"
 
 
@@ -35,7 +34,9 @@ def flatten_arrays(arrays: Any, shapes: Mapping[str, tuple[int, ...]]) -> Float6
     return np.concatenate([np.asarray(arrays[name], _DTYPE).ravel() for name in shapes])
 
 
-def unpack_arrays(data: bytes, shapes: Mapping[str, tuple[int, ...]]) -> dict[str, Float64Array]:
+def unpack_arrays(
+    data: bytes, shapes: Mapping[str, tuple[int, ...]], dtype: str = _DTYPE
+) -> dict[str, Float64Array]:
     """Split the untrusted bytes of :func:`flatten_arrays` into read-only arrays.
 
     They have no header, so the sender controls nothing but the values.
@@ -48,9 +49,9 @@ def unpack_arrays(data: bytes, shapes: Mapping[str, tuple[int, ...]]) -> dict[st
         {'x': array([1., 2.])}
     """
     sizes = [math.prod(shape) for shape in shapes.values()]
-    if len(data) != VALUE_BYTES * sum(sizes):
+    if len(data) != np.dtype(dtype).itemsize * sum(sizes):
         raise ReleaseError("$key does not match the declared arrays.", key="size", value=len(data))
-    values = np.frombuffer(data, _DTYPE)
+    values = np.frombuffer(data, dtype).astype(_DTYPE, copy=False)
     if not np.isfinite(values).all():
         raise ReleaseError("The $key contain NaN or infinity.", key="arrays", code="not_finite")
     parts = np.split(values, np.cumsum(sizes)[:-1])

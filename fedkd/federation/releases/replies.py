@@ -23,10 +23,12 @@ class ScalarReply(Declaration):
     """A kind of reply that consists of named numbers and strings.
 
     Attributes:
+        kind: Its name in ledgers, if a step releases it.
         public_fields: Fields that do not depend on private data, or that count as public.
         private_fields: Functions of private data, which are never sent under DP.
     """
 
+    kind: ClassVar[str] = "step"
     public_fields: ClassVar[frozenset[str]] = frozenset()
     private_fields: ClassVar[frozenset[str]] = frozenset()
 
@@ -57,6 +59,7 @@ class Description(ScalarReply):
 class TrainingMetrics(ScalarReply):
     """The result of training a classifier or a topic model."""
 
+    kind = "train"
     reveals = "teacher training metrics"
     protected_by = Probabilities.protected_by
     public_fields = frozenset({"num_samples"})
@@ -68,6 +71,7 @@ class TrainingMetrics(ScalarReply):
 class CodistillationMetrics(TrainingMetrics):
     """The result of training on a consensus, or the reason for declining to."""
 
+    kind = "codistill"
     reveals = "co-distillation metrics"
     public_fields = TrainingMetrics.public_fields | {REFUSED, REFUSED_KEY, REFUSED_CODE}
 
@@ -78,6 +82,7 @@ class Evaluation(ScalarReply):
     A classifier's have the noise of :func:`~fedkd.federation.privacy.metric_noise.noisy_sums`.
     """
 
+    kind = "evaluate"
     reveals = "metrics on the client's local test set (a classifier's are noisy, but not DP)"
     protected_by = WITHOUT_DP
     private_fields = frozenset(
@@ -113,7 +118,7 @@ class InputReceipt(ScalarReply):
     """Confirms a chunk of a step's input."""
 
     reveals = "number of bytes of a step's input received"
-    protected_by = frozenset({None, "noisy-sums"})
+    protected_by = ANY_PROTECTION
     public_fields = frozenset({"bytes"})
 
 

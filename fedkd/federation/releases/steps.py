@@ -1,6 +1,7 @@
-"""What a step of an algorithm can release: sums over private samples, or predictions on queries.
+"""What a step of an algorithm can release.
 
-Both are additive, so the runtime can mask either for secure aggregation.
+Sums over private samples and predictions on queries are additive, so the runtime can mask them for
+secure aggregation. Other outputs of a model, and metrics, can only be gathered.
 """
 
 from __future__ import annotations
@@ -15,7 +16,15 @@ from pydantic import InstanceOf
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.fixed_point import FIXED_POINT_NORM
 from fedkd.errors import ArgumentError
-from fedkd.federation.releases.base import WITHOUT_MECHANISM, Arrays, Declaration
+from fedkd.federation.releases.base import (
+    WITHOUT_MECHANISM,
+    ArrayRelease,
+    Arrays,
+    Declaration,
+    Protections,
+)
+from fedkd.federation.releases.predictions import MaskedPredictions, Probabilities
+from fedkd.federation.releases.replies import ScalarReply
 from fedkd.federation.releases.statistic import (
     STATISTIC_ROWS,
     AdditiveRelease,
@@ -27,8 +36,81 @@ Values = Mapping[str, Float64Array]
 _CLIPPING_MARGIN = 1 - 1e-9  # for the rounding error of a norm
 
 
+class StepRelease(Declaration):
+    """Base class of a step's ``release``.
+
+    Attributes:
+        rows: What it counts toward ``max_queries``.
+    """
+
+    rows: range
+
+    @property
+    def replies(self) -> tuple[type[Declaration], ...]:
+        """The declarations of the replies that carry it. The gate withholds any other."""
+        return (type(self),)
+
+    @property
+    def protections(self) -> Protections:
+        """The types of privacy mechanism under which a client may send it."""
+        return self.protected_by
+
+
 @dataclass(frozen=True)
-class Predictions(Declaration):
+class Outputs(StepRelease):
+    """One of the declared kinds of arrays, such as embeddings, from each client on its own.
+
+    Attributes:
+        declared: The kind, with the sizes that are known in advance.
+        rows: The queries that the arrays describe.
+    """
+
+    declared: ArrayRelease
+    rows: range
+
+    @property
+    def is_chunked(self) -> bool:
+        """Whether the arrays have one row per query, and so are sent in chunks."""
+        return any("num_rows" in spec.shape for spec in self.declared.specs.values())
+
+    @property
+    def replies(self) -> tuple[type[Declaration], ...]:
+        """The declared kind."""
+        return (type(self.declared),)
+
+    @property
+    def protections(self) -> Protections:
+        """Those of the kind. Noisy voting only covers votes that the runtime counts itself."""
+        return self.declared.protected_by - {"noisy-labels"}
+
+
+@dataclass(frozen=True)
+class Scalars(StepRelease):
+    """Named numbers, such as metrics. They get no noise, so DP allows only the public ones.
+
+    Attributes:
+        declared: The names, and which of them are private.
+        check: Takes received numbers, and raises ``ReleaseError`` if they are impossible.
+    """
+
+    rows = range(0)
+
+    declared: type[ScalarReply]
+    check: Callable[[Mapping[str, float]], None] | None = None
+
+    @property
+    def replies(self) -> tuple[type[Declaration], ...]:
+        """The declared kind."""
+        return (self.declared,)
+
+    @property
+    def protections(self) -> Protections:
+        """Those of the kind."""
+        return self.declared.protected_by
+
+
+@dataclass(frozen=True)
+class Predictions(StepRelease):
     """Class probabilities on queries, as ``{"probs": ...}`` of shape (len(rows), num_classes).
 
     A row of zeros abstains. They are sent in chunks, in the scenario's ``release.encoding``.
@@ -43,9 +125,14 @@ class Predictions(Declaration):
 
     rows: range
 
+    @property
+    def replies(self) -> tuple[type[Declaration], ...]:
+        """Plain or masked probabilities."""
+        return Probabilities, MaskedPredictions
+
 
 @dataclass(frozen=True)
-class Sums(Declaration):
+class Sums(StepRelease):
     """Arrays that a client sums over its samples, and sends in fixed point.
 
     The step sees all samples at once, so its terms may come from a model that was trained on

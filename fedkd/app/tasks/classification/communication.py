@@ -21,7 +21,7 @@ from fedkd.federation.releases.predictions import (
     MaskedPredictions,
     Probabilities,
 )
-from fedkd.federation.releases.steps import Predictions, Sums
+from fedkd.federation.releases.steps import StepRelease, Sums
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods import parse_methods
 
@@ -53,7 +53,7 @@ def prediction_bytes(
     return total
 
 
-def step_bytes(scenario: Scenario, release: Sums | Predictions | None, num_classes: int) -> int:
+def step_bytes(scenario: Scenario, release: StepRelease | None, num_classes: int) -> int:
     """Return the upload size of one client's release in a step, in bytes."""
     masked = scenario.plan.privacy.secure_aggregation
     if release is None:

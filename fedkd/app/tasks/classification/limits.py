@@ -22,7 +22,7 @@ from fedkd.data.federation import Federation
 from fedkd.errors import Notice, PolicyError
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.releases import EVALUATION
-from fedkd.federation.releases.steps import Predictions, Sums
+from fedkd.federation.releases.steps import Predictions, StepRelease, Sums
 from fedkd.federation.schedule import Schedule
 from fedkd.methods import needs_bias, parse_methods
 from fedkd.metrics.additive import sum_shapes
@@ -107,7 +107,7 @@ class Usage:
         member = self.forecast.members.get(data.clients[index].name)
         return self.forecast.schedule.named(member.steps if member else ())
 
-    def _releases(self, policy: PrivacyPolicy, index: int) -> list[Sums | Predictions | None]:
+    def _releases(self, policy: PrivacyPolicy, index: int) -> list[StepRelease | None]:
         """List what follows the statistics and any independent teachers."""
         plan = self.scenario.plan
         num_classes = len(self.federation.class_names)

@@ -1,0 +1,59 @@
+"""The loop of the algorithms that distill new students in every round."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+
+from fedkd.callbacks import RoundMetrics
+from fedkd.errors import Notice, QuorumError
+from fedkd.federation.algorithm import Federation
+from fedkd.federation.rounds import BaseRoundsConfig
+
+OutcomeT = TypeVar("OutcomeT")
+
+
+def run_rounds(
+    federation: Federation,
+    rounds: BaseRoundsConfig,
+    run_round: Callable[[Sequence[OutcomeT]], OutcomeT],
+    score: Callable[[OutcomeT], float],
+) -> list[OutcomeT]:
+    """Run all rounds, unless early stopping or exhausted privacy budgets end the run first.
+
+    Args:
+        federation: The clients. Within a round, only the sampled ones are ``present``.
+        rounds: The number of rounds, the client sampling and the early stopping.
+        run_round: Takes the outcomes so far, and returns the next.
+        score: Returns an outcome's early-stopping metric. Higher is better.
+
+    Raises:
+        QuorumError: If too few clients reply in the first round, or later despite their budgets.
+    """
+    history: list[OutcomeT] = []
+    scores: list[float] = []
+    stopping = rounds.early_stopping
+    for index in range(rounds.count):
+        if rounds.count > 1:
+            sampled = rounds.sample_clients(federation.clients, federation.seed, index)
+            federation.begin_round(index, sampled)
+        try:
+            history.append(run_round(history))
+        except QuorumError as error:
+            if not (history and federation.lacks_budget(error)):
+                raise
+            text = f"Stopped before round {index + 1}: privacy budgets are exhausted. {error}"
+            federation.report(Notice(text, code="rounds_out_of_budget", num_rounds=index))
+            break
+        federation.report(RoundMetrics(index + 1, rounds.count))
+        if stopping is None or len(history) == rounds.count:
+            continue
+        scores.append(score(history[-1]))
+        if stopping.should_stop(scores):
+            text = (
+                f"Stopped early after {len(history)} of {rounds.count} rounds, because the "
+                f"{stopping.metric!r} metric stopped improving."
+            )
+            federation.report(Notice(text, code="early_stopping", num_rounds=len(history)))
+            break
+    return history
