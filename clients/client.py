@@ -282,10 +282,9 @@ class Client:
         """Whether the scenario, policy and teacher allow pretraining on the server's data."""
         config = self.config
         mechanism = get_mechanism(self.policy)
-        allowed = self.policy.allow_pretraining
         return (
             config.pretrain_teacher
-            and (not config.deployed if allowed is None else allowed)
+            and self.policy.allows("pretraining", deployed=config.deployed)
             and not (mechanism.trains_teacher and mechanism.spends_per_release)
             and is_trainable(config.teacher.model)
             and "num_subclasses" not in config.teacher.settings
@@ -396,7 +395,7 @@ class Client:
         """Check that the accepted scenario and the policy allow co-distillation in a round."""
         if self.config.rounds is None or not 0 < index < self.config.rounds.count:
             raise ReleaseError("Co-distillation is off in round $value.", key="round", value=index)
-        check_accepts(self.policy, "allow_codistillation", deployed=self.config.deployed)
+        check_accepts(self.policy, "codistillation", deployed=self.config.deployed)
 
     def check_public_set(
         self, name: str, public_id: str, row_range: RowRange | None = None

@@ -28,7 +28,7 @@ def check_receives_student(client: Client) -> None:
     """Raise an error unless the scenario sends the student and the policy accepts it."""
     if client.config.student is None:
         raise ReleaseError("This scenario does not evaluate the student on clients.", key="request")
-    check_accepts(client.policy, "allow_student_evaluation", deployed=client.config.deployed)
+    check_accepts(client.policy, "student_evaluation", deployed=client.config.deployed)
 
 
 def check_evaluation(client: Client, sha256: object) -> None:

@@ -150,7 +150,7 @@ def _accepted_rounds(client: Client) -> PrivateRoundsConfig:
     config = client.config.private_rounds
     if config is None or not client.teaches_privately:
         message = "This client declines anchored rounds, or its job has none. See $key."
-        raise PolicyError(message, key="allow_anchored_rounds")
+        raise PolicyError(message, key="allow.anchored_rounds")
     return config
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Annotated, Any, ClassVar, Self, get_args
+from typing import Annotated, Any, ClassVar, Self, TypeVar, get_args
 
 from pydantic import (
     BaseModel,
@@ -14,12 +14,14 @@ from pydantic import (
     field_validator,
     model_validator,
 )
+from pydantic.fields import FieldInfo
 
 from fedkd.errors import ScenarioError, closest
 
 PositiveInt = Annotated[int, Field(ge=1)]
 PositiveFloat = Annotated[float, Field(gt=0)]
 Fraction = Annotated[float, Field(gt=0, lt=1)]
+OverrideT = TypeVar("OverrideT", bound="OverrideConfig")
 ClientKeys = tuple[StrictInt | str, ...]  # client indices or names
 
 
@@ -73,6 +75,18 @@ class OverrideConfig(BaseModel):
     def applies_to(self, index: int, name: str) -> bool:
         """Return whether this override lists the client, by index or by name."""
         return index in self.clients or name in self.clients
+
+
+def unset_by_default(override: type[OverrideT]) -> type[OverrideT]:
+    """Let the keys that an override class shares with its table be None, and default to that."""
+    fields = override.model_fields
+    for name, shared in fields.items():
+        if not shared.is_required():
+            kind = shared.rebuild_annotation() | None
+            default = Field(None, description=shared.description)
+            fields[name] = FieldInfo.from_annotated_attribute(kind, default)
+    override.model_rebuild(force=True)
+    return override
 
 
 def unknown_client_error(key: str, client: int | str, names: Sequence[str]) -> ScenarioError:

@@ -73,7 +73,7 @@ def review_aucs(scenario: Scenario, run: RunDirectory, root: Path) -> dict[str, 
     init_server(root / "server", "localhost", 8443)
     client = enroll_clients(root, sizes)[0]
     imitate_client(client, scenario, run, 0)
-    write_text(client / "policy.toml", tomli_w.dumps(demo_policy(scenario, 0, client.name)))
+    write_text(client / "policy.toml", tomli_w.dumps(demo_policy(scenario, 0, client.name, run)))
     job = create_job(root / "server", scenario)
     receive_job(client, job.to_bytes())
     lines = review_job(client, job.id)

@@ -81,7 +81,9 @@ SCENARIOS: dict[str, dict[str, Any]] = {
         "rounds": {"bounded": True, "clients_per_round": 2},
         "release": {"encoding": "uint8"},
         "teacher": MLP | {"override": [{"clients": [1], "hidden_sizes": [8]}]},
-        "privacy": {"override": [{"clients": [0], "allow_anchored_rounds": False}]},
+        "privacy": {
+            "override": [{"clients": [0], "allow": ["defaults", "-anchored_rounds", "-validation"]}]
+        },
     },
     "private": {
         "data": MOODS["data"] | {"transfer": {"max_samples": 150}},

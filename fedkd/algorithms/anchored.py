@@ -158,7 +158,7 @@ class AnchoredRounds(Algorithm):
                 inputs={"student": student, "first": Input("student", 1)},
                 required=False,
                 holds_out=True,
-                consent=("allow_validation",),
+                consent=("validation",),
             )
             if self.count > 1 and index <= self.count:
                 yield Step(
@@ -171,7 +171,7 @@ class AnchoredRounds(Algorithm):
                     required=False,
                     weighted=True,
                     trains=True,
-                    consent=("allow_anchored_rounds", "allow_validation"),
+                    consent=("anchored_rounds", "validation"),
                     supports=can_anchor,
                 )
 
@@ -278,7 +278,7 @@ def _explain_roster(
     elif not roster.validators:
         text = (
             "No client validates students, so the teachers answer one round and the student keeps "
-            "their confidence. Validation needs labeled data and `allow_validation = true`, on "
+            "their confidence. Validation needs labeled data and 'validation' in `allow`, on "
             "every client if there is secure aggregation. A deployment's roster must also list "
             f"{minimum} samples in total."
         )
@@ -292,11 +292,12 @@ def _explain_roster(
     elif has_rounds and roster.others:
         text = (
             f"These clients answer only one round: {format_truncated(list(roster.others))}. "
-            "Anchored rounds need a trainable teacher and `allow_anchored_rounds = true`, on "
+            "Anchored rounds need a trainable teacher and both 'anchored_rounds' and 'validation' "
+            "in `allow`, on "
             "every client if there is secure aggregation."
         )
         if set(roster.others) - set(roster.validators):
-            text += " Without `allow_validation = true`, their data has no say in when rounds stop."
+            text += " Without 'validation' in `allow`, their data has no say in when rounds stop."
         yield Notice(text, code="rounds_declined", clients=list(roster.others))
 
 

@@ -19,9 +19,9 @@ import numpy as np
 
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import Notice, PolicyError, ReleaseError, ScenarioError
+from fedkd.federation.privacy.allow_list import NOISY_STATISTICS, SHARED_ENTRIES
 from fedkd.federation.privacy.config import (
     RESERVED_NAMES,
-    ConsentKey,
     PrivacyPolicy,
     get_mechanism,
 )
@@ -100,8 +100,8 @@ class Step:
         holds_out: Whether it needs samples that the client keeps out of all training.
         keeps_state: Whether it reads or changes what earlier such steps have left at the site.
         trains: Whether it trains a model, for estimates of cost and for Ray's resources.
-        consent: The opt-ins of a policy that it needs. By default, a release without DP needs
-            ``allow_exact_statistics``.
+        consent: The entries that it needs in a policy's ``allow`` list. By default, a release
+            needs the step's name. Under DP, "noisy_statistics" then covers it too.
         supports: Tells whether a client's teacher can take the step. By default, any can, but one
             that ``trains`` and ``keeps_state`` needs a model that learns by gradient descent.
         request: Its name in a policy's ``allowed_requests``.
@@ -128,9 +128,14 @@ class Step:
     holds_out: bool = False
     keeps_state: bool = False
     trains: bool = False
-    consent: tuple[ConsentKey, ...] = ()
+    consent: tuple[str, ...] = ()
     supports: Callable[[ModelSpec], bool] | None = None
     request: RequestKind = "step"
+
+    @property
+    def allow_entries(self) -> tuple[str, ...]:
+        """Its ``consent``, or the default."""
+        return self.consent or ((self.name,) if self.release and self.request == "step" else ())
 
     @property
     def protections(self) -> Protections:
@@ -204,10 +209,7 @@ class Admission:
         check_requests(self.policy, {step.request: subject})
         if step.request == "step":
             check_requests(self.policy, {"send": subject})
-        for key in step.consent:
-            check_accepts(self.policy, key, deployed=self.deployed)
-        if step.release and step.request == "step" and not (step.consent or mechanism.unit):
-            check_accepts(self.policy, "allow_exact_statistics", deployed=self.deployed)
+        check_accepts(self.policy, *self.needed_entries(step), deployed=self.deployed)
         if step.individual and self.secure:
             message = f"$key hides each client's own reply, which {subject} needs."
             hint = "Turn it off, or use an algorithm that only needs sums."
@@ -227,6 +229,15 @@ class Admission:
             message = f"$key is $value, which cannot take {subject}."
             hint = "Use a teacher that fedkd trains."
             raise PolicyError(message, key="teacher.model", value=self.teacher.model, hint=hint)
+
+    def needed_entries(self, step: Step) -> tuple[str, ...]:
+        """Return the entries of the ``allow`` list that decide on a step."""
+        policy = self.policy
+        is_noisy_sum = policy.protected_unit and not step.consent
+        is_covered = policy.allows(NOISY_STATISTICS, deployed=self.deployed)
+        if is_noisy_sum and is_covered and f"-{step.name}" not in policy.allow:
+            return (NOISY_STATISTICS,)
+        return step.allow_entries
 
     def refusal(self, step: Step) -> PolicyError | None:
         """Return the error of :meth:`check`, if any."""
@@ -287,6 +298,11 @@ class Schedule:
     def num_queries(self) -> int:
         """How much all steps count toward ``max_queries``."""
         return sum(step.num_queries for step in self)
+
+    @property
+    def allow_entries(self) -> set[str]:
+        """The entries of an ``allow`` list that its steps declare."""
+        return {entry for step in self.kinds.values() for entry in step.allow_entries}
 
     @property
     def holds_out(self) -> bool:
@@ -356,6 +372,8 @@ class Schedule:
         is_ledger_kind = step is first and not isinstance(release, Outputs | Scalars)
         if is_ledger_kind and (step.name in RESERVED_NAMES or STATISTICS.find(step.name)):
             yield "has the name of another request or release"
+        if not step.consent and set(step.allow_entries) & set(SHARED_ENTRIES):
+            yield "has a name that allows something else in a policy"
         if not all(0 <= index < MAX_STEPS for index in (step.round, *(s.round for s in slots))):
             yield f"needs rounds from 0 to {MAX_STEPS - 1}"
         if self.by_name[step.name][step.round] is not step:

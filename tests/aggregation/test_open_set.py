@@ -195,7 +195,7 @@ def test_secure_aggregation_matches_plain_instance_weights(tmp_path):
 @pytest.mark.usefixtures("hard_labels")
 def test_refusing_and_private_clients_send_only_probabilities(tmp_path):
     override = [
-        {"clients": [0], "allow_instance_weights": False},
+        {"clients": [0], "allow": ["defaults", "-instance_weights"]},
         {"clients": [1], "mechanism": {"name": "hard-labels"}},
         {"clients": [2], "mechanism": {"name": "pate", "num_teachers": 2}, "epsilon": 50},
     ]
@@ -203,7 +203,7 @@ def test_refusing_and_private_clients_send_only_probabilities(tmp_path):
     sent = {(e["client"], name) for e in folder.records("ledger") for name in e["arrays"]}
     extra = {("client-3", "log_odds"), ("client-3", "class_prior")}
     assert sent == {(f"client-{index}", "probs") for index in range(4)} | extra
-    refusal = PrivacyPolicy(allow_instance_weights=False)
+    refusal = PrivacyPolicy(allow=["defaults", "-instance_weights"])
     assert not merge_policies(refusal, PrivacyPolicy()).permits_instance_weights
 
 

@@ -129,6 +129,7 @@ VALUES: dict[str, Any] = {
     "*.max_unmasked_epsilon": 100.0,
     "*.max_queries": 10**6,
     "*.max_bytes": 10**9,
+    "*.allow": ["defaults", "-instance_weights"],
     "*.allowed_mechanisms": ["none"],
     "adversary.0.trigger": "zahq",
     "*.allowed_requests": list(PrivacyPolicy().covered_requests),

@@ -138,5 +138,5 @@ def test_deployment_with_own_class_names_matches_simulation(tmp_path: Path, coun
         set_data(root / "clients" / client, str(file))
         share_noise(root / "clients" / client, inline.client(index))
         with (root / "clients" / client / "policy.toml").open("a") as policy:
-            policy.write("\nallow_codistillation = true\n")
+            policy.write("\nallow = ['defaults', 'codistillation']\n")
     assert read_result(run_job(root, submit(root))).hashes == read_result(inline).hashes

@@ -174,7 +174,7 @@ def test_deployed_client_sends_exact_sums_only_by_consent(tmp_path):
     configure(client, teacher={"num_features": 64})
     exact = JOB[0], "privacy.statistics=[{name='class_sums'}]"
     for policy, key in (
-        ("", "allow_exact_statistics"),
+        ("", "allow.exact_statistics"),
         ("mechanism.name = 'hard-labels'", "privacy.mechanism"),
         ("mechanism.name = 'dp-sgd'\nepsilon = 3", "privacy.mechanism"),
     ):
@@ -189,7 +189,9 @@ def test_deployed_client_sends_exact_sums_only_by_consent(tmp_path):
 
 def test_exact_sums_cannot_be_aimed_with_a_projection(tmp_path):
     exact = JOB[0], "privacy.statistics=[{name='class_sums'}]"
-    server = Coordinator(tmp_path / "d", overrides=exact, policy="allow_exact_statistics = true")
+    server = Coordinator(
+        tmp_path / "d", overrides=exact, policy="allow = ['defaults', 'exact_statistics']"
+    )
     assert_refused(server.ask(), PolicyError, code="unplanned_query")
 
 

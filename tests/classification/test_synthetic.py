@@ -215,16 +215,16 @@ def test_constant_synthetic_columns_are_named():
 
 
 def test_client_that_declines_statistics_still_predicts(tmp_path):
-    declines = {"privacy.override": [{"clients": [0], "allow_exact_statistics": False}]}
+    declines = {"privacy.override": [{"clients": [0], "allow": ["defaults", "-exact_statistics"]}]}
     scenario = hospitals(tmp_path, **BRIEF, **declines)
     assert notices(make_plan(scenario))["statistics_declined"].details["clients"] == ["client-0"]
     result = run(scenario)
     assert releases(result, "client-0") == {"probabilities", "validation"}
     assert releases(result, "client-1") == {"table_statistics", "probabilities", "validation"}
-    with raises(PolicyError, key="privacy.override.0.allow_exact_statistics"):
+    with raises(PolicyError, key="privacy.override.0.allow.exact_statistics"):
         make_plan(hospitals(tmp_path, **declines, **{"privacy.secure_aggregation": True}))
     with raises(PolicyError, code="no_statistics"):
-        make_plan(hospitals(tmp_path, **{"privacy.allow_exact_statistics": False}))
+        make_plan(hospitals(tmp_path, **{"privacy.allow": ["defaults", "-exact_statistics"]}))
 
 
 def test_secure_run_survives_synthetic_rows_that_equal_test_rows(tmp_path):

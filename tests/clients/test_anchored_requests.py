@@ -224,7 +224,11 @@ def test_client_with_one_sample_holds_out_none_and_still_teaches(server):
 
 
 @pytest.mark.parametrize(
-    "policy", [{"allow_anchored_rounds": False}, {"mechanism": {"name": "hard-labels"}}]
+    "policy",
+    [
+        {"allow": ["defaults", "-anchored_rounds", "-validation"]},
+        {"mechanism": {"name": "hard-labels"}},
+    ],
 )
 @pytest.mark.usefixtures("hard_labels")
 def test_client_that_declines_or_has_a_mechanism_refuses_every_step(server, policy):

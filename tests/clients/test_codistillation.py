@@ -115,8 +115,8 @@ def test_invalid_codistillation_soft_labels_are_refused_and_recorded_in_the_ledg
 
 
 def test_privacy_policy_can_forbid_codistillation(send_consensus, send_request, run_dir):
-    write_policy(run_dir.client(0), PrivacyPolicy(allow_codistillation=False))
-    assert parse_description(send_consensus())["refused_key"] == "allow_codistillation"
+    write_policy(run_dir.client(0), PrivacyPolicy(allow=["defaults", "-codistillation"]))
+    assert parse_description(send_consensus())["refused_key"] == "allow.codistillation"
 
 
 def test_deployed_client_requires_opt_in_for_codistillation(deployed):
@@ -126,8 +126,8 @@ def test_deployed_client_requires_opt_in_for_codistillation(deployed):
     probs = encode_membership(np.full((NUM_SAMPLES, 7), 1 / 7, np.float16))
     fields = {"first": 0, "last": NUM_SAMPLES, "start": 0, "round_number": 1, "probs": probs}
     reply = deployed.request(run, "train.codistill", "one", **fields)
-    assert parse_description(reply)["refused_key"] == "allow_codistillation"
-    deployed.set_policy(run, allow_codistillation=True)
+    assert parse_description(reply)["refused_key"] == "allow.codistillation"
+    deployed.set_policy(run, allow=["defaults", "codistillation"])
     assert parse_metrics(deployed.request(run, "train.codistill", "two", **fields)) == {
         "num_samples": NUM_SAMPLES
     }

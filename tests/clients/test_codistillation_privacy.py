@@ -54,7 +54,7 @@ def test_dp_sgd_noise_is_independent_for_different_consensus_labels(deployed, co
         remove_teacher(deployed.directory(run))
         deployed.set_policy(
             run,
-            allow_codistillation=True,
+            allow=["defaults", "codistillation"],
             mechanism={"name": "dp-sgd", "noise_multiplier": 50.0, "steps": 1},
         )
         assert read_refusal(deployed.request(run, "train.teacher")) is None
@@ -87,11 +87,11 @@ def test_dp_sgd_noise_is_independent_in_every_training(deployed):
 
 def test_codistilled_non_private_teacher_is_discarded_when_switching_to_dp_sgd(deployed, codistill):
     run = RUNS[0]
-    deployed.set_policy(run, allow_codistillation=True)
+    deployed.set_policy(run, allow=["defaults", "codistillation"])
     codistill(run, 1, private_training="first-round")
     deployed.set_policy(
         run,
-        allow_codistillation=True,
+        allow=["defaults", "codistillation"],
         mechanism={"name": "dp-sgd", "noise_multiplier": 4.0, "steps": 2},
     )
     remove_teacher(deployed.directory(run))
@@ -108,8 +108,6 @@ def test_omitting_codistill_from_allowed_requests_disables_it_without_excluding_
     scenario = small(tmp_path, public=True, method=[{"name": "cross-entropy"}], rounds={"count": 2})
     allowed = ("describe", "train", "predict_transfer")
     policy = restrict_policy(
-        PrivacyPolicy(allowed_requests=allowed, allow_codistillation=True), scenario
+        PrivacyPolicy(allowed_requests=allowed, allow=["defaults", "codistillation"]), scenario
     )
-    assert (
-        policy.allowed_requests == (*allowed, "codistill") and policy.allow_codistillation is False
-    )
+    assert policy.allowed_requests == (*allowed, "codistill") and "-codistillation" in policy.allow

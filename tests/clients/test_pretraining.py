@@ -70,5 +70,5 @@ def test_dp_sgd_starts_from_the_pretrained_weights(samples, send_request, run_di
 def test_policy_can_decline_pretraining(samples, send_request, run_dir):
     baseline = train_and_hash(send_request, run_dir, None)
     assert train_and_hash(send_request, run_dir, samples) != baseline
-    write_policy(run_dir.client(0), PrivacyPolicy(allow_pretraining=False))
+    write_policy(run_dir.client(0), PrivacyPolicy(allow=["defaults", "-pretraining"]))
     assert train_and_hash(send_request, run_dir, samples) == baseline

@@ -282,16 +282,16 @@ def test_deployed_client_requires_opt_in_for_student_evaluation(deployed, run_di
     file = deployed.directory(run) / "client.json"
     write_json(file, read_json(file) | {"student": SETTINGS})
     reply = deployed.request(run, "query.send_student", **fields)
-    assert_refused(reply, PolicyError, key="allow_student_evaluation")
-    deployed.set_policy(run, allow_student_evaluation=True)
+    assert_refused(reply, PolicyError, key="allow.student_evaluation")
+    deployed.set_policy(run, allow=["defaults", "student_evaluation"])
     assert read_refusal(deployed.request(run, "query.send_student", **fields)) is None
     assert parse_scores(evaluate(partial(deployed.request, run), student))["num_samples"] > 0
     assert read_metadata(deployed.directory(run) / "student").kind == "bow"
-    deployed.set_policy(run, allow_student_evaluation=False)
+    deployed.set_policy(run, allow=["defaults", "-student_evaluation"])
     assert_refused(
         evaluate(partial(deployed.request, run), student),
         PolicyError,
-        key="allow_student_evaluation",
+        key="allow.student_evaluation",
     )
 
 

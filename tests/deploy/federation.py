@@ -20,6 +20,11 @@ from fedkd.federation.privacy.keystream import PERTURBATION_KEY_FILE
 AGREED_SIZE = 5000
 
 
+def allow(*entries: str) -> str:
+    """Return the line of a ``policy.toml`` that allows the defaults and these entries."""
+    return f"allow = {['defaults', *entries]}\n"
+
+
 def set_policy(client: Path, policy: str = "") -> None:
     """Write a ``policy.toml`` that also accepts jobs without DP, unless it sets ``epsilon``."""
     (client / "policy.toml").write_text(f"allow_without_dp = true\n{policy}")

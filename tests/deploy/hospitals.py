@@ -9,7 +9,7 @@ from tests.deploy.reviews import configure
 from tests.patients import PATIENT_SCHEMA, patients
 
 NAMES = ("a", "b", "c", "d")
-CONSENT = "allow_exact_statistics = true\nallow_student_evaluation = true\n"
+CONSENT = "allow = ['defaults', 'exact_statistics', 'student_evaluation']\n"
 SCENARIO = """
 name = "hospitals"
 clients.count = 4

@@ -25,12 +25,13 @@ from fedkd.federation.protocol.messages import PROCESS_DIED, parse_request
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import serialization
 from tests.deploy import hospitals
+from tests.deploy.federation import allow
 from tests.deploy.jobs import approve, deployed_client_app
 from tests.deploy.reviews import configure
 
-CONSENT = f"{hospitals.CONSENT}allow_anchored_rounds = true\n"
-BUDGET = "epsilon = 1\nmax_unmasked_epsilon = 14\nallow_student_evaluation = true\n"
-TEACHING = f"{BUDGET}allow_anchored_rounds = true\n"
+CONSENT = allow("exact_statistics", "student_evaluation", "anchored_rounds", "validation")
+BUDGET = "epsilon = 1\nmax_unmasked_epsilon = 14\nallow = ['defaults', 'student_evaluation']\n"
+TEACHING = BUDGET.replace("'defaults'", "'defaults', 'anchored_rounds'")
 SMALL = "data.transfer.max_samples=100", "student.epochs=3", "student.hidden_sizes=[8]"
 JOBS = {
     "plain": (CONSENT, "rounds.count=2"),

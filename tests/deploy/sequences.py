@@ -17,7 +17,7 @@ from tests.deploy.coordinator import ask
 from tests.deploy.jobs import submit
 from tests.runtime.requests import STEP
 
-AUTOMATIC = "allow_exact_statistics = true\napproval.automatic = true\n"
+AUTOMATIC = "allow = ['defaults', 'exact_statistics']\napproval.automatic = true\n"
 STRICT = f"{AUTOMATIC}approval.require_secure_aggregation = true\n"
 SECURE = "privacy.secure_aggregation=true"
 NOISE = 30

@@ -22,6 +22,7 @@ from fedkd.models.bow.model import BagOfWords
 from fedkd.models.training.anchored import AnchoredTask
 from tests.deploy import federation, hospitals
 from tests.deploy.coordinator import ask
+from tests.deploy.federation import allow
 from tests.deploy.jobs import approve, details, review, run_job, submit
 from tests.deploy.reviews import configure
 from tests.errors import assert_refused, codes, events, raises
@@ -29,7 +30,7 @@ from tests.runtime.requests import SEND, STEP, StepRequest
 from tests.system.anchored import anchoring_clients, held_out_losses, warned
 
 FOREST = {"model": "sklearn", "estimator": "RandomForestClassifier", "params": {"n_estimators": 5}}
-CONSENT = f"{hospitals.CONSENT}allow_anchored_rounds = true\n"
+CONSENT = allow("exact_statistics", "student_evaluation", "anchored_rounds", "validation")
 
 
 def test_client_without_consent_approves_the_job_but_refuses_its_rounds(tmp_path):
@@ -38,8 +39,8 @@ def test_client_without_consent_approves_the_job_but_refuses_its_rounds(tmp_path
     assert details(approve(client, job), "step_declined", "kind") == {VALIDATION, TEACHING}
     for message_type, fields, key in (
         (SEND, {"input": "student", "input_round": 1}, "input"),
-        (STEP, StepRequest(VALIDATION, 1).fields, "allow_validation"),
-        (STEP, StepRequest(TEACHING, 1).fields, "allow_anchored_rounds"),
+        (STEP, StepRequest(VALIDATION, 1).fields, "allow.validation"),
+        (STEP, StepRequest(TEACHING, 1).fields, "allow.anchored_rounds"),
     ):
         assert_refused(ask(client, job.runs[0], message_type, **fields), PolicyError, key=key)
 
@@ -76,7 +77,10 @@ def test_small_deployment_that_forbids_independent_teachers_gives_no_student(tmp
         run_job(root, submit(root))
 
 
-@pytest.mark.parametrize("consent", [CONSENT, f"{hospitals.CONSENT}allow_validation = true\n"])
+@pytest.mark.parametrize(
+    "consent",
+    [CONSENT, allow("exact_statistics", "student_evaluation", "validation")],
+)
 def test_more_rounds_than_the_default_are_never_approved_automatically(tmp_path, consent):
     root = hospitals.deploy(tmp_path, f"{consent}approval.automatic = true\n")
     for count, is_approved in ((5, True), (6, False)):
@@ -91,7 +95,7 @@ def _one_trial(monkeypatch):
 
 @pytest.mark.usefixtures("_one_trial")
 def test_membership_limit_covers_a_student_that_is_crafted_for_the_validation(tmp_path):
-    consent = f"{hospitals.CONSENT}allow_validation = true\n"
+    consent = allow("exact_statistics", "student_evaluation", "validation")
     root = hospitals.deploy(tmp_path, f"{consent}approval.max_membership_auc = 0.95\n")
     lines = review(root / "clients/a")
     (attacks,) = (n.details["attacks"] for n in lines if codes([n]) == ["membership_auc"])

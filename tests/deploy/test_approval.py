@@ -127,7 +127,7 @@ def keyword_teacher(texts):
 
 
 def test_unlabeled_job_with_a_model_only_client_reports_federated_accuracy(root):
-    client = deploy_reviews(root, "allow_student_evaluation = true", list("abc"))
+    client = deploy_reviews(root, "allow = ['defaults', 'student_evaluation']", list("abc"))
     for name in "bc":  # enough for the accuracy to stand out from the noise
         write_csv(root / "clients" / name / "test.csv", reviews(60, f"test {name}"))
     teacher = {"model": "callable", "function": f"{__name__}:keyword_teacher"}
@@ -153,8 +153,8 @@ def test_unlabeled_job_with_a_model_only_client_reports_federated_accuracy(root)
 
 
 def test_job_delivers_pretraining_data_that_only_consenting_clients_use(root):
-    client = deploy_reviews(root, "allow_codistillation = true", ["a", "b"])
-    set_policy(client, "allow_pretraining = true")
+    client = deploy_reviews(root, "allow = ['defaults', 'codistillation']", ["a", "b"])
+    set_policy(client, "allow = ['defaults', 'pretraining']")
     write_csv(root / "server/labeled.csv", reviews(200, "labeled"))
     server = "server={source='labeled.csv', max_samples=40, pretrain_teachers=true}"
     job = submit(

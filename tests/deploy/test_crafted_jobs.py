@@ -34,7 +34,7 @@ def with_public(job: Job, **values: object) -> bytes:
 @pytest.mark.parametrize("folder", ["", "state/data"])
 def test_automatic_approval_does_not_reveal_whether_a_file_exists(tmp_path, folder):
     """The copy of the private data is named after its hash, so this would confirm a guess."""
-    policy = f"{FIXED_NOISE}{AUTOMATIC}allow_student_evaluation = true"
+    policy = f"{FIXED_NOISE}{AUTOMATIC}allow = ['defaults', 'student_evaluation']"
     client, job = deploy_reviews(tmp_path / "d", policy), submit(tmp_path / "d")
     assert receive_job(client, job.to_bytes())
     name = str(next(client.glob("state/data/*")).relative_to(client / folder))
@@ -48,7 +48,9 @@ def test_automatic_approval_does_not_reveal_whether_a_file_exists(tmp_path, fold
     "student", [{"model": "encoder", "name": "stranger/huge"}, {"hidden_size": 100}]
 )
 def test_model_is_only_loaded_after_the_operator_approved_it_once(tmp_path, student):
-    client = deploy_reviews(tmp_path / "d", f"{AUTOMATIC}allow_student_evaluation = true")
+    client = deploy_reviews(
+        tmp_path / "d", f"{AUTOMATIC}allow = ['defaults', 'student_evaluation']"
+    )
     first, second = (forge(submit(tmp_path / "d"), student=student) for _ in range(2))
     assert not receive_job(client, first.to_bytes())
     approve(client, first)
@@ -56,7 +58,7 @@ def test_model_is_only_loaded_after_the_operator_approved_it_once(tmp_path, stud
 
 
 def test_diverged_teacher_cannot_be_detected_without_paying_for_it(tmp_path):
-    client = deploy_reviews(tmp_path / "d", f"{FIXED_NOISE}allow_codistillation = true")
+    client = deploy_reviews(tmp_path / "d", f"{FIXED_NOISE}allow = ['defaults', 'codistillation']")
     name, labels = query_name("embeddings", FULL_EMBEDDINGS, UNIFORM), encode_membership(UNIFORM)
     configure(client, teacher={"model": "bow", "hidden_size": 8})
     outcomes = []
@@ -160,7 +162,7 @@ def test_noise_cannot_lift_rare_words_over_the_vocabulary_threshold(topic_deploy
 
 @pytest.mark.parametrize(("count", "is_routine"), [(10, True), (5000, False)])
 def test_expensive_training_needs_the_operator(tmp_path, count, is_routine):
-    client = deploy_reviews(tmp_path / "d", f"{AUTOMATIC}allow_codistillation = true")
+    client = deploy_reviews(tmp_path / "d", f"{AUTOMATIC}allow = ['defaults', 'codistillation']")
     dp = {"privacy": {"mechanism": {"name": "dp-sgd", "noise_multiplier": 99, "steps": count}}}
     for tables in (dp, ROUNDS | {"rounds": {"digest_epochs": count}}):
         job = forge(submit(tmp_path / "d"), **tables)

@@ -109,7 +109,7 @@ def test_generator_cannot_be_solved_for_known_random_numbers():
 
 
 def test_soft_labels_must_cover_the_rounds_samples(tmp_path):
-    client = deploy_reviews(root := tmp_path / "d", "allow_codistillation = true")
+    client = deploy_reviews(root := tmp_path / "d", "allow = ['defaults', 'codistillation']")
     write_csv(root / "server/public.csv", PUBLIC)
     job = submit(root)
     approve(client, job := forge(job, **ROUNDS))

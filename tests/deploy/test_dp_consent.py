@@ -26,7 +26,7 @@ AUTOMATIC = "approval.automatic = true\n"
     [
         ("", ()),
         ("mechanism.name = 'hard-labels'", ()),
-        ("allow_exact_statistics = true", ("privacy.statistics=[{name='class_sums'}]",)),
+        ("allow = ['defaults', 'exact_statistics']", ("privacy.statistics=[{name='class_sums'}]",)),
         ("", ("privacy={epsilon=1000, mechanism.name='dp-sgd'}",)),
     ],
     ids=["predictions", "heuristic", "statistics", "coordinators-epsilon"],
@@ -108,7 +108,10 @@ def test_demo_consents_only_to_what_its_job_needs(tmp_path):
     client_level = small(tmp_path, public=True, privacy={"epsilon": 3, "unit": "client"})
     assert demo_policy(client_level, 0, "a")["unit"] == "client"
     exposed = small(tmp_path, public=True, rounds={"count": 2})
-    assert set(demo_policy(exposed, 0, "a")) == {"allow_without_dp", "allow_codistillation"}
+    assert demo_policy(exposed, 0, "a") == {
+        "allow_without_dp": True,
+        "allow": ["defaults", "codistillation"],
+    }
     with raises(PolicyError, key="privacy.epsilon"):
         run_demo(tmp_path / "demo", write_scenario(tmp_path / "a.toml", exposed), print)
     assert not (tmp_path / "demo").exists()

@@ -32,7 +32,9 @@ AUTOMATIC = "approval.automatic = true\n"
 
 @pytest.fixture
 def client(tmp_path):
-    client = deploy_reviews(tmp_path / "d", f"allow_student_evaluation = true\n{AUTOMATIC}")
+    client = deploy_reviews(
+        tmp_path / "d", f"allow = ['defaults', 'student_evaluation']\n{AUTOMATIC}"
+    )
     rng = np.random.default_rng(0)
     for file in (client / "private.npz", tmp_path / "d/server/public.npz"):
         np.savez(file, x=rng.integers(0, 255, (60, 8, 8, 3), np.uint8), y=[*WORDS] * 30)

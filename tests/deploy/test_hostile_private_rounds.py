@@ -32,7 +32,9 @@ from tests.deploy.sequences import SECURE, Session
 from tests.errors import raises
 from tests.patients import patients
 
-POLICY = "epsilon = 20\nallow_anchored_rounds = true\nallow_student_evaluation = true\n"
+POLICY = (
+    "epsilon = 20\nallow = ['defaults', 'anchored_rounds', 'validation', 'student_evaluation']\n"
+)
 # Rows of an odd width differ in their alignment, and thus in how BLAS rounds their products.
 JOB = ("privacy.epsilon=4", "rounds.count=2", "student.hidden_sizes=[13]")
 STATISTICS = {"moments": 0, "num_bins": 4}

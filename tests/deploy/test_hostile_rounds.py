@@ -82,7 +82,7 @@ def new_job(root):
 @pytest.fixture(scope="module")
 def template(tmp_path_factory):
     root = tmp_path_factory.mktemp("rounds") / "d"
-    deploy_reviews(root, "allow_anchored_rounds = true", NAMES)
+    deploy_reviews(root, "allow = ['defaults', 'anchored_rounds', 'validation']", NAMES)
     for name in NAMES:
         configure(root / "clients" / name, teacher=MODEL)
     return root, new_job(root)

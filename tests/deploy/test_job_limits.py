@@ -18,13 +18,15 @@ from fedkd.federation.protocol.job import Job
 from fedkd.models.spec import ModelSpec
 from tests.deploy import hospitals
 from tests.deploy.coordinator import FIXED_NOISE, ROUNDS, forge
-from tests.deploy.federation import set_policy
+from tests.deploy.federation import allow, set_policy
 from tests.deploy.jobs import approve, details, submit
 from tests.deploy.reviews import WORDS, configure, deploy_reviews, reviews, write_csv
 from tests.errors import raises
 
 AUTOMATIC = "approval.automatic = true\n"
-CONSENT = f"{hospitals.CONSENT}allow_anchored_rounds = true\nallow_codistillation = true\n"
+CONSENT = allow(
+    "exact_statistics", "student_evaluation", "anchored_rounds", "validation", "codistillation"
+)
 MEMORY = "approval.max_memory_gb"
 TIME = "approval.max_cpu_hours"
 DATA = {"path": "private.csv", "num_samples": 50}

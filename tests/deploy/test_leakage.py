@@ -70,7 +70,7 @@ def test_limit_binds_operator_and_standing_policy(tmp_path):
 @pytest.mark.slow
 def test_job_that_reveals_nothing_is_within_the_limit_unless_it_is_partly_measured(tmp_path):
     """All words are too rare to be learned, so this is also a control for the attacks."""
-    policy = f"min_document_frequency = 1000\nallow_codistillation = true\n{LIMIT}"
+    policy = f"min_document_frequency = 1000\nallow = ['defaults', 'codistillation']\n{LIMIT}"
     client = deploy(root := tmp_path / "d", policy)
     assert receive_job(client, submit(root).to_bytes())
     rounds = submit(root, "rounds={count=2, protocol='consensus'}")
@@ -80,7 +80,7 @@ def test_job_that_reveals_nothing_is_within_the_limit_unless_it_is_partly_measur
 
 def test_harmless_first_seed_does_not_get_the_others_approved(tmp_path):
     """Features are fitted to each seed's public texts, so useless ones hide the leak."""
-    client = deploy(root := tmp_path / "d", f"allow_exact_statistics = true\n{LIMIT}")
+    client = deploy(root := tmp_path / "d", f"allow = ['defaults', 'exact_statistics']\n{LIMIT}")
     job = submit(root, "privacy.statistics=[{name='class_sums'}]", "seeds=[0, 1]")
     decoy = job.public[0].model_copy(update={"transfer": Texts(["zz"] * 100)})
     job = Job(**job.model_dump() | {"public": {0: decoy, 1: job.public[1]}})
@@ -138,7 +138,7 @@ def test_limit_counts_on_the_peers_noise_only_with_consent(tmp_path, trust, is_a
 
 @pytest.mark.slow
 def test_regenerated_queries_rule_out_chosen_ones_but_not_attacks_on_statistics(tmp_path):
-    policy = "allow_exact_statistics = true\napproval.queries = 'synthetic'"
+    policy = "allow = ['defaults', 'exact_statistics']\napproval.queries = 'synthetic'"
     client = deploy(tmp_path / "d", policy)
     both = found(review(client, SYNTHETIC))
     assert set(both["attacks"]) == {"class-sums", "counts", *DRAWN}
@@ -162,7 +162,7 @@ def test_review_names_a_teacher_that_cannot_read_the_inputs(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("split_at", ["server", "client"])
 def test_review_covers_embeddings_and_subclasses(tmp_path, split_at):
-    client = deploy(tmp_path / "d", "allow_instance_weights = false")
+    client = deploy(tmp_path / "d", "allow = ['defaults', '-instance_weights']")
     configure(client, teacher=SMALL_TEACHER | {"hidden_size": 8})
     lines = review(client, f"method=[{{name='lelp', num_subclasses=2, split_at='{split_at}'}}]")
     assert "combined" in found(lines)["attacks"] and details(lines, "not_attacked", "gaps") == {()}

@@ -17,7 +17,7 @@ from tests.deploy.reviews import configure, deploy_reviews, reviews, write_csv
 from tests.errors import raises
 from tests.tiny_bert import write_tiny_bert
 
-POLICY = "allow_exact_statistics = true\nallow_anchored_rounds = true\n"
+POLICY = "allow = ['defaults', 'exact_statistics', 'anchored_rounds', 'validation']\n"
 RELATED = [text for text, _ in reviews(100, "public")]
 UNRELATED = [f"interest rates rose by {index} points" for index in range(100)]
 SCENARIO = """

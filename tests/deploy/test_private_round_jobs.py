@@ -24,7 +24,7 @@ from tests.deploy.hospitals import deploy
 from tests.deploy.jobs import approve, details, review, run_job, submit
 from tests.errors import assert_refused
 
-POLICY = "epsilon = 20\nallow_anchored_rounds = true\n"
+POLICY = "epsilon = 20\nallow = ['defaults', 'anchored_rounds', 'validation']\n"
 JOB = (
     "privacy.epsilon=4",
     "rounds.count=2",
@@ -121,8 +121,8 @@ def test_client_without_consent_gives_its_statistics_the_whole_budget(tmp_path):
     set_policy(client, "epsilon = 20\n")
     for name, allowed in (("a", True), ("b", False)):
         lines = review(root / "clients" / name, *JOB)
-        assert details(lines, "allow_anchored_rounds", "allowed") == {allowed}
-        assert details(lines, "allow_anchored_rounds", "required") == {True}
+        assert details(lines, "allow.anchored_rounds", "allowed") == {allowed}
+        assert details(lines, "allow.anchored_rounds", "required") == {True}
     approve(client, job := submit(root, *JOB))
     reply = ask_statistics(client, job, budget_share=STATISTICS_SHARE)
     assert_refused(reply, PolicyError, key="budget_share")

@@ -26,7 +26,7 @@ def count_evaluations(client):
 @pytest.mark.slow
 def test_new_budget_remembers_spending_on_the_test_set(tmp_path):
     root = tmp_path / "d"
-    client = deploy_reviews(root, "epsilon = 3\nallow_student_evaluation = true")
+    client = deploy_reviews(root, "epsilon = 3\nallow = ['defaults', 'student_evaluation']")
     configure(client, teacher={"num_features": 64})
     noisy = ("privacy.epsilon=3", "privacy.statistics=[{name='evaluation'}]")
     run_job(root, submit(root, *EVALUATE, *noisy))
@@ -41,7 +41,7 @@ def test_new_budget_remembers_spending_on_the_test_set(tmp_path):
 @pytest.mark.parametrize("names", ["a", "abc"], ids=["plain", "masked"])
 def test_exact_evaluation_is_of_one_student_per_job(tmp_path, names):
     root = tmp_path / "d"
-    client = deploy_reviews(root, "allow_student_evaluation = true", names)
+    client = deploy_reviews(root, "allow = ['defaults', 'student_evaluation']", names)
     for name in names:
         configure(root / "clients" / name, teacher={"num_features": 64, "epochs": 2})
     secure = ["privacy.secure_aggregation=true"] if len(names) > 1 else []

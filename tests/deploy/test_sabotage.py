@@ -188,7 +188,7 @@ def run_without(root, job, absent, seed):
 def test_job_with_dp_teachers_finishes_without_a_client_that_leaves_between_sums(
     tmp_path, monkeypatch
 ):
-    policy = "epsilon = 3\nallow_codistillation = true"
+    policy = "epsilon = 3\nallow = ['defaults', 'codistillation']"
     deploy(root := tmp_path / "d", "abcd", policy)
 
     crash_before_upload(monkeypatch, "b", round_index=1)

@@ -78,8 +78,8 @@ def test_deployed_secure_rounds_need_every_clients_consent(tmp_path: Path) -> No
         set_data(folder / "clients" / name, str(inline.client(index) / "private.jsonl"))
         share_noise(folder / "clients" / name, inline.client(index))
     job = submit(folder)
-    with raises(PolicyError, key="allow_codistillation"):
+    with raises(PolicyError, key="allow.codistillation"):
         approve(folder / "clients" / "food", job)
     for name in CLIENTS:
-        set_policy(folder / "clients" / name, "allow_codistillation = true")
+        set_policy(folder / "clients" / name, "allow = ['defaults', 'codistillation']")
     assert read_json(run_job(folder, job).result)["hashes"] == read_json(inline.result)["hashes"]

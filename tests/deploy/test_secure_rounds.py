@@ -17,7 +17,7 @@ from tests.deploy.jobs import approve, submit
 
 @pytest.mark.parametrize("secure", [False, True])
 def test_early_stopping_cannot_freeze_a_teacher_in_a_secure_sum(tmp_path, secure):
-    folder = deploy(root := tmp_path / "d", "allow_codistillation = true")
+    folder = deploy(root := tmp_path / "d", "allow = ['defaults', 'codistillation']")
     rounds = "rounds={count=3, private_training='first-round'}"
     job = submit(root, rounds, f"privacy.secure_aggregation={str(secure).lower()}")
     approve(folder, job)

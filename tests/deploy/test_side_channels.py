@@ -189,7 +189,7 @@ def secure_transcript(client: Path, job: Job) -> list[Any]:
 def test_neighboring_datasets_give_the_same_transcript_in_rounds_and_secure_aggregation(
     tmp_path, policy, tables, record
 ):
-    first, second = neighbors(tmp_path, f"{policy}allow_codistillation = true", "abc")
+    first, second = neighbors(tmp_path, f"{policy}allow = ['defaults', 'codistillation']", "abc")
     job = forge(submit(tmp_path / "x"), **tables)
     assert record(first, job) == record(second, job)
 

@@ -23,7 +23,7 @@ from tests.deploy.jobs import approve, run_job, server_run, submit
 from tests.deploy.reviews import configure, deploy_reviews
 from tests.errors import assert_refused, events, raises
 
-EXACT, NOISY = "allow_exact_statistics = true", "epsilon = 3"
+EXACT, NOISY = "allow = ['defaults', 'exact_statistics']", "epsilon = 3"
 SECURE = "privacy.secure_aggregation=true"
 
 

@@ -89,8 +89,8 @@ def test_clients_whose_rounding_differs_agree_on_the_transfer_set(tmp_path, monk
 @pytest.mark.parametrize(
     ("policy", "setting", "key"),
     [
-        ("", "privacy.secure_aggregation=true", "allow_exact_statistics"),
-        ("", "privacy.statistics_only=true", "allow_exact_statistics"),
+        ("", "privacy.secure_aggregation=true", "allow.exact_statistics"),
+        ("", "privacy.statistics_only=true", "allow.exact_statistics"),
         ("statistics = []", "privacy.epsilon=1", "privacy.statistics"),
     ],
 )
@@ -142,7 +142,7 @@ def test_job_without_teachers_cannot_have_one_evaluated(tmp_path):
 @pytest.mark.parametrize("has_teachers", [False, True])
 def test_review_lists_only_the_evaluations_that_the_client_serves(tmp_path, has_teachers):
     root = deploy(tmp_path)
-    set_policy(root / "clients/b", "allow_exact_statistics = true")
+    set_policy(root / "clients/b", "allow = ['defaults', 'exact_statistics']")
     job = submit(root, *([] if has_teachers else ["privacy.statistics_only=true"]))
     kinds = {"send_student", "evaluation", "evaluate"}
     of_teacher = {"evaluate"} if has_teachers else set()

@@ -61,7 +61,7 @@ def test_topic_deployment_matches_simulation_and_resumes_without_retraining(
     folder = make_topic_deployment(tmp_path, scenario, inline)
     for name in NAMES:
         with (folder / "clients" / name / "policy.toml").open("a") as policy:
-            policy.write("\nallow_codistillation = true\n")
+            policy.write("\nallow = ['defaults', 'codistillation']\n")
     job = submit(folder)
     run = run_job(folder, job)
     (skipped,) = baseline_warnings(scenario.topics)

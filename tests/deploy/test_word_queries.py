@@ -25,11 +25,11 @@ def test_deployment_without_documents_needs_consent_and_matches_simulation(tmp_p
     job = submit(folder, *no_source)
     assert not job.public[0].transfer and not job.public[0].test
     client = folder / "clients" / NAMES[0]
-    with raises(PolicyError, key="allow_exact_statistics"):
+    with raises(PolicyError, key="allow.exact_statistics"):
         approve(client)
     for name in NAMES:
         file = folder / "clients" / name / "policy.toml"
-        file.write_text(f"allow_exact_statistics = true\n{file.read_text()}")
+        file.write_text(f"allow = ['defaults', 'exact_statistics']\n{file.read_text()}")
     job = submit(folder, *no_source)
     notices = [line for line in approve(client) if getattr(line, "code", "") == "release"]
     assert "word_answers" in {notice.details["kind"] for notice in notices}

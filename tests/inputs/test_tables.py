@@ -280,7 +280,7 @@ def test_clients_receive_the_student_of_an_unlabeled_table(scenario, tmp_path):
         customers(100, seed).to_csv(client / "data.csv")
         data = {"path": "data.csv", "input_type": "table"}
         configure(client, data=data, teacher=scenario["teacher"])
-        set_policy(client, "allow_student_evaluation = true")
+        set_policy(client, "allow = ['defaults', 'student_evaluation']")
     run_job(tmp_path, job := submit(tmp_path))
     assert accuracy(fedkd.load_student(client / "state" / job.id / "0/student")) > 0.9
     with raises(StructuredError, key="teacher.model", code="wrong_input_type"):

@@ -170,5 +170,5 @@ def test_only_a_request_for_teachers_overrides_a_small_budget_and_none_overrides
     forced = BudgetSplit.choose(3, 1.0, is_required=True)
     assert (forced.num_rounds, [w.code for w in forced.warnings()]) == (3, ["noisy_teachers"])
     assert not BudgetSplit.choose(3, 99.0, is_required=False, declining=["a"]).num_rounds
-    with raises(PolicyError, key="privacy.allow_anchored_rounds", value=["a"]):
+    with raises(PolicyError, key="privacy.allow", value=["a"]):
         BudgetSplit.choose(3, 99.0, is_required=True, declining=["a"])

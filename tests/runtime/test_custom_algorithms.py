@@ -149,7 +149,7 @@ def test_settings_without_effect_are_refused(tmp_path, key, value, code):
         ({"privacy.epsilon": 1, "privacy.mechanism.name": "pate"}, "privacy.mechanism"),
         (SECURE | {"algorithm.individual": True}, "privacy.secure_aggregation"),
         (SECURE | {"algorithm.mistake": "overflow"}, "privacy.secure_aggregation"),
-        ({"privacy.allow_exact_statistics": False}, "privacy.allow_exact_statistics"),
+        ({"privacy.allow": ["defaults", "-add"]}, "privacy.allow.add"),
         ({"privacy.allowed_requests": ["describe", "step"]}, "privacy.allowed_requests"),
         ({"privacy.max_queries": 1}, "privacy.max_queries"),
         ({"algorithm.name": "fd", "teacher.model": "sklearn"}, "teacher.model"),

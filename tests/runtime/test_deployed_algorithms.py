@@ -48,7 +48,7 @@ algorithm.name = "add"
 run.max_retries = 0
 data = { schema = "schema.json", input_type = "table", label_column = "outcome" }
 """
-EXACT = "allow_exact_statistics = true\n"
+EXACT = "allow = ['defaults', 'exact_statistics', 'add', 'count', 'vote']\n"
 SECURE = "privacy.secure_aggregation=true"
 COUNT = ("algorithm.name=count", "privacy.epsilon=2")
 
@@ -189,7 +189,9 @@ def test_review_and_check_list_the_steps_and_the_audit_admits_its_gap(root):
 @pytest.mark.parametrize(
     ("policy", "overrides", "key"),
     [
-        ("", (), "allow_exact_statistics"),
+        ("", (), "allow.add"),
+        ("allow = ['defaults', 'exact_statistics', 'count']", (), "allow.add"),
+        ("allow = ['addd']", (), "allow"),
         ("epsilon = 5", (), "privacy.mechanism"),
         (EXACT + "statistics = []", (), "statistics"),
         ("epsilon = 5\nstatistics = [{ name = 'class_sums' }]", COUNT, "statistics"),

@@ -23,11 +23,15 @@ CASES = {
     "evaluated": {"clients": CLIENTS | {"evaluate_student": True}},
     "secure": {"privacy": SECURE},
     "secure-12": {"privacy": SECURE, "clients": {"count": 12}},
-    "declining": {"privacy": {"override": [{"clients": [0], "allow_anchored_rounds": False}]}},
+    "declining": {
+        "privacy": {
+            "override": [{"clients": [0], "allow": ["defaults", "-anchored_rounds", "-validation"]}]
+        }
+    },
     "consensus": {"rounds": CONSENSUS},
     "lelp": {"method": [LELP]},
 }
-CONSENT = "allow_exact_statistics = true\nallow_anchored_rounds = true\n"
+CONSENT = "allow = ['defaults', 'exact_statistics', 'anchored_rounds', 'validation']\n"
 JOB = "rounds.count=2", "clients.evaluate_student=false"
 # The statistics, three validations, and 400 queries for an independent and two anchored teachers.
 JOB_QUERIES = 1 + 3 + 3 * 400

@@ -13,6 +13,7 @@ from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.ledger import metrics_entry, release_entry
 from fedkd.federation.protocol.release import Release
 from tests.deploy import hospitals
+from tests.deploy.federation import allow
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.sequences import ask_statistic
 from tests.errors import assert_refused, raises
@@ -28,7 +29,10 @@ def downgrade_config(folder) -> None:
 
 @pytest.mark.slow
 def test_old_job_keeps_counting_and_blocks_no_new_one(tmp_path):
-    root = hospitals.deploy(tmp_path, f"{hospitals.CONSENT}allow_anchored_rounds = true\n")
+    root = hospitals.deploy(
+        tmp_path,
+        allow("exact_statistics", "student_evaluation", "anchored_rounds", "validation"),
+    )
     client = root / "clients/a"
     old = submit(root, "rounds.count=2")
     approve(client, old)

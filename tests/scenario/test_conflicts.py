@@ -88,7 +88,7 @@ OPTIONS = {
     "colluding": {"privacy.max_colluding": 0.9},
     "exact-sums": {"privacy.statistics": [{"name": "class_sums"}]},
     "epsilon": {"privacy.epsilon": 3},
-    "declines": {"privacy.override": first_client(allow_codistillation=False)},
+    "declines": {"privacy.override": first_client(allow=["defaults", "-codistillation"])},
     "one-pate": {"privacy.override": first_client(mechanism={"name": "pate"})},
     "one-prototypes": {"privacy.override": first_client(mechanism={"name": "gaussian"})},
     "indices": {"privacy.override": [{"clients": [0], "max_queries": 9}]},
@@ -190,7 +190,7 @@ EXPECTED = {
     "secure fraction": ["rounds.client_fraction"],
     "secure one-sampled": ["rounds.clients_per_round"],
     "secure stop-server server": [],
-    "secure consensus declines": ["privacy.override.0.allow_codistillation"],
+    "secure consensus declines": ["privacy.override.0.allow"],
     "secure consensus file-teacher": ["teacher.model"],
     # Mechanisms
     "person-level dp-sgd": ["privacy.unit"],

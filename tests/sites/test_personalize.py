@@ -128,7 +128,7 @@ def test_simulation_leads_with_sites_and_the_command_reproduces_them(tmp_path):
 def test_deployed_client_without_a_teacher_personalizes_and_releases_nothing(tmp_path):
     root = tmp_path / "site"
     client = deploy_reviews(
-        root, "allow_student_evaluation = true\nallow_exact_statistics = true", ["a", "b"]
+        root, "allow = ['defaults', 'student_evaluation', 'exact_statistics']", ["a", "b"]
     )
     with raises(DataError, code="no_student"):
         find_client(client, None, None)

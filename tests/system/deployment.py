@@ -14,7 +14,6 @@ from typing import Any
 import psutil
 
 from clients.client import load_client
-from fedkd.algorithms.anchored import TEACHING, VALIDATION
 from fedkd.app.deploy import daemon
 from fedkd.app.deploy.approval.data_version import refresh_data
 from fedkd.app.deploy.approval.decisions import approve_job, pending_jobs
@@ -23,7 +22,7 @@ from fedkd.app.deploy.submit import JobClient
 from fedkd.app.scenario.config import Scenario
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.run_directory import RunDirectory
-from tests.deploy.federation import set_policy, share_noise
+from tests.deploy.federation import allow, set_policy, share_noise
 
 
 @dataclass(frozen=True)
@@ -42,14 +41,11 @@ class Deployment:
         features = ["codistillation", "pretraining", "student_evaluation"]
         if not scenario.plan.queries_transfer_set:
             features.append("exact_statistics")
-        consents = "".join(f"allow_{feature} = true\n" for feature in features)
         for index, folder in enumerate(self.clients):
             imitate_client(folder, scenario, inline, index)
             share_noise(folder, inline.client(index))
-            steps = load_client(inline.client(index)).schedule.kinds
-            rounds = "allow_anchored_rounds = true\n" if TEACHING in steps else ""
-            rounds += "allow_validation = true\n" if VALIDATION in steps else ""
-            set_policy(folder, f"{consents}{rounds}[approval]\nautomatic = true\n")
+            steps = load_client(inline.client(index)).schedule.allow_entries
+            set_policy(folder, f"{allow(*features, *sorted(steps))}[approval]\nautomatic = true\n")
             refresh_data(folder)
 
     def approve_further(self, job: str) -> None:

@@ -36,7 +36,11 @@ def test_backdoor_succeeds_only_without_the_bound(tmp_path, bounded, declines):
         student={"model": "bow"},
         rounds={"count": 2, "bounded": bounded},
         adversary=[{"clients": [0], "kind": "backdoor", "trigger": TRIGGER}],
-        privacy={"override": [{"clients": [0], "allow_anchored_rounds": not declines}]},
+        privacy={
+            "override": [
+                {"clients": [0], "allow": ["defaults", "-validation"] if declines else None}
+            ]
+        },
     )
     folder = run(scenario)
     student = fedkd.load_student(folder.root / "student")

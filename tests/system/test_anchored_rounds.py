@@ -205,7 +205,9 @@ def test_federation_mixes_a_declining_client_a_correction_and_anchored_teachers(
         tmp_path,
         rounds={"count": 3},
         teacher=FAST | {"override": [{"clients": [2], "hidden_sizes": [24]}]},
-        privacy={"override": [{"clients": [0], "allow_anchored_rounds": False}]},
+        privacy={
+            "override": [{"clients": [0], "allow": ["defaults", "-anchored_rounds", "-validation"]}]
+        },
     )
     assert "rounds_declined" in codes(make_plan(scenario).warnings)
     folder = run(scenario)
@@ -219,7 +221,9 @@ def test_federation_mixes_a_declining_client_a_correction_and_anchored_teachers(
 
 @pytest.mark.slow
 def test_one_declining_client_rules_out_secure_rounds_for_all(tmp_path):
-    privacy = SECURE | {"override": [{"clients": [0], "allow_anchored_rounds": False}]}
+    privacy = SECURE | {
+        "override": [{"clients": [0], "allow": ["defaults", "-anchored_rounds", "-validation"]}]
+    }
     scenario = skewed(tmp_path, privacy=privacy)
     forecast = make_plan(scenario)
     assert "no_validation" in codes(forecast.warnings)

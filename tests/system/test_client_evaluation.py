@@ -53,7 +53,7 @@ def restricted_run(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
     """A run in which one client opts out of evaluation and another uses DP-SGD."""
     private = {"name": "dp-sgd", "noise_multiplier": 1.0, "steps": 2}
     override: list[dict[str, Any]] = [
-        {"clients": ["work"], "allow_student_evaluation": False},
+        {"clients": ["work"], "allow": ["defaults", "-student_evaluation"]},
         {"clients": ["travel"], "mechanism": private},
     ]
     teacher = {"model": "bow", "num_features": 512, "epochs": 2}

@@ -22,7 +22,7 @@ SERVER: dict[str, Any] = {"use_as_teacher": False, "warm_start": False, "pretrai
 def pretraining_scenario(out: Path, **changes: Any) -> Scenario:
     """Return a scenario in which all clients but the last pretrain on 225 server samples."""
     server = SERVER | {"source": str(write_server_csv(out.parent / "server.csv"))}
-    privacy = {"override": [{"clients": ["work"], "allow_pretraining": False}]}
+    privacy = {"override": [{"clients": ["work"], "allow": ["defaults", "-pretraining"]}]}
     method = [{"name": "cross-entropy"}]
     return small(
         out, public=True, **{"server": server, "privacy": privacy, "method": method} | changes

@@ -194,7 +194,13 @@ def test_lelp_runs_per_person_in_a_secure_sum_that_loses_a_client(tmp_path):
         ({"privacy.epsilon": 1}, 0),
         ({"privacy.epsilon": 1, "rounds.count": 3}, 3),
         ({"privacy.epsilon": 8, "clients.count": 30}, 0),
-        ({"privacy.epsilon": 8, "privacy.allow_anchored_rounds": False}, 0),
+        (
+            {
+                "privacy.epsilon": 8,
+                "privacy.allow": ["defaults", "-anchored_rounds", "-validation"],
+            },
+            0,
+        ),
     ],
 )
 def test_check_says_whether_the_budget_covers_teachers(tmp_path, changes, num_rounds):
@@ -204,8 +210,14 @@ def test_check_says_whether_the_budget_covers_teachers(tmp_path, changes, num_ro
 
 
 def test_check_refuses_teachers_that_cannot_be_had(tmp_path):
-    with raises(PolicyError, key="privacy.allow_anchored_rounds"):
-        make_plan(hospitals(tmp_path, **FORCED, **{"privacy.allow_anchored_rounds": False}))
+    with raises(PolicyError, key="privacy.allow"):
+        make_plan(
+            hospitals(
+                tmp_path,
+                **FORCED,
+                **{"privacy.allow": ["defaults", "-anchored_rounds", "-validation"]},
+            )
+        )
     with raises(ModelError, key="student.hidden_size"):
         make_plan(shops(tmp_path, method=[{"name": "lelp"}], **{"privacy.epsilon": 8}))
 

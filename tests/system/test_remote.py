@@ -163,7 +163,7 @@ def test_rounds_pretraining_and_federated_evaluation_match_inline(deployment, tm
         clients=CLIENTS | {"evaluate_student": True},
         server=server
         | {"source": str(write_server_csv(tmp_path / "public.csv")), "max_samples": 100},
-        privacy={"override": [{"clients": [NAMES[2]], "allow_codistillation": False}]},
+        privacy={"override": [{"clients": [NAMES[2]], "allow": ["defaults", "-codistillation"]}]},
         run={"output_dir": str(tmp_path)},
     )
     remote, inline = run_both(deployment, scenario)
@@ -181,7 +181,11 @@ def test_anchored_rounds_match_inline_and_skip_a_client_without_consent(deployme
         "clients": CLIENTS,
         "run": {"output_dir": str(tmp_path)},
     }
-    declines = {"override": [{"clients": [NAMES[2]], "allow_anchored_rounds": False}]}
+    declines = {
+        "override": [
+            {"clients": [NAMES[2]], "allow": ["defaults", "-anchored_rounds", "-validation"]}
+        ]
+    }
     scenario = small(tmp_path, privacy=declines, **tables)
     deployment.imitate(scenario, inline := run(scenario))
     remote = deployment.finish(deployment.queue.submit(small(tmp_path, **tables)).id)

@@ -197,7 +197,7 @@ def test_dp_sgd_epsilon_composes_over_rounds_with_private_training(tmp_path):
 @pytest.mark.usefixtures("noisy_label")
 def test_prediction_noise_epsilon_composes_over_rounds(tmp_path):
     privacy = {"mechanism": {"name": "noisy-label", "noise_scale": 2.0}}
-    override = [{"clients": ["work"], "allow_codistillation": False}]
+    override = [{"clients": ["work"], "allow": ["defaults", "-codistillation"]}]
     scenario = rounds_scenario(tmp_path, {"count": 2}, privacy=privacy | {"override": override})
     folder = run(scenario)
     both, once = (

@@ -32,7 +32,7 @@ def three_rounds(out: Path) -> Scenario:
             "warm_start": False,
             "pretrain_teachers": True,
         },
-        privacy={"override": [{"clients": ["work"], "allow_codistillation": False}]},
+        privacy={"override": [{"clients": ["work"], "allow": ["defaults", "-codistillation"]}]},
         chunk_size=128,  # The consensus is sent in two chunks.
     )
 
@@ -49,4 +49,4 @@ def test_client_declining_codistillation_keeps_teacher_while_others_train(
     assert metrics[0]["work"] == metrics[2]["work"] and metrics[0]["food"] != metrics[2]["food"]
     refused = [e["client"] for e in inline.records("ledger") if "refused" in e["metric_names"]]
     assert refused == ["work", "work"]
-    assert events(inline, code="consensus_refused", key="allow_codistillation")
+    assert events(inline, code="consensus_refused", key="allow.codistillation")

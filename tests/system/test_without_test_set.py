@@ -16,6 +16,7 @@ from fedkd.app.tasks.task_type import make_plan
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import classifier
 from fedkd.models.training.trainer import predict_proba
+from tests.deploy.federation import allow
 from tests.deploy.jobs import run_job, submit
 from tests.deploy.reviews import deploy_reviews, reviews, write_csv
 from tests.system.small import PowerCutError, power_cut, run, same_result, small
@@ -91,7 +92,7 @@ def test_interrupted_rounds_resume_to_the_same_result(tmp_path):
 def test_deployment_with_unlabeled_public_data_runs_rounds_with_server_labels(tmp_path):
     root = tmp_path / "site"
     features = ("codistillation", "pretraining", "student_evaluation")
-    deploy_reviews(root, "".join(f"allow_{name} = true\n" for name in features), ("a", "b"))
+    deploy_reviews(root, allow(*features), ("a", "b"))
     write_csv(tmp_path / "own.csv", reviews(40, "server"))
     server = f"server.source={tmp_path / 'own.csv'}", "server.pretrain_teachers=true"
     folder = run_job(root, submit(root, "rounds.count=2", *server))

@@ -135,13 +135,13 @@ def test_codistillation_is_independent_of_earlier_local_models(
         client.train(fields)
     with raises(ReleaseError, key="round", value=2):
         client.learn_from_consensus({**fields, "round": 2})
-    write_policy(client_dir, PrivacyPolicy(allow_codistillation=False))
-    with raises(PolicyError, key="allow_codistillation"):
+    write_policy(client_dir, PrivacyPolicy(allow=["defaults", "-codistillation"]))
+    with raises(PolicyError, key="allow.codistillation"):
         client.learn_from_consensus(fields)
 
 
 def test_client_refusing_codistillation_keeps_first_round_predictions(tmp_path: Path) -> None:
-    override = [{"clients": ["client-1"], "allow_codistillation": False}]
+    override = [{"clients": ["client-1"], "allow": ["defaults", "-codistillation"]}]
     scenario = small_topics(tmp_path, rounds={"count": 2}, privacy={"override": override})
     folder = run_scenario(scenario).seeds[0]
     first, last = read_json(folder.result)["rounds"]
@@ -152,7 +152,7 @@ def test_client_refusing_codistillation_keeps_first_round_predictions(tmp_path: 
     }
     assert "refused" in replies.pop("client-1") and len(replies) == 2
     assert not list(folder.transfer_predictions.glob("client-1/round-1-*"))
-    assert events(folder, code="consensus_refused", key="allow_codistillation")
+    assert events(folder, code="consensus_refused", key="allow.codistillation")
 
 
 def test_late_client_joins_next_round(tmp_path: Path) -> None:

@@ -48,7 +48,6 @@ CLASSIFICATION_KEYS = {
     "privacy.mechanism": "{ name = 'dp-sgd' }",
     "privacy.statistics": "[{ name = 'class_sums' }]",
     "privacy.statistics_only": "true",
-    "privacy.allow_pretraining": "true",
 }
 
 

@@ -211,7 +211,10 @@ def test_lda_and_neural_teachers_train_a_neural_student_with_public_documents(tm
         ({"topics": {"student": {"model": "lda", "dropout": 0.1}}}, "topics.student.dropout"),
         ({"topics": {"vocabulary": {"max_size": 5000}}}, "topics.vocabulary.max_size"),
         ({"privacy": {"max_bytes": 1000}}, "privacy.max_bytes"),
-        ({"privacy": {"allow_exact_statistics": False}}, "privacy.allow_exact_statistics"),
+        (
+            {"privacy": {"allow": ["defaults", "-exact_statistics"]}},
+            "privacy.allow.exact_statistics",
+        ),
     ],
 )
 def test_plan_refuses_settings_that_word_queries_cannot_honor(tmp_path, changes, key):

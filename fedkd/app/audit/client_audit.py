@@ -137,8 +137,10 @@ class ClientAudit:
             "the predictions of a pretrained teacher": is_pretrained(config.teacher.model),
             "predictions for samples of this kind of generator": not self.can_draw_queries,
             "embeddings of synthetic samples": self.follow_ups and config.sampling,
-            "the rounds after the first": has_rounds and self.policy.allow_codistillation,
-            "the effect of pretraining": config.pretrain_teacher and self.policy.allow_pretraining,
+            "the rounds after the first": has_rounds
+            and self.policy.allows("codistillation", deployed=True),
+            "the effect of pretraining": config.pretrain_teacher
+            and self.policy.allows("pretraining", deployed=True),
         }
         return gaps + [text for text, applies in conditions.items() if applies]
 
@@ -334,7 +336,7 @@ class _Attacker:
         has_odds = job.config.instance_weights and job.policy.permits_instance_weights
         plain = PrivacyPolicy(  # The attacker adds no noise to its own model.
             min_document_frequency=job.policy.min_document_frequency,
-            allow_instance_weights=has_odds,
+            allow=("defaults",) if has_odds else ("defaults", "-instance_weights"),
         )
         reference = self._write_client("reference", self.trial.reference, transfer, plain)
         # With anchored rounds, the simulated teacher has not seen the held-out members.

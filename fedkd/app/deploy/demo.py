@@ -11,6 +11,7 @@ import tomli_w
 
 from fedkd._utils.files import count_rows, read_json, read_rows, write_text
 from fedkd._utils.progress import LogFunction
+from fedkd.algorithms import client_schedule
 from fedkd.app.deploy import daemon, enrollment
 from fedkd.app.deploy.approval.decisions import approve_job, receive_job, review_job
 from fedkd.app.deploy.layout import check_deployable
@@ -21,8 +22,9 @@ from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.load import read_scenario
 from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import PolicyError
-from fedkd.federation.privacy.config import get_mechanism
+from fedkd.federation.privacy.allow_list import DEFAULT_ENTRIES, DEFAULTS
 from fedkd.federation.privacy.policy import POLICY_FILE
+from fedkd.federation.protocol.client_config import read_client_config
 from fedkd.federation.protocol.job import JOB_FILE
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 from fedkd.federation.run_directory import RunDirectory
@@ -79,25 +81,33 @@ def imitate_client(folder: Path, scenario: AnyScenario, run: RunDirectory, index
     write_text(folder / CLIENT_FILE, tomli_w.dumps(values))
 
 
-def demo_policy(scenario: AnyScenario, index: int, name: str) -> dict[str, object]:
-    """Return a ``policy.toml`` that permits a scenario's client what it needs, and nothing more."""
+def demo_policy(
+    scenario: AnyScenario, index: int, name: str, run: RunDirectory | None = None
+) -> dict[str, object]:
+    """Return a ``policy.toml`` that permits a client what it needs, and no other opt-in.
+
+    Args:
+        scenario: The job.
+        index: The client's position.
+        name: Its name.
+        run: The prepared simulation, whose schedule says what the algorithm needs.
+    """
     privacy = scenario.plan.privacy
     policy = privacy.for_client(index, name)
     server = scenario.server if isinstance(scenario, Scenario) else None
-    anchored = scenario.plan.anchored if isinstance(scenario, Scenario) else None
-    requires_teachers = isinstance(scenario, Scenario) and scenario.plan.requires_teachers
-    is_exact = get_mechanism(policy).protection is None
-    validates = is_exact and (policy.allow_validation or policy.allow_anchored_rounds is not False)
-    sends_sums = bool(policy.statistics) or not scenario.plan.has_student
     needs = {
-        "allow_anchored_rounds": requires_teachers or (anchored is not None and anchored.count > 1),
-        "allow_validation": anchored is not None and validates,
-        "allow_codistillation": scenario.plan.rounds.count > 1,
-        "allow_pretraining": bool(server and server.pretrain_teachers),
-        "allow_student_evaluation": scenario.plan.clients.evaluate_student,
-        "allow_exact_statistics": sends_sums and not policy.epsilon,
+        "anchored_rounds": isinstance(scenario, Scenario) and scenario.plan.requires_teachers,
+        "codistillation": scenario.plan.rounds.count > 1,
+        "pretraining": bool(server and server.pretrain_teachers),
+        "student_evaluation": scenario.plan.clients.evaluate_student,
+        "exact_statistics": bool(policy.statistics) and not policy.epsilon,
     }
-    consents = {key: True for key in needs if needs[key] and getattr(policy, key) is not False}
+    entries = set(filter(needs.get, needs))
+    if run:
+        schedule = client_schedule(read_client_config(run.client(index)), policy)
+        entries |= schedule.allow_entries - set(DEFAULT_ENTRIES)
+    opt_ins = sorted(entry for entry in entries if policy.allows(entry, deployed=False))
+    consents = {"allow": [DEFAULTS, *opt_ins]} if opt_ins else {}
     if policy.epsilon is None:
         return {"allow_without_dp": True, **consents}
     budget: dict[str, object] = {"epsilon": policy.epsilon, "delta": policy.delta}
@@ -138,7 +148,7 @@ def run_demo(
     run = prepare_run(scenario, scenario.seeds[0])
     names = read_json(run.manifest)["clients"]
     check_deployable(scenario, list(names))
-    policies = [demo_policy(scenario, index, name) for index, name in enumerate(names)]
+    policies = [demo_policy(scenario, index, name, run) for index, name in enumerate(names)]
     if not (allow_without_dp or all("epsilon" in policy for policy in policies)):
         raise _no_consent()
     sizes = {name: count_rows(run.client(i) / "private.jsonl") or 1 for i, name in enumerate(names)}

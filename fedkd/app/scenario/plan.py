@@ -12,6 +12,7 @@ from fedkd.aggregation.config import AggregationConfig
 from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.app.scenario.algorithm import parse_algorithm
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
+from fedkd.app.scenario.consent import check_scenario_entries
 from fedkd.app.scenario.generators import choose_generator, frozen_encoder, input_type
 from fedkd.app.scenario.tables import BaseScenario, ClassificationTables, TopicTables
 from fedkd.data.clients_config import NATURAL_PARTITIONS, ClientsConfig
@@ -144,6 +145,7 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
 def resolve_topic_plan(scenario: TopicTables) -> TopicPlan:
     """Return the plan of a topic scenario. Its clients sample nothing: only the server does."""
     draft = _Draft(scenario)
+    check_scenario_entries(draft.privacy)
     _choose_documents(draft)
     return TopicPlan(**draft.shared_settings(), topics=scenario.topics, sampling=None)
 

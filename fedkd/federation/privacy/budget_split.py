@@ -116,14 +116,14 @@ class BudgetSplit:
         if declining and is_required:
             raise PolicyError(
                 "The scenario asks for teachers under DP, but $value decline them. See $key.",
-                key="privacy.allow_anchored_rounds",
+                key="privacy.allow",
                 value=sorted(declining),
-                hint="Each needs a trainable teacher and `allow_anchored_rounds = true` in its "
+                hint="Each needs a trainable teacher and 'anchored_rounds' in `allow` in its "
                 "policy. After editing policy.toml, its operator must approve the job again.",
             )
         if declining:
             names = format_truncated(sorted(declining))
-            return cls(0, f"they need `allow_anchored_rounds = true` on {names}", snr)
+            return cls(0, f"they need 'anchored_rounds' in `allow` on {names}", snr)
         ratio = f"their gradients' signal-to-noise ratio is {snr:.1f}"
         if is_required:
             return cls(num_rounds, f"the scenario asks for them; {ratio}", snr, validates=True)

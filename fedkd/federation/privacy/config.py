@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
+from functools import reduce
 from typing import Annotated, Literal, Self
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import AfterValidator, Field, field_validator, model_validator
 
 from fedkd.config import (
     BaseConfig,
@@ -15,8 +17,17 @@ from fedkd.config import (
     PositiveFloat,
     PositiveInt,
     apply_overrides,
+    unset_by_default,
 )
 from fedkd.errors import ScenarioError
+from fedkd.federation.privacy.allow_list import (
+    DEFAULTS,
+    AllowList,
+    check_syntax,
+    inherit,
+    is_allowed,
+    removed_flag_error,
+)
 from fedkd.federation.privacy.mechanisms import MECHANISMS, check_not_removed
 from fedkd.federation.privacy.mechanisms.base import Mechanism, PrivacyUnit
 from fedkd.federation.releases import (
@@ -31,14 +42,14 @@ from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.requests import REQUESTS, RequestKind
 from fedkd.generators.base import GeneratorKind
 
-ConsentKey = Literal[
-    "allow_anchored_rounds",
-    "allow_codistillation",
-    "allow_pretraining",
-    "allow_student_evaluation",
-    "allow_validation",
-    "allow_exact_statistics",
-]
+REQUEST_ENTRIES = {
+    "train": "predictions",
+    "predict_transfer": "predictions",
+    "predict_test": "test_predictions",
+    "bias": "bias",
+    "follow_up": "embeddings",
+    "evaluate": "test_metrics",
+}
 QuerySource = Literal["any", "synthetic", "schema"]
 # The coordinator chooses a job's epsilon, and a huge one makes noisy releases as good as exact.
 MAX_COORDINATOR_EPSILON = 10.0
@@ -89,13 +100,56 @@ class StatisticSpec(ExtensibleConfig):
         return STATISTICS.parse(self.model_dump(), "statistics")
 
 
-class BasePolicy(BaseConfig):
-    """The limits on what a client sends, for classifiers and topic models alike."""
+class _PerClientLimits(BaseConfig):
+    """The limits that may differ between the clients of a scenario."""
 
+    allow: Annotated[AllowList, AfterValidator(check_syntax)] = Field(
+        (DEFAULTS,),
+        description="The only releases that a client consents to; '-name' excludes one. 'defaults' "
+        "is everything in a scenario, the shared list in an override, and in policy.toml one "
+        "round of teacher outputs and statistics with DP.",
+    )
     delta: Fraction = Field(
         1e-5,
         description="The δ of (ε, δ)-DP. It must be below 1 / (the client's training set size).",
     )
+    max_queries: PositiveInt | None = Field(
+        None,
+        description="Maximum total number of public samples that a client sends predictions for.",
+    )
+    min_train_samples: PositiveInt = Field(
+        1,
+        description="Minimum number of private training samples that a client needs to "
+        "participate.",
+    )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _reject_flags(cls, table: object) -> object:
+        if isinstance(table, Mapping):
+            flags = [key for key in table if re.fullmatch(r"allow_(?!with)\w+", key)]
+            if flags:
+                raise ScenarioError.from_errors(removed_flag_error(k, table[k]) for k in flags)
+        return table
+
+
+class _PerClientBudget(BaseConfig):
+    """The DP settings that may differ between the clients of a scenario."""
+
+    epsilon: PositiveFloat | None = Field(
+        None,
+        description="Total differential privacy budget ε of a client, across all releases. A "
+        "deployed job spends its own ε out of that in policy.toml. Without a `mechanism`, fedkd "
+        "selects one.",
+    )
+    mechanism: MechanismSpec = Field(
+        default_factory=MechanismSpec, description="Privacy mechanism of a client."
+    )
+
+
+class BasePolicy(_PerClientLimits):
+    """The limits on what a client sends, for classifiers and topic models alike."""
+
     vocabulary_epsilon: PositiveFloat | None = Field(
         None,
         description="Privacy budget for the word counts released to build a topic model "
@@ -106,17 +160,8 @@ class BasePolicy(BaseConfig):
         description="Request kinds that the client serves. Defaults to all kinds that preserve the "
         "mechanism's privacy guarantee.",
     )
-    max_queries: PositiveInt | None = Field(
-        None,
-        description="Maximum total number of public samples that a client sends predictions for.",
-    )
     max_bytes: PositiveInt | None = Field(
         None, description="Maximum total number of bytes that a client sends, before compression."
-    )
-    min_train_samples: PositiveInt = Field(
-        1,
-        description="Minimum number of private training samples that a client needs to "
-        "participate.",
     )
     min_document_frequency: PositiveInt = Field(
         2,
@@ -136,16 +181,6 @@ class BasePolicy(BaseConfig):
         description="Fraction of clients that may drop out of secure aggregation. Beyond it, "
         "nothing is unmasked. Larger values need more noise.",
     )
-    allow_codistillation: bool | None = Field(
-        None,
-        description="Allow training the teacher on the consensus of all clients' predictions "
-        "([rounds]). Defaults to true in a simulation and false in a deployment.",
-    )
-    allow_exact_statistics: bool | None = Field(
-        None,
-        description="Allow releasing `statistics` without noise. Defaults to true in a simulation "
-        "and false in a deployment.",
-    )
 
     @field_validator("allowed_requests", mode="before")
     @classmethod
@@ -161,7 +196,7 @@ class BasePolicy(BaseConfig):
         return kinds
 
 
-class PrivacyPolicy(BasePolicy):
+class PrivacyPolicy(BasePolicy, _PerClientBudget):
     """A client's privacy policy, read from ``policy.toml`` or, in simulation, the scenario."""
 
     unit: PrivacyUnit | None = Field(
@@ -170,13 +205,6 @@ class PrivacyPolicy(BasePolicy):
         "client's whole dataset. Defaults to 'person' with a `data.group_column`, and otherwise "
         "to the mechanism's unit.",
     )
-    epsilon: PositiveFloat | None = Field(
-        None,
-        description="Total differential privacy budget ε of a client, across all releases. A "
-        "deployed job spends its own ε out of that in policy.toml. Without a `mechanism`, fedkd "
-        "selects one.",
-    )
-    mechanism: MechanismSpec = Field(default_factory=MechanismSpec)
     statistics: tuple[StatisticSpec, ...] = Field(
         (),
         description="Additive statistics that clients release, with equal shares of the budget. "
@@ -193,32 +221,6 @@ class PrivacyPolicy(BasePolicy):
         description="Limit on a client's total ε if all other clients collude with the server, "
         "which leaves only its own share of distributed noise. In policy.toml it defaults to "
         "`epsilon`, so relying on other clients needs a larger value. A simulation has no default.",
-    )
-    allow_anchored_rounds: bool | None = Field(
-        None,
-        description="Allow training teachers from each round's student. Without DP, their answers "
-        "can reveal as much as model updates. Defaults to true in a simulation and false in a "
-        "deployment, where the client then answers one round, or under DP sends only statistics.",
-    )
-    allow_validation: bool | None = Field(
-        None,
-        description="Allow receiving each round's student, and reporting its loss on a tenth of "
-        "the training samples. Anchored rounds need this. Defaults to `allow_anchored_rounds`.",
-    )
-    allow_pretraining: bool | None = Field(
-        None,
-        description="Allow pretraining the teacher on the server's data "
-        "(`server.pretrain_teachers`). Defaults to true in a simulation and false in a deployment.",
-    )
-    allow_student_evaluation: bool | None = Field(
-        None,
-        description="Allow evaluating the student on local test data (`clients.evaluate_student`). "
-        "Defaults to true in a simulation and false in a deployment.",
-    )
-    allow_instance_weights: bool = Field(
-        True,
-        description="Allow sending open-set odds and class frequencies with the predictions. They "
-        "are never sent with a privacy mechanism.",
     )
 
     @field_validator("allowed_mechanisms")
@@ -240,11 +242,6 @@ class PrivacyPolicy(BasePolicy):
         return specs
 
     @model_validator(mode="after")
-    def _check_consent_to_rounds(self) -> Self:
-        _check_rounds_have_validation(self)
-        return self
-
-    @model_validator(mode="after")
     def _check_unit_epsilon_and_requests(self) -> Self:
         name = self.mechanism.name
         unit = self.mechanism.resolve().unit
@@ -264,6 +261,10 @@ class PrivacyPolicy(BasePolicy):
             raise ScenarioError(message, key="allowed_requests", value=uncovered, hint=hint)
         return self
 
+    def allows(self, entry: str, *, deployed: bool) -> bool:
+        """Return whether ``allow`` covers an entry. A ``deployed`` client has fewer defaults."""
+        return is_allowed(self.allow, entry, deployed=deployed)
+
     @property
     def protected_unit(self) -> PrivacyUnit | None:
         """The unit that the mechanism protects under this policy, or None without DP."""
@@ -279,8 +280,8 @@ class PrivacyPolicy(BasePolicy):
     def permits_instance_weights(self) -> bool:
         """Whether open-set odds and class frequencies may be sent. No mechanism protects them."""
         protection = self.mechanism.resolve().protection
-        is_allowed = protection in Probabilities.specs["log_odds"].protected_by
-        return self.allow_instance_weights and is_allowed
+        is_covered = protection in Probabilities.specs["log_odds"].protected_by
+        return is_covered and self.allows("instance_weights", deployed=True)
 
     @property
     def steps_replace_teacher(self) -> bool:
@@ -339,7 +340,9 @@ class PrivacyPolicy(BasePolicy):
     @property
     def effective_requests(self) -> tuple[RequestKind, ...]:
         """The server requests a client accepts: ``allowed_requests`` or ``covered_requests``."""
-        return self.covered_requests if self.allowed_requests is None else self.allowed_requests
+        kinds = self.covered_requests if self.allowed_requests is None else self.allowed_requests
+        declined = {k for k, e in REQUEST_ENTRIES.items() if not self.allows(e, deployed=True)}
+        return tuple(kind for kind in kinds if kind not in declined)
 
 
 class ApprovalPolicy(BaseConfig):
@@ -396,47 +399,14 @@ class ClientPolicy(PrivacyPolicy):
     approval: ApprovalPolicy = ApprovalPolicy()
 
 
-class BasePrivacyOverride(OverrideConfig, BaseConfig):
+@unset_by_default
+class BasePrivacyOverride(_PerClientLimits, OverrideConfig):
     """Limits for specific clients. Unset keys are inherited from [privacy]."""
 
-    delta: Fraction | None = Field(None, description="The δ of (ε, δ)-DP for these clients.")
-    max_queries: PositiveInt | None = Field(
-        None, description="Maximum number of public samples that each of these clients predicts."
-    )
-    min_train_samples: PositiveInt | None = Field(
-        None,
-        description="Minimum number of training samples that these clients need to participate.",
-    )
-    allow_codistillation: bool | None = Field(
-        None, description="Allow training these clients' teachers on aggregated predictions."
-    )
-    allow_exact_statistics: bool | None = Field(
-        None,
-        description="Allow these clients to release statistics without noise. If not, they still "
-        "predict a synthetic transfer set.",
-    )
 
-
-class PrivacyOverride(BasePrivacyOverride):
+@unset_by_default
+class PrivacyOverride(_PerClientBudget, BasePrivacyOverride):
     """Privacy settings for specific clients. Unset keys are inherited from [privacy]."""
-
-    epsilon: PositiveFloat | None = Field(None, description="Privacy budget ε of these clients.")
-    mechanism: MechanismSpec | None = Field(None, description="Privacy mechanism of these clients.")
-    allow_anchored_rounds: bool | None = Field(
-        None, description="Allow anchored rounds on these clients. If not, they answer one round."
-    )
-    allow_validation: bool | None = Field(
-        None, description="Allow these clients to report each student's held-out loss."
-    )
-    allow_pretraining: bool | None = Field(
-        None, description="Allow pretraining these clients' teachers on the server's labeled data."
-    )
-    allow_student_evaluation: bool | None = Field(
-        None, description="Allow evaluating the student on these clients' local test sets."
-    )
-    allow_instance_weights: bool | None = Field(
-        None, description="Allow these clients to send open-set odds and class frequencies."
-    )
 
 
 class BasePrivacyConfig(BasePolicy):
@@ -467,7 +437,6 @@ class PrivacyConfig(PrivacyPolicy, BasePrivacyConfig):
     @model_validator(mode="after")
     def _check_overrides(self) -> Self:
         for override in self.override:
-            _check_rounds_have_validation(override)
             mechanism = override.mechanism.resolve() if override.mechanism else None
             if mechanism and mechanism.conflicts_with(self.unit):
                 unit = mechanism.unit
@@ -510,7 +479,10 @@ class PrivacyConfig(PrivacyPolicy, BasePrivacyConfig):
         if self.allowed_requests is not None:
             covered = PrivacyPolicy(mechanism=[self.mechanism, *mechanisms][-1]).covered_requests
             values["allowed_requests"] = [kind for kind in self.allowed_requests if kind in covered]
-        return PrivacyPolicy(**apply_overrides(values, overrides, index, name))
+        values = apply_overrides(values, overrides, index, name)
+        if lists := [override.allow for override in overrides if override.allow is not None]:
+            values["allow"] = reduce(inherit, lists, self.allow)
+        return PrivacyPolicy(**values)
 
 
 def get_mechanism(policy: PrivacyPolicy) -> Mechanism:
@@ -523,9 +495,3 @@ def sends_only_statistics(policy: PrivacyPolicy) -> bool:
     is_requested = isinstance(policy, PrivacyConfig) and bool(policy.statistics_only)
     is_noisy = get_mechanism(policy).protection == "noisy-sums"
     return is_requested or is_noisy or any(s.name == CLASS_SUMS for s in policy.statistics)
-
-
-def _check_rounds_have_validation(table: PrivacyPolicy | PrivacyOverride) -> None:
-    if table.allow_anchored_rounds and table.allow_validation is False:
-        message = "$key is false, but `allow_anchored_rounds` needs it. Remove one of the two."
-        raise ScenarioError(message, key="allow_validation", value=False)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any
 
 import tomli_w
 
@@ -19,9 +19,10 @@ from fedkd.config import client_key_path
 from fedkd.data.config import ReaderConfig
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy.accountant import calibrate_noise
+from fedkd.federation.privacy.allow_list import NOISY_STATISTICS, intersect, not_allowed_error
 from fedkd.federation.privacy.config import (
+    REQUEST_ENTRIES,
     ClientPolicy,
-    ConsentKey,
     MechanismSpec,
     PrivacyConfig,
     PrivacyPolicy,
@@ -38,7 +39,7 @@ from fedkd.models.spec import ModelSpec
 POLICY_FILE = "policy.toml"
 _CLIENT_GAUSSIAN = "client-gaussian"  # fedkd 0.3's name for 'gaussian' with `unit = 'client'`
 _STRICTER_LIMIT: Mapping[str, Callable[..., Any]] = {
-    **dict.fromkeys(("epsilon", "delta", "vocabulary_epsilon", "allow_instance_weights"), min),
+    **dict.fromkeys(("epsilon", "delta", "vocabulary_epsilon"), min),
     **dict.fromkeys(("max_queries", "max_bytes", "max_dropout", "max_unmasked_epsilon"), min),
     **dict.fromkeys(("min_train_samples", "min_clients", "max_colluding"), max),
     "min_document_frequency": max,
@@ -106,11 +107,13 @@ def scenario_error_paths(privacy: PrivacyConfig, index: int, name: str) -> Itera
     try:
         yield
     except PolicyError as error:
-        key = (error.key or "").removeprefix("privacy.")
-        if error.file is None and key in PrivacyPolicy.model_fields:
+        key, dot, entry = (error.key or "").removeprefix("privacy.").partition(".")
+        is_setting = key in PrivacyPolicy.model_fields and (key == "allow" or not entry)
+        if error.file is None and is_setting:
             keys = (key, "mechanism")
             client = (index, name)
             error.key = client_key_path("privacy", privacy, privacy.override, keys, client)
+            error.key += dot + entry
         raise
 
 
@@ -149,6 +152,7 @@ def merge_policies(client_policy: PrivacyPolicy, scenario_policy: PrivacyPolicy)
             requested = MechanismSpec(name="dp-sgd")  # The job expects a teacher's predictions.
     mechanism = _merge_mechanisms(client_policy, requested)
     values: dict[str, Any] = {
+        "allow": intersect(client_policy.allow, scenario_policy.allow),
         "unit": unit,
         "mechanism": mechanism,
         "statistics": scenario_policy.statistics or None,
@@ -158,8 +162,6 @@ def merge_policies(client_policy: PrivacyPolicy, scenario_policy: PrivacyPolicy)
     for key, stricter in _STRICTER_LIMIT.items():
         limits = getattr(client_policy, key), getattr(scenario_policy, key)
         values[key] = stricter((limit for limit in limits if limit is not None), default=None)
-    for key in get_args(ConsentKey):
-        values[key] = getattr(scenario_policy, key) is not False and getattr(client_policy, key)
     merged = parse_policy({key: value for key, value in values.items() if value is not None})
     _check_accepted_statistics(client_policy, merged)  # The mechanism can add class sums.
     return merged
@@ -279,6 +281,8 @@ def check_requests(policy: PrivacyPolicy, requested: Mapping[RequestKind, str]) 
     for kind, source in requested.items():
         if kind in policy.effective_requests:
             continue
+        if kind in REQUEST_ENTRIES:
+            check_accepts(policy, REQUEST_ENTRIES[kind], deployed=True)
         if kind in policy.covered_requests:
             raise PolicyError(
                 f"$key does not include {kind!r}, which is required by {source}.",
@@ -297,26 +301,23 @@ def check_requests(policy: PrivacyPolicy, requested: Mapping[RequestKind, str]) 
 def restrict_requests(policy: PrivacyPolicy, requested: Collection[RequestKind]) -> PrivacyPolicy:
     """Narrow a policy's allowlist to the requests that the scenario needs.
 
-    A disallowed ``codistill`` request stays listed with ``allow_codistillation = false``, so that
+    A disallowed ``codistill`` request stays listed but is excluded from ``allow``, so that
     the client can decline it without dropping out of the round.
     """
     kinds = tuple(kind for kind in policy.effective_requests if kind in requested)
     update: dict[str, Any] = {"allowed_requests": kinds}
     if "codistill" in requested and "codistill" not in kinds:
-        update = {"allowed_requests": (*kinds, "codistill"), "allow_codistillation": False}
+        update = {
+            "allowed_requests": (*kinds, "codistill"),
+            "allow": intersect(policy.allow, ("defaults", "-codistillation")),
+        }
     return policy.model_copy(update=update)
 
 
-def check_accepts(policy: PrivacyPolicy, key: ConsentKey, *, deployed: bool) -> None:
-    """Raise :class:`PolicyError` unless the client's policy enables the opt-in setting ``key``.
-
-    An unset value counts as disabled in deployments and as enabled in simulations.
-    """
-    allowed = getattr(policy, key)
-    if allowed is None and key == "allow_validation":
-        allowed = policy.allow_anchored_rounds
-    if allowed is False or (allowed is None and deployed):
-        raise PolicyError("This client declines because $key is off.", key=key, value=allowed)
+def check_accepts(policy: PrivacyPolicy, *entries: str, deployed: bool) -> None:
+    """Raise :class:`PolicyError` unless the policy's ``allow`` list covers all these entries."""
+    if missing := [entry for entry in entries if not policy.allows(entry, deployed=deployed)]:
+        raise not_allowed_error(missing)
 
 
 def accepts_private_rounds(policy: PrivacyPolicy, teacher: ModelSpec, *, deployed: bool) -> bool:
@@ -328,12 +329,10 @@ def accepts_private_rounds(policy: PrivacyPolicy, teacher: ModelSpec, *, deploye
         deployed: Whether it is deployed, and thus has to opt in. So does one with limits on its
             replies, which could end the rounds after the statistics have given up their share.
     """
-    allowed = policy.allow_anchored_rounds
-    if allowed is None:
-        allowed = not (deployed or policy.max_queries or policy.max_bytes)
+    must_opt_in = bool(deployed or policy.max_queries or policy.max_bytes)
     return (
-        allowed
-        and policy.allow_validation is not False
+        policy.allows("anchored_rounds", deployed=must_opt_in)
+        and "-validation" not in policy.allow
         and policy.has_noisy_generator
         and policy.protected_unit in ("record", "person")
         and {"private_round", "predict_private"} <= set(policy.effective_requests)
@@ -395,8 +394,8 @@ def check_statistics(policy: PrivacyPolicy, *, deployed: bool) -> None:
                 value=mechanism.name,
                 hint="Use 'gaussian', or remove it from `privacy.statistics`.",
             )
-        if mechanism.unit is None:
-            check_accepts(policy, "allow_exact_statistics", deployed=deployed)
+        entry = NOISY_STATISTICS if mechanism.unit else "exact_statistics"
+        check_accepts(policy, entry, deployed=deployed)
 
 
 def accept_policy(

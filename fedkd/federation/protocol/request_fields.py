@@ -53,7 +53,7 @@ REQUEST_FIELDS: Mapping[str, RequestField] = {
     # Co-distillation.
     "first": RequestField(int, "derived", "the first sample of the previous round"),
     "last": RequestField(int, "derived", "the end of that round's samples"),
-    "probs": RequestField(str, "pinned", "one consensus per round; `allow_codistillation`"),
+    "probs": RequestField(str, "pinned", "one consensus per round; an opt-in"),
     # Steps. Their inputs arrive in chunks, like the student for federated evaluation.
     "step": RequestField(str, "selector", "a step of the schedule that the client's policy admits"),
     "input": RequestField(str, "selector", "an input of such a step"),
@@ -88,7 +88,7 @@ REQUEST_FIELDS: Mapping[str, RequestField] = {
     "vocabulary": RequestField(str, "pinned", "at most three per run; rare words are ignored"),
     "vocabulary_id": RequestField(str, "derived", "the hash of the vocabulary"),
     # Under this name, LELP sends a setting of its query, which is derived like the others.
-    "beta": RequestField(object, "pinned", "one set of topics per round; `allow_codistillation`"),
+    "beta": RequestField(object, "pinned", "one set of topics per round; an opt-in"),
 }
 
 TERM_SETTINGS: Mapping[str, RequestField] = {

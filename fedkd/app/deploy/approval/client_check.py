@@ -10,6 +10,7 @@ from pathlib import Path
 
 from fedkd.app.deploy.approval.privacy_unit import client_unit
 from fedkd.app.deploy.approval.schema import drop_bad_rows, validate_rows
+from fedkd.app.scenario.consent import check_policy_entries
 from fedkd.app.tasks.classification.deployment import read_labeled_file
 from fedkd.data.schema import DataSchema
 from fedkd.data.types import get_input_type
@@ -59,6 +60,7 @@ def check_setup(folder: Path, settings: ClientSettings, own: ClientPolicy) -> li
     Raises:
         FedkdError: For a mistake because of which the client would refuse every job.
     """
+    check_policy_entries(own)
     teacher = parse_teacher(settings.teacher, "teacher")
     teacher.check_files()
     if settings.data.input_type:

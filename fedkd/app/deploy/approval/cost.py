@@ -223,7 +223,7 @@ class _ClassifierJob:
         cause = f"{num_voters:,} sub-teachers"
         yield Demand(cause, "privacy.mechanism.num_teachers", seconds=seconds)
 
-        if self.policy.allow_codistillation:
+        if self.policy.allows("codistillation", deployed=True):
             digest = rounds.digest_epochs * rounds.num_queries(self._num_queries)
             revisit = rounds.revisit_epochs * self.num_private
             seconds = teacher.seconds((rounds.count - 1) * (digest + revisit))
@@ -244,9 +244,13 @@ class _ClassifierJob:
     def _student_demands(self, width: float) -> Iterator[Demand]:
         plan = self.scenario.plan
         num_passes = sum(self._num_passes(step) for step in self.schedule if step.uses_student)
-        if plan.clients.evaluate_student and self.policy.allow_student_evaluation:
+        if plan.clients.evaluate_student and self.policy.allows(
+            "student_evaluation", deployed=True
+        ):
             num_passes += self._num_queries + self.num_private
-        may_teach_with_dp = plan.private_rounds and self.policy.allow_anchored_rounds
+        may_teach_with_dp = plan.private_rounds and self.policy.allows(
+            "anchored_rounds", deployed=True
+        )
         if may_teach_with_dp:
             num_rounds = (self.scenario.rounds or RoundsConfig()).count
             num_samples = min(self._num_queries, MAX_ROUND_QUERIES) + self.num_private

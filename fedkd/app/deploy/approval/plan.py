@@ -44,6 +44,7 @@ from fedkd.app.deploy.layout import check_deployable
 from fedkd.app.deploy.settings import STATE_DIR, check_model_section
 from fedkd.app.experiment.prepare import build_client_config
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
+from fedkd.app.scenario.consent import check_policy_entries
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.scenario.paths import resolve_paths
 from fedkd.app.tasks.classification.limits import count_job_queries
@@ -148,6 +149,7 @@ class JobPlan:
         first = setups[scenario.seeds[0]]
         self.requested = privacy.for_client(-1, settings.name)
         self.own_policy = policies.read_client_policy(folder)
+        check_policy_entries(self.own_policy)
         accepted = policies.accept_policy(self.own_policy, self.requested, privacy, deployed=True)
         accepted = _with_lifetime_budget(accepted, self.own_policy)
         self.policy = first.resolve_policy(client_unit(accepted, self.own_policy, settings))
@@ -226,7 +228,9 @@ class JobPlan:
         if isinstance(self.scenario, TopicScenario):
             encoder = self.scenario.topics.encoder
             return [] if re.fullmatch(r"lsa:\d+", encoder) else [encoder]
-        evaluates = self.seeds[0].config.student and self.policy.allow_student_evaluation
+        evaluates = self.seeds[0].config.student and self.policy.allows(
+            "student_evaluation", deployed=True
+        )
         gets_students = self.schedule.sends_students or self.teaches_privately
         return student_models(self.scenario) if evaluates or gets_students else []
 
@@ -342,7 +346,7 @@ class JobPlan:
             plan_tolerance(self.requested, count).check(self.policy, count)
         if secure and self.scenario.plan.rounds.count > 1:
             # An unchanged teacher would cancel between two sums, so this client could not decline.
-            policies.check_accepts(self.policy, "allow_codistillation", deployed=True)
+            policies.check_accepts(self.policy, "codistillation", deployed=True)
             if not is_trainable(settings.teacher.model):
                 message = "Secure aggregation over several rounds cannot use $key = $value."
                 hint = "Use a trainable teacher, or ask the coordinator for a single round."
@@ -459,7 +463,7 @@ class JobPlan:
             config.instance_weights and self.policy.permits_instance_weights,
             setup.teacher_inputs,
             (mechanism.model_dump(), self.requested.epsilon),
-            config.pretrain_teacher and self.policy.allow_pretraining,
+            config.pretrain_teacher and self.policy.allows("pretraining", deployed=True),
             mechanism.spends_per_release and self.scenario.run.chunk_size,  # Noise is per chunk.
             bool(mechanism.unit) and num_charged > 1 and self.job.id,  # Rounds share the budget.
         ]

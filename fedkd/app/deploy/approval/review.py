@@ -72,17 +72,17 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
     yield from _describe_steps(plan)
     yield from _describe_private_rounds(plan)
     opt_ins = {
-        "allow_codistillation": config.rounds is not None and config.rounds.count > 1,
-        "allow_pretraining": config.pretrain_teacher,
-        "allow_student_evaluation": config.student is not None,
+        "codistillation": config.rounds is not None and config.rounds.count > 1,
+        "pretraining": config.pretrain_teacher,
+        "student_evaluation": config.student is not None,
     }
     for key in filter(opt_ins.get, opt_ins):
-        allowed = bool(getattr(policy, key))
-        state = "allowed" if allowed else f"declined unless policy.toml sets {key} = true"
-        if allowed and key == "allow_student_evaluation" and not _sends_test_metrics(policy):
+        allowed = policy.allows(key, deployed=True)
+        state = "allowed" if allowed else f"declined unless policy.toml lists {key!r} in `allow`"
+        if allowed and key == "student_evaluation" and not _sends_test_metrics(policy):
             state += "; this client receives the student, but sends no test metrics"
-        feature = key.removeprefix("allow_").replace("_", " ")
-        yield Notice(f"  {feature}: {state}", code=key, allowed=allowed)
+        feature = key.replace("_", " ")
+        yield Notice(f"  {feature}: {state}", code=f"allow.{key}", allowed=allowed)
     yield from _describe_sampling(plan)
     yield from (f"This client loads the model {name}" for name in plan.models)
     yield from _describe_demands(plan)
@@ -122,7 +122,9 @@ def _describe_requests(plan: JobPlan) -> Iterator[str]:
     """List the requests and statistics that the client would serve."""
     policy = plan.policy
     config = plan.seeds[0].config
-    receives_student = config.student is not None and bool(policy.allow_student_evaluation)
+    receives_student = config.student is not None and policy.allows(
+        "student_evaluation", deployed=True
+    )
     # `evaluate` is about the teacher. The student's test metrics are a statistic.
     scalar_replies = {"evaluate": _TEACHER_EVALUATION if plan.uses_teacher else ""}
     scalar_replies["step"] = ""  # Each has its own line.
@@ -183,7 +185,7 @@ def _describe_private_rounds(plan: JobPlan) -> Iterator[str]:
         outcome = "but the job requires them, so it would fail before it spends any budget"
     text = (
         f"  anchored rounds: declined, {outcome}. They need "
-        "allow_anchored_rounds = true in policy.toml and a trainable teacher, and cost no more"
+        "'anchored_rounds' in `allow` in policy.toml and a trainable teacher, and cost no more"
     )
     if plan.teaches_privately:
         text = (
@@ -193,7 +195,7 @@ def _describe_private_rounds(plan: JobPlan) -> Iterator[str]:
             f"its student, and {VALIDATION_SHARE:.0%} to {NoisyValidation.reveals}"
         )
     yield Notice(
-        text, code="allow_anchored_rounds", allowed=plan.teaches_privately, required=is_required
+        text, code="allow.anchored_rounds", allowed=plan.teaches_privately, required=is_required
     )
 
 
@@ -349,7 +351,10 @@ def _describe_coverage(plan: JobPlan) -> list[str]:
 def _describe_exact_evaluation(plan: JobPlan) -> Iterator[str]:
     """Describe the student's evaluation statistic, if it is served without being listed."""
     policy = plan.policy
-    is_allowed = policy.allow_student_evaluation and "evaluate" in policy.effective_requests
+    is_allowed = (
+        policy.allows("student_evaluation", deployed=True)
+        and "evaluate" in policy.effective_requests
+    )
     is_implied = EVALUATION in policy.served_statistics.keys() - policy.released_statistics.keys()
     if plan.seeds[0].config.student and is_allowed and is_implied:
         content = policy.served_statistics[EVALUATION].describe_content(uses_dp=False)
@@ -366,10 +371,10 @@ def _describe_sampling(plan: JobPlan) -> Iterator[str]:
     if sampling.statistic and not plan.policy.generator_statistic:
         text = (
             f"  {sampling.statistic}: declined, so this client only sends predictions. To send it, "
-            "policy.toml needs allow_exact_statistics = true, no privacy mechanism for teachers "
+            "policy.toml needs 'exact_statistics' in `allow`, no privacy mechanism for teachers "
             "and no `statistics` list that lacks it. The job fails if all clients decline"
         )
-        yield Notice(text, code="allow_exact_statistics", allowed=False)
+        yield Notice(text, code="allow.exact_statistics", allowed=False)
     may_predict = plan.scenario.plan.has_teachers or not plan.scenario.plan.has_student
     if not (may_predict and sampling.num_samples):
         return

@@ -10,6 +10,7 @@ from fedkd.app.scenario.compatibility.base import Feature, Settings, Use
 from fedkd.app.scenario.compatibility.finders import aggregation, keys, mechanisms, methods, tables
 from fedkd.app.scenario.tables import TopicTables
 from fedkd.data.config import SAMPLED_ORIGINS, DataConfig
+from fedkd.federation.privacy.allow_list import is_allowed
 from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.federation.releases import ARRAY_RELEASES, CLASS_SUMS, TOPIC_STATISTICS
 from fedkd.federation.releases.base import Protection
@@ -256,9 +257,9 @@ LARGE_QUORUM = Feature(
 DECLINED_CODISTILLATION = Feature(
     "clients that decline co-distillation",
     keys(
-        "privacy.allow_codistillation",
-        "privacy.override.*.allow_codistillation",
-        where=lambda value: value is False,
+        "privacy.allow",
+        "privacy.override.*.allow",
+        where=lambda entries: not is_allowed(entries, "codistillation", deployed=False),
     ),
 )
 STOP_BY_SERVER = _stopping_by("server")

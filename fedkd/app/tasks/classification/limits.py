@@ -112,7 +112,7 @@ class Usage:
         plan = self.scenario.plan
         num_classes = len(self.federation.class_names)
         releases = [step.release for step in self._schedule(index)]
-        if plan.private_rounds and policy.allow_anchored_rounds:
+        if plan.private_rounds and policy.allows("anchored_rounds", deployed=True):
             rounds = range(1, self.forecast.num_private_rounds + 1)
             releases += [Predictions(query_range(r, len(self.federation.transfer))) for r in rounds]
             releases += NUM_PASSES * [Sums({"sums": (num_classes + len(OCTAVES),)}, max_norm=1)]

@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.consent import check_scenario_entries
 from fedkd.app.tasks.classification.limits import Usage
 from fedkd.app.tasks.classification.privacy_units import client_policy, count_people, public_sizes
 from fedkd.app.tasks.classification.synthetic import forecast_split
@@ -79,7 +80,6 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
         return resolved
     _check_evaluation_share(scenario)
     seeds = seeds_per_budget(scenario)
-    required = _required_requests(scenario, parse_methods(scenario.method))
     queries = count_queries(scenario, len(federation.transfer))
     num_classes = len(federation.class_names)
     rounds = scenario.plan.rounds
@@ -87,6 +87,7 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
     usage = Usage(scenario, federation)
     schedule = scenario.plan.schedule(federation.class_names, federation.transfer.inputs)
     secure = scenario.plan.privacy.secure_aggregation
+    check_scenario_entries(scenario.plan.privacy, schedule.allow_entries)
     _check_masked_range(scenario, schedule, sizes)
     for index, client in enumerate(federation.clients):
         policy = client_policy(scenario, index, client.name)
@@ -123,7 +124,7 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
                 calibrated = accept_policy(
                     policy, calibrated, scenario.plan.privacy, deployed=False
                 )
-                check_requests(policy, required)
+                check_requests(policy, _required_requests(scenario, parse_methods(scenario.method)))
                 usage.check(policy, index, seeds)
                 first = event and event_for_first_rounds(event, 1, num_rounds)
                 _check_budget(policy, first, queries // num_rounds, seeds)
@@ -305,7 +306,7 @@ def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:
         optional = ()
     if scenario.plan.algorithm:
         optional = (*optional, "send", "step")
-    if scenario.plan.private_rounds and policy.allow_anchored_rounds:
+    if scenario.plan.private_rounds and policy.allows("anchored_rounds", deployed=True):
         optional = (*optional, "private_round", "predict_private")
     if scenario.plan.clients.evaluate_student:
         optional = (*optional, "send_student", "evaluate")

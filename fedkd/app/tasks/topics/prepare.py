@@ -310,7 +310,7 @@ def build_policies(scenario: TopicScenario, federation: Federation) -> dict[str,
 
 
 def _check_query_limit(policy: PrivacyPolicy, per_round: int, num_rounds: int) -> None:
-    required = per_round * (1 if policy.allow_codistillation is False else num_rounds)
+    required = per_round * (num_rounds if policy.allows("codistillation", deployed=False) else 1)
     if policy.max_queries is not None and policy.max_queries < required:
         raise PolicyError(
             f"$key is $value, but the run needs {required} queries.",

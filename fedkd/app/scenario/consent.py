@@ -1,0 +1,53 @@
+"""Find mistyped entries in ``allow`` lists, which only the installed algorithms can tell."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+
+from fedkd.algorithms import ALGORITHMS
+from fedkd.errors import PolicyError, closest
+from fedkd.federation.privacy.allow_list import SHARED_ENTRIES
+from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy
+from fedkd.federation.protocol.client_config import Facts
+
+BUILT_IN_ENTRIES = (*SHARED_ENTRIES, "anchored_rounds")
+_TYPICAL_FACTS = Facts(num_classes=2, num_queries=1000)
+
+
+def check_scenario_entries(privacy: PrivacyConfig, declared: Collection[str] = ()) -> None:
+    """Raise ``PolicyError`` for an entry that is neither built in nor ``declared`` by a step."""
+    known = {*BUILT_IN_ENTRIES, *declared}
+    _check_known(privacy.allow, known, "privacy.allow")
+    for index, override in enumerate(privacy.override):
+        _check_known(override.allow or (), known, f"privacy.override.{index}.allow")
+
+
+def check_policy_entries(policy: PrivacyPolicy) -> None:
+    """Raise ``PolicyError`` for an entry of an operator that no installed algorithm declares."""
+    known = set(BUILT_IN_ENTRIES)
+    entries = [entry for entry in policy.allow if entry.removeprefix("-") not in known]
+    if not entries:
+        return
+    plugins = set(ALGORITHMS.names()) - set(ALGORITHMS.builtin_paths)
+    for name in plugins:
+        with suppress(Exception):  # It may need settings, or other data.
+            algorithm = ALGORITHMS.parse({"name": name}, "algorithm")
+            known.update(algorithm.checked_schedule(_TYPICAL_FACTS).allow_entries)
+    if plugins:  # Other settings can give them other steps, so only a near miss counts as a typo.
+        entries = [entry for entry in entries if closest(entry.removeprefix("-"), known)]
+    _check_known(entries, known, "allow")
+
+
+def _check_known(entries: Iterable[str], known: Collection[str], key: str) -> None:
+    for entry in entries:
+        name = entry.removeprefix("-")
+        if name not in known:
+            raise PolicyError(
+                "Unknown entry $value in $key.",
+                key=key,
+                value=name,
+                code="unknown_entry",
+                suggestion=closest(name, known),
+                hint=f"Valid entries are: {', '.join(sorted(known))}.",
+            )

@@ -1,0 +1,114 @@
+"""A policy's ``allow`` list: the releases, and uses of its data, that a client consents to.
+
+An entry is a name that steps declare as their ``consent``. A list allows nothing but its entries,
+of which "defaults" stands for what an unset list would allow. "-name" excludes a name.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Sequence
+
+from fedkd.errors import PolicyError, ScenarioError, closest
+
+AllowList = tuple[str, ...]
+
+DEFAULTS = "defaults"
+NOISY_STATISTICS = "noisy_statistics"
+# What "defaults" stands for in a deployment. In a scenario, it stands for everything.
+DEFAULT_ENTRIES = (
+    "predictions",
+    "instance_weights",
+    "test_predictions",
+    "bias",
+    "embeddings",
+    "test_metrics",
+    NOISY_STATISTICS,
+)
+# The entries that belong to no single algorithm.
+SHARED_ENTRIES = (
+    DEFAULTS,
+    *DEFAULT_ENTRIES,
+    "exact_statistics",
+    "validation",
+    "codistillation",
+    "pretraining",
+    "student_evaluation",
+)
+
+
+def is_allowed(entries: Collection[str], name: str, *, deployed: bool) -> bool:
+    """Return whether a list allows a name.
+
+    Example:
+        >>> is_allowed(["defaults"], "validation", deployed=True)
+        False
+        >>> is_allowed(["defaults", "-bias"], "validation", deployed=False)
+        True
+    """
+    is_default = DEFAULTS in entries and (name in DEFAULT_ENTRIES or not deployed)
+    return (is_default or name in entries) and f"-{name}" not in entries
+
+
+def intersect(own: AllowList, job: AllowList) -> AllowList:
+    """Return the list of a deployed client for a job, which can only narrow its own."""
+    allowed = _included(own)
+    if DEFAULTS not in job:
+        allowed = [name for name in _included(job) if is_allowed(own, name, deployed=True)]
+    return _join(allowed, [*_excluded(own), *_excluded(job)])
+
+
+def inherit(shared: AllowList, override: AllowList) -> AllowList:
+    """Return the list of a per-client override, in which "defaults" stands for the shared list."""
+    if DEFAULTS not in override:
+        return override
+    added = [name for name in _included(override) if name != DEFAULTS]
+    still_excluded = [name for name in _excluded(shared) if name not in added]
+    return _join([*_included(shared), *added], [*still_excluded, *_excluded(override)])
+
+
+def check_syntax(entries: AllowList) -> AllowList:
+    """Return a list unchanged, or raise ``ScenarioError`` if it cannot mean what it seems to."""
+    for entry in entries:
+        if entry == f"-{DEFAULTS}" or not re.fullmatch(r"-?\w[\w-]*", entry):
+            message = "$key lists $value, which is not the name of a release."
+            suggestion = closest(entry, SHARED_ENTRIES[1:])
+            raise ScenarioError(message, key="allow", value=entry, suggestion=suggestion)
+    if entries and not _included(entries):
+        message = "$key only excludes releases, so it would allow none."
+        hint = f"Write `allow = {[DEFAULTS, *entries]}`."
+        raise ScenarioError(message, key="allow", value=list(entries), hint=hint)
+    return entries
+
+
+def not_allowed_error(names: Sequence[str]) -> PolicyError:
+    """Build the refusal for missing entries. Its key has the first, since no value is ever sent."""
+    listed = " and ".join(map(repr, names))
+    return PolicyError(
+        f"This client's policy does not allow {listed}.",
+        key=f"allow.{names[0]}",
+        hint=f"To consent, list {listed} in `allow`, as in `allow = {[DEFAULTS, *names]}`.",
+    )
+
+
+def removed_flag_error(key: str, value: object) -> ScenarioError:
+    """Build the error for an ``allow_*`` flag of fedkd 0.4, with the list that means the same."""
+    names = [key.removeprefix("allow_")]
+    if key.endswith("_rounds"):  # That flag was also the default of `allow_validation`.
+        names.append("validation")
+    entries = [DEFAULTS, *(name if value is True else f"-{name}" for name in names)]
+    hint = f"One list replaces all such flags. For this one, write `allow = {entries}`."
+    return ScenarioError("$key was removed.", key=key, value=value, code="removed", hint=hint)
+
+
+def _included(entries: AllowList) -> list[str]:
+    return [entry for entry in entries if not entry.startswith("-")]
+
+
+def _excluded(entries: AllowList) -> list[str]:
+    return [entry.removeprefix("-") for entry in entries if entry.startswith("-")]
+
+
+def _join(included: Sequence[str], excluded: Sequence[str]) -> AllowList:
+    entries = [*included, *(f"-{name}" for name in excluded)]
+    return tuple(dict.fromkeys(entries)) if included else ()

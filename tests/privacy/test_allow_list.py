@@ -1,0 +1,111 @@
+"""A policy's one list of allowed releases."""
+
+from __future__ import annotations
+
+from itertools import product
+
+import pytest
+
+from fedkd.algorithms import ClippedSums, Facts, Step
+from fedkd.app.scenario.consent import check_policy_entries, check_scenario_entries
+from fedkd.errors import PolicyError, ScenarioError
+from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy
+from fedkd.federation.privacy.policy import merge_policies, parse_policy
+from fedkd.federation.schedule import Admission, Schedule
+from fedkd.models.spec import ModelSpec
+from tests.errors import raises
+
+NAMES = {"predictions", "bias", "validation", "custom"}
+# A list, and what it allows in policy.toml and in a scenario.
+LISTS = [
+    (["defaults"], {"predictions", "bias"}, NAMES),
+    ([], set(), set()),
+    (["predictions"], {"predictions"}, {"predictions"}),
+    (["validation", "bias", "-bias"], {"validation"}, {"validation"}),
+    (["defaults", "custom"], NAMES - {"validation"}, NAMES),
+    (["defaults", "-bias"], {"predictions"}, NAMES - {"bias"}),
+]
+SUMS = ClippedSums({"size": (1,)}, max_norm=1)
+
+
+def allowed(policy, *, deployed):
+    return {name for name in NAMES if policy.allows(name, deployed=deployed)}
+
+
+def test_job_gets_only_what_both_lists_allow():
+    for (own, granted, _), (job, _, asked) in product(LISTS, LISTS):
+        assert allowed(PrivacyPolicy(allow=job), deployed=False) == asked
+        merged = merge_policies(PrivacyPolicy(allow=own), PrivacyPolicy(allow=job))
+        assert allowed(merged, deployed=True) == granted & asked
+
+
+@pytest.mark.parametrize(
+    ("shared", "override", "expected"),
+    [
+        (["predictions", "bias"], ["defaults", "-bias"], {"predictions"}),
+        (["defaults", "-bias", "-custom"], ["defaults", "bias"], NAMES - {"custom"}),
+        (["defaults"], ["predictions"], {"predictions"}),
+        (["defaults"], [], set()),
+        (["bias"], None, {"bias"}),
+    ],
+)
+def test_defaults_of_an_override_are_the_shared_list(shared, override, expected):
+    privacy = PrivacyConfig(
+        allow=shared, delta=1e-7, override=[{"clients": [0], "allow": override}]
+    )
+    policy = PrivacyConfig(**privacy.model_dump()).for_client(0, "a")
+    assert allowed(policy, deployed=False) == expected
+    assert policy.delta == 1e-7
+
+
+@pytest.mark.parametrize(
+    ("entries", "mechanism", "consent", "missing"),
+    [
+        (["defaults", "exact_statistics"], "none", (), "allow.custom"),
+        (["custom"], "none", (), None),
+        (["defaults"], "gaussian", (), None),
+        (["custom"], "gaussian", (), None),
+        (["predictions"], "gaussian", (), "allow.custom"),
+        (["defaults", "-custom"], "gaussian", (), "allow.custom"),
+        (["defaults", "custom"], "gaussian", ("validation",), "allow.validation"),
+    ],
+)
+def test_custom_step_needs_its_name_unless_dp_covers_it(entries, mechanism, consent, missing):
+    policy = PrivacyPolicy(allow=entries, mechanism={"name": mechanism})
+    admission = Admission(policy, ModelSpec(model="bow"), deployed=True, secure=False)
+    error = admission.refusal(Step("custom", 1, print, SUMS, consent=consent))
+    assert (error and error.key) == missing
+
+
+@pytest.mark.parametrize("name", ["defaults", "test_metrics"])
+def test_step_cannot_borrow_consent_through_its_name(name):
+    with raises(ScenarioError, code="invalid_schedule"):
+        Schedule.of([Step(name, 1, print, SUMS, reveals="a sum")], Facts(2, 10))
+
+
+@pytest.mark.parametrize("entry", ["anchored-rounds", "-anchord_rounds"])
+def test_typo_is_refused_with_a_suggestion(entry):
+    entries = ["defaults", entry]
+    with raises(PolicyError, key="allow", suggestion="anchored_rounds"):
+        check_policy_entries(PrivacyPolicy(allow=entries))
+    with raises(PolicyError, key="privacy.override.0.allow", suggestion="anchored_rounds"):
+        check_scenario_entries(PrivacyConfig(override=[{"clients": [0], "allow": entries}]))
+
+
+@pytest.mark.parametrize("entries", [["-bias"], ["defaults", "!bias"], ["bias", "-defaults"]])
+def test_misleading_list_is_refused(entries):
+    with raises(PolicyError, key="allow"):
+        parse_policy({"allow": entries})
+
+
+@pytest.mark.parametrize(
+    ("flag", "value", "replacement"),
+    [
+        ("pretraining", True, "['defaults', 'pretraining']"),
+        ("instance_weights", False, "['defaults', '-instance_weights']"),
+        ("anchored_rounds", False, "['defaults', '-anchored_rounds', '-validation']"),
+    ],
+)
+def test_removed_flag_names_the_equivalent_list(flag, value, replacement):
+    with raises(PolicyError, key=f"allow_{flag}", code="removed", mentions=replacement):
+        parse_policy({f"allow_{flag}": value})
