@@ -48,13 +48,11 @@ from fedkd.models.training.checkpoints import checkpointing
 
 from .classification.client import ClassifierClient
 from .classification.follow_up import store_consensus
-from .classification.private_teacher import PrivateTeacher
 from .classification.secure_aggregation import release_masked
 from .classification.student import store_student_chunk
 from .client import Client, load_client
 from .gate import open_gate
 from .inputs import receive_input
-from .private_rounds import PrivateRound
 from .public_sets import accept_generator
 from .refusals import check_refusals, refusal_message
 from .runtime import requested_step, serve_step
@@ -208,28 +206,6 @@ def learn_from_consensus(client: Client, fields: Fields) -> RecordDict:
         return description_content(
             {name: " ".join(text.split()) for name, text in refusal.items() if text}
         )
-
-
-@app.train("private_student")
-@gated
-def receive_private_student(client: Client, fields: Fields) -> RecordDict:
-    """Store a chunk of the student that a round under DP starts from."""
-    teacher = PrivateTeacher(PrivateRound.from_request(client, fields))
-    return metrics_content(teacher.receive_student(fields))
-
-
-@app.train("private_teacher")
-@gated
-def train_privately(client: Client, fields: Fields) -> RecordDict:
-    """Train a teacher from one noisy gradient at the round's student."""
-    return metrics_content(PrivateTeacher(PrivateRound.from_request(client, fields)).train(fields))
-
-
-@app.query("private_teacher")
-@gated
-def predict_privately(client: Client, fields: Fields) -> Release:
-    """Release that teacher's probabilities for a chunk of its round's queries."""
-    return PrivateTeacher(PrivateRound.from_request(client, fields)).release_predictions(fields)
 
 
 @app.query("predict")

@@ -35,7 +35,6 @@ from fedkd.federation.privacy.keystream import (
 )
 from fedkd.federation.privacy.mechanisms.base import TeacherSetup
 from fedkd.federation.privacy.policy import (
-    accepts_private_rounds,
     check_accepts,
     read_policy,
 )
@@ -297,14 +296,6 @@ class Client:
             return Schedule()
         return client_schedule(self.config, self.policy)
 
-    @property
-    def teaches_privately(self) -> bool:
-        """Whether the job may have anchored rounds under DP, and the client accepts them."""
-        config = self.config
-        if config.private_rounds is None:
-            return False
-        return accepts_private_rounds(self.policy, config.teacher, deployed=config.deployed)
-
     def describe(self) -> dict[str, Scalar]:
         """Return the client's metadata for the server. An unknown sample count is sent as 0."""
         policy = self.policy
@@ -313,7 +304,6 @@ class Client:
         declines = sampling is not None and sampling.statistic != policy.generator_statistic
         return {
             **self._describe_steps(),
-            **({"private_rounds": 1} if self.teaches_privately else {}),
             **({"sends_statistics": 0} if declines else {}),
             **(mechanism.parameters if mechanism.protection == "noisy-sums" else {}),
             "client": self.config.name,

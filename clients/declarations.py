@@ -17,7 +17,7 @@ from fedkd.federation.protocol.messages import DESCRIPTION, METRICS, get_metric_
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases import ARRAY_RELEASES
 from fedkd.federation.releases.base import ArrayRelease, ArraySpec, Declaration, Protections
-from fedkd.federation.releases.predictions import Masked, PrivateProbabilities
+from fedkd.federation.releases.predictions import Masked
 from fedkd.federation.requests import RequestSpec
 from fedkd.federation.schedule import Schedule
 
@@ -57,12 +57,6 @@ def check_arrays(
     """
     mechanism = get_mechanism(policy)
     _check_protection(release.kind, declared.protected_by, mechanism)
-    if declared is PrivateProbabilities:
-        if release.applied_mechanism != mechanism.name or not release.privacy_cost.event:
-            raise _unprotected(release.kind, mechanism)
-        plain = PrivateProbabilities(num_classes=num_classes)
-        check_layout(Masked(release.kind) if "masked" in release.arrays else plain, release)
-        return {}
     if declared.additive:
         # Noise cannot be added under a mask, so the handler must have applied the mechanism.
         if release.applied_mechanism != mechanism.name:

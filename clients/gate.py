@@ -45,9 +45,8 @@ from fedkd.federation.protocol.messages import (
 )
 from fedkd.federation.protocol.receipts import attach_receipt
 from fedkd.federation.protocol.release import PrivacyCost, Release, RowRange
-from fedkd.federation.releases import NOISY_VALIDATION
 from fedkd.federation.releases.base import Declaration
-from fedkd.federation.releases.predictions import PrivateProbabilities, Probabilities
+from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.requests import REQUESTS, RequestKind, RequestSpec
 from fedkd.federation.schedule import Step
 
@@ -231,8 +230,7 @@ class Gate:
             event = self.accountant.release_event(release, mechanism, repeated=False)
             if event and self.budget.run:
                 self.accountant.check_budget(event)  # Do not store what can never be sent.
-            is_counted = release.kind != NOISY_VALIDATION  # It is a share of another statistic.
-            if self.budget.run and is_counted and (event or self.accountant.is_prepaid(mechanism)):
+            if self.budget.run and (event or self.accountant.is_prepaid(mechanism)):
                 self.accountant.reserve(purpose, stop - start)
             return draw(stream)
 
@@ -242,8 +240,7 @@ class Gate:
         return find_declaration(release.kind, self.policy or PrivacyPolicy(), self.client.schedule)
 
     def _encode(self, release: Release) -> Release:
-        is_plain = release.kind in (Probabilities.kind, PrivateProbabilities.kind)
-        if not is_plain or "masked" in release.arrays:
+        if release.kind != Probabilities.kind or "masked" in release.arrays:
             return release
         encoding = self.client.config.encoding
         top_k = self.client.config.top_k

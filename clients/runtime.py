@@ -32,6 +32,7 @@ from fedkd.federation.releases.statistic import STATISTIC_ROWS, PrivateData, Que
 from fedkd.federation.releases.steps import ClippedSums, IntegerSums, Predictions, Sums
 from fedkd.federation.schedule import Step
 
+from .budget_split import check_share_is_left
 from .client import Client
 from .gate import get_gate
 from .secure_aggregation import SecureAggregationClient
@@ -60,6 +61,7 @@ def serve_step(
             peers that got the same inputs.
     """
     step = requested_step(client, fields)
+    check_share_is_left(client, step)
     total = int(fields["total_samples"]) if step.weighted else 0
     if step.weighted and total < 1:
         raise ReleaseError("$key must be positive, not $value.", key="total_samples", value=total)

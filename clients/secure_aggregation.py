@@ -32,7 +32,6 @@ from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.protocol.roster import read_roster
 from fedkd.federation.protocol.signatures import NODE_KEY_FILE, PEERS_DIR, sign, verify_signature
-from fedkd.federation.releases.predictions import PrivateProbabilities
 
 from .client import Client
 
@@ -60,7 +59,7 @@ class SecureAggregationClient:
             raise ReleaseError("$key is not enabled on this client.", key="secure_aggregation")
         terms = Terms.parse(str(fields["terms"]))
         names = [*client.policy.served_statistics, *client.schedule.kinds]
-        subjects = "|".join(["transfer", "test", PrivateProbabilities.kind, *names])
+        subjects = "|".join(["transfer", "test", *names])
         if not re.fullmatch(rf"({subjects})-[0-9a-f]{{12}}(-round-\d{{1,4}})?", terms.session):
             raise ReleaseError("Invalid session ID $value.", key="session", value=terms.session)
         if client.config.deployed and not terms.masked:

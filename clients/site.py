@@ -20,6 +20,7 @@ from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DataError, FedkdError, PolicyError, ReleaseError
 from fedkd.federation.algorithm import Record
+from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.protocol.client_config import Facts
 from fedkd.federation.protocol.inputs import flatten_arrays
 from fedkd.federation.protocol.messages import DISCLOSED_ERRORS
@@ -28,6 +29,7 @@ from fedkd.federation.releases.statistic import PrivateData
 from fedkd.federation.releases.steps import ClippedSums, Predictions, Sums
 from fedkd.federation.run_directory import MODEL_DIR
 from fedkd.federation.schedule import Step
+from fedkd.generators.query_weights import QueryWeights, query_weights
 from fedkd.models import parse_teacher
 from fedkd.models.base import ModelConfig, TrainableModel
 from fedkd.models.determinism import flush_denormals, single_thread
@@ -201,11 +203,12 @@ class LocalSite:
         compute = self._bind_inputs()
         inputs = to_inputs(data.inputs)
         total = np.zeros(release.num_values, np.int64)
+        weigh = self._weigh(inputs)
         failure = None
         with flush_denormals():  # The server's inputs could make them slow for one record.
             for row, label in enumerate(data.labels.tolist()):
                 try:
-                    terms = compute(Record(inputs[row : row + 1], label, self.facts))
+                    terms = compute(Record(inputs[row : row + 1], label, self.facts, weigh(row)))
                     total += release.clip(flatten_arrays(terms, release.shapes))
                 except Exception as error:
                     failure = error
@@ -214,6 +217,20 @@ class LocalSite:
                 raise self._failed(failure) from failure
             self.log(failure)  # A visible failure would reveal the record, which counts as zero.
         return total
+
+    @cached_property
+    def _query_weights(self) -> QueryWeights:
+        return query_weights(self.queries, self.step.num_query_weights)
+
+    def _weigh(self, inputs: Inputs) -> Callable[[int], Float64Array]:
+        """Return a function from a record's index to its weights on the queries, if it has any."""
+        if not self.step.num_query_weights:
+            return lambda _: np.empty(0)
+        sampling = self.client.config.sampling
+        if sampling is None or sampling.encoder is None:
+            return self._query_weights.of(inputs)
+        features = frozen_features(sampling.encoder, inputs[:0], inputs, self.cache_dir)
+        return self._query_weights.of(features)
 
     def _bind_inputs(self) -> Callable[[object], object]:
         inputs = {name: load_input(self.client, slot) for name, slot in self.step.inputs.items()}

@@ -22,7 +22,7 @@ from fedkd.federation.privacy.policy import check_statistics
 from fedkd.federation.protocol.client_config import TOPIC_CONFIG_FILE
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.release import PrivacyCost, Release, check_field
-from fedkd.federation.releases import EVALUATION, NOISY_VALIDATION
+from fedkd.federation.releases import EVALUATION
 from fedkd.federation.releases.generators import GeneratorStatistic, Words
 from fedkd.federation.releases.statistic import (
     STATISTIC_ROWS,
@@ -32,11 +32,11 @@ from fedkd.federation.releases.statistic import (
     TopicTeacher,
 )
 
+from .budget_split import claim_share
 from .client import Client
 from .declarations import check_layout
 from .evaluation import bind_test_set, check_evaluation, load_test_data
 from .gate import get_gate
-from .private_rounds import claim_share, load_validation_data, validation_pass
 from .public_sets import read_template
 from .secure_aggregation import SecureAggregationClient
 
@@ -52,7 +52,6 @@ class StatisticRequest:
     query: Query
     public_id: str
     budget_share: float = 1.0
-    round: int = 0  # of a validation under DP, which has several
 
     @classmethod
     def parse(cls, client: Client, fields: Fields) -> StatisticRequest:
@@ -77,9 +76,8 @@ class StatisticRequest:
         else:
             query = Query(num_classes, client.check_public_set("transfer", public_id), parameters)
         share = claim_share(client, name, float(fields.get("budget_share", 1)))
-        index = validation_pass(client, fields) if name == NOISY_VALIDATION else 0
-        # No other statistic depends on the round, so naming another must not draw new noise.
-        return cls(client.at_round(0), statistic, query, public_id, share, index)
+        # No statistic depends on the round, so naming another must not draw new noise.
+        return cls(client.at_round(0), statistic, query, public_id, share)
 
     @property
     def header(self) -> Release:
@@ -149,8 +147,6 @@ class StatisticRequest:
         client = self.client
         if self.statistic.name == EVALUATION:
             return load_test_data(client)
-        if self.statistic.name == NOISY_VALIDATION:
-            return load_validation_data(client)
         sampling = client.config.sampling
         # Held-out samples must not shape student 0. A user's own statistic describes all of them.
         is_for_generator = isinstance(self.statistic, GeneratorStatistic | Words)
@@ -170,9 +166,7 @@ class StatisticRequest:
         """Refuse a second query for a run's or a job's directory, before reading any data."""
         name = self.statistic.name
         key = self.statistic.replay_key(self.query)
-        file = (
-            folder / QUERIES_DIR / (f"{name}-{self.round}.json" if self.round else f"{name}.json")
-        )
+        file = folder / QUERIES_DIR / f"{name}.json"
         if not file.is_file():
             write_json(file, key)
         if read_json(file) != key:
@@ -210,7 +204,7 @@ def release_statistic(client: Client, fields: Fields) -> Release:
     subject: tuple[object, ...] = (statistic.model_dump(), statistic.replay_key(query), job)
     header = request.header
     if request.budget_share < 1:
-        subject += (request.budget_share, request.round)
+        subject += (request.budget_share,)
         cost = PrivacyCost(event=PrivacyEvent("gaussian", share.noise_multiplier).to_dict())
         header = replace(header, privacy_cost=cost)
     arrays, origin = get_gate(client).draw_once(header, subject, draw)
@@ -235,8 +229,7 @@ def contribute_statistic(
         if digest != terms.settings.get(name):
             raise ReleaseError("$key differs from the one that the peers agreed on.", key=name)
     request.admit()
-    subject = terms.session if request.round else request.statistic.name
-    return add_noise_share(session, request.header, subject, share, request.compute)
+    return add_noise_share(session, request.header, request.statistic.name, share, request.compute)
 
 
 def add_noise_share(

@@ -11,8 +11,6 @@ from fedkd.federation.faults import FaultsConfig, FaultStage
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.requests import REQUESTS, RequestKind, request_kind
 
-PRIVATE = {"private_round", "predict_private"}
-
 
 def test_request_specs_cover_all_request_kinds_and_fault_injection_stages():
     assert tuple(REQUESTS) == get_args(RequestKind)
@@ -35,16 +33,15 @@ def test_kind_of_a_non_prediction_request_does_not_depend_on_the_dataset_split(k
 @pytest.mark.parametrize(
     ("mechanism", "refused"),
     [
-        ({"name": "none"}, PRIVATE),
+        ({"name": "none"}, set()),
         (
             {"name": "hard-labels"},
-            PRIVATE | {"statistic", "send", "step", "send_consensus", "follow_up"},
+            {"statistic", "send", "step", "send_consensus", "follow_up"},
         ),
-        ({"name": "dp-sgd"}, PRIVATE | {"statistic", "send", "step", "evaluate"}),
+        ({"name": "dp-sgd"}, {"statistic", "send", "step", "evaluate"}),
         (
             {"name": "pate"},
-            PRIVATE
-            | {"statistic", "send", "step", "predict_test", "bias"}
+            {"statistic", "send", "step", "predict_test", "bias"}
             | {"send_consensus", "follow_up", "evaluate"},
         ),
         (

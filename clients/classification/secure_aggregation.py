@@ -29,19 +29,16 @@ from fedkd.federation.protocol.encoding import decode
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.protocol.request_fields import TERM_SETTINGS, CheckedFields
-from fedkd.federation.releases import NOISY_VALIDATION
-from fedkd.federation.releases.predictions import MaskedPredictions, PrivateProbabilities
+from fedkd.federation.releases.predictions import MaskedPredictions
 
 from ..client import Client
 from ..gate import get_gate
-from ..private_rounds import PrivateRound, last_round, validation_pass
 from ..public_sets import PUBLIC_SETS, public_fingerprint
 from ..secure_aggregation import SecureAggregationClient
 from ..statistics import contribute_statistic
 from .client import ClassifierClient
 from .codistillation import consensus_history
 from .open_set import fit_class_scales, has_open_set, weigh_locally
-from .private_teacher import PrivateTeacher
 
 
 def release_masked(
@@ -61,17 +58,10 @@ def release_masked(
         ReleaseError: If the session is for another dataset or round.
     """
     session = SecureAggregationClient.from_request(client, fields)
-    if session.terms.session.startswith(f"{PrivateProbabilities.kind}-"):
-        teacher = PrivateTeacher(PrivateRound.from_request(client, fields))
-        return teacher.release_masked(session, fields)
     public_id = str(fields["transfer_id"])
     subject = str(fields["statistic"] if "statistic" in fields else fields["set"])
-    if subject == NOISY_VALIDATION:
-        index = validation_pass(client, fields)
-        last = last_round(client)
-        last.check_terms(session.terms, last.student_hash)
-    else:  # A client that has not co-distilled is still at an earlier round, and must not stand in.
-        index = 0 if "statistic" in fields else client.round
+    # A client that has not co-distilled is still at an earlier round, and must not stand in.
+    index = 0 if "statistic" in fields else client.round
     if session.terms.session != session_name(subject, public_id, index):
         message = "This secure aggregation is for another dataset or round."
         raise ReleaseError(message, key="session")

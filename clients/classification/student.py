@@ -74,7 +74,7 @@ def store_fetched_student(folder: Path, download: Callable[[int], Fields]) -> Pa
     """
     client = load_client(folder)
     config = client.config
-    rounds = config.algorithm or config.private_rounds
+    rounds = config.algorithm
     spec = config.student or (rounds.student if rounds else None)
     if spec is None:
         message = "This job sends no students to clients."

@@ -37,7 +37,12 @@ __all__ = [
 ]
 
 ALGORITHMS = Registry(
-    "fedkd.algorithms", Algorithm, {"anchored": "fedkd.algorithms.anchored:AnchoredRounds"}
+    "fedkd.algorithms",
+    Algorithm,
+    {
+        "anchored": "fedkd.algorithms.anchored:AnchoredRounds",
+        "votes": "fedkd.algorithms.votes:PrivateVotes",
+    },
 )
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol
@@ -64,11 +64,14 @@ class Record:
         inputs: One private sample, as inputs of length 1.
         label: Its class index.
         facts: The job's public sizes and schema.
+        query_weights: Its similarities to the queries, of norm at most 1 and shape
+            (``num_query_weights``,). See :mod:`fedkd.generators.query_weights`.
     """
 
     inputs: Inputs
     label: int
     facts: Facts
+    query_weights: Float64Array = field(default_factory=lambda: np.empty(0))
 
 
 class Site(Protocol):
@@ -292,6 +295,11 @@ class Algorithm(BaseConfig):
     needs_queries: ClassVar[bool] = False
 
     name: str
+
+    @property
+    def statistics_share(self) -> float:
+        """The ``statistics_share`` of its steps."""
+        return 1.0
 
     @abstractmethod
     def schedule(self, facts: Facts) -> Iterable[Step]:

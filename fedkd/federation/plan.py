@@ -149,10 +149,8 @@ class Plan(BasePlan):
     Attributes:
         algorithm: What the runtime runs, if the scenario's protocol is an ``Algorithm``.
         anchored: The ``[rounds]`` table if clients validate students, in one or more rounds.
-        private_rounds: The same if teachers may share the DP budget of the generator's statistics.
-            ``has_teachers`` is then false, since there are no independent ones. Whether they do
-            depends on the clients' sizes; see :func:`~fedkd.federation.public_facts.choose_split`.
-        requires_teachers: Whether the scenario asks for these teachers, whatever their noise.
+        private_rounds: The same if the algorithm ``shares_budget``.
+        requires_rounds: Whether the scenario asks for these rounds, whatever their noise.
         compares_sites: Whether a simulation trains each site's own model, to show what it gains.
         may_cross_validate: Whether it reruns the federation if a site's test set is too small.
         code_version: The user's version of custom code, for cache keys.
@@ -172,7 +170,7 @@ class Plan(BasePlan):
     algorithm: Algorithm | None
     anchored: RoundsConfig | None
     private_rounds: RoundsConfig | None
-    requires_teachers: bool
+    requires_rounds: bool
     compares_sites: bool
     may_cross_validate: bool
     code_version: str | None
@@ -191,6 +189,14 @@ class Plan(BasePlan):
     def queries_transfer_set(self) -> bool:
         """Whether there are queries. If not, ``sampling`` draws no samples."""
         return self.sampling is None or self.sampling.num_samples > 0
+
+    @property
+    def shares_budget(self) -> bool:
+        """Whether the algorithm may share the DP budget of the generator's statistics.
+
+        The clients' sizes decide; see :func:`fedkd.federation.public_facts.choose_split`.
+        """
+        return self.algorithm is not None and self.algorithm.statistics_share < 1
 
     @property
     def num_budget_parts(self) -> int:

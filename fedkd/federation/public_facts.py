@@ -7,22 +7,21 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fedkd._utils.arrays import Float32Array
+from fedkd.data.samples import format_truncated
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
+from fedkd.errors import PolicyError
 from fedkd.federation.plan import Plan
 from fedkd.federation.privacy.budget_split import (
-    MIN_VALIDATION_SNR,
+    MIN_SNR,
     BudgetSplit,
-    gradient_snr,
-    validation_snr,
 )
 from fedkd.federation.privacy.config import PrivacyConfig
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
-from fedkd.federation.privacy.public_features import NUM_LATENT_FEATURES, frozen_features
+from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.privacy.secure_aggregation.terms import plan_tolerance
 from fedkd.federation.protocol.sampling import Template
 from fedkd.generators import SENSITIVITY, PublicFacts
-from fedkd.models import parse_model
 
 _MIN_NOISE = 1e-9
 
@@ -68,46 +67,42 @@ def take_census(privacy: PrivacyConfig, sizes: Sequence[int], noise_multiplier: 
 
 def choose_split(
     plan: Plan,
-    public: Inputs,
     num_classes: int,
     sizes: Sequence[int],
     noise_multiplier: float,
     *,
     declining: Collection[str] = (),
-    cache_dir: Path | None = None,
 ) -> BudgetSplit:
-    """Decide whether teachers share the statistics' privacy budget, from public facts alone.
+    """Decide whether rounds share the statistics' privacy budget, from public facts alone.
 
     Args:
-        plan: The run's plan. Without ``private_rounds``, there is nothing to decide.
-        public: Samples of the transfer set's type and schema.
+        plan: A plan that ``shares_budget``.
         num_classes: Number of classes.
         sizes: The declared size of each client.
         noise_multiplier: The noise that the clients' budget requires of the statistics alone.
-        declining: The clients that do not accept teachers.
-        cache_dir: Directory for cached features, or None to disable caching.
+        declining: The clients that do not accept the rounds.
 
     Raises:
-        PolicyError: If the scenario asks for teachers, but a client declines.
+        PolicyError: If the scenario asks for rounds, but a client declines.
     """
-    if plan.private_rounds is None:
-        return BudgetSplit()
-    dim = parse_model(plan.student, "student").feature_dim
-    if dim is None and plan.student.model == "bow":
-        dim = NUM_LATENT_FEATURES
-    elif dim is None:
-        dim = generator_features(
-            plan, public, Template.of(public).placeholders(1), cache_dir
-        ).shape[1]
+    assert plan.algorithm is not None and plan.private_rounds is not None
+    if declining and plan.requires_rounds:
+        raise PolicyError(
+            "The scenario asks for rounds under DP, but $value decline them. See $key.",
+            key="privacy.allow",
+            value=sorted(declining),
+            hint="After editing policy.toml, each one's operator must approve the job again.",
+        )
+    if declining:
+        return BudgetSplit(reason=f"{format_truncated(sorted(declining))} decline the rounds")
     noise = max(noise_multiplier, _MIN_NOISE)  # Clients report it, and may be wrong.
-    total_noise = take_census(plan.privacy, sizes, noise).noise_multiplier
-    return BudgetSplit.choose(
-        plan.private_rounds.count,
-        gradient_snr(sizes, noise, (dim + 1) * num_classes),
-        is_required=plan.requires_teachers,
-        can_validate=validation_snr(sum(sizes), total_noise, num_classes) >= MIN_VALIDATION_SNR,
-        declining=declining,
-    )
+    snr = sum(sizes) / num_classes / take_census(plan.privacy, sizes, noise).noise_multiplier
+    reason = f"the signal-to-noise ratio per class is {snr:.1f}, and rounds need {MIN_SNR:g}"
+    if plan.requires_rounds:
+        reason = "the scenario asks for rounds"
+    elif snr < MIN_SNR:
+        return BudgetSplit(0, f"{reason}. `privacy.statistics_only = false` runs them anyway", snr)
+    return BudgetSplit(plan.private_rounds.count, reason, snr, plan.algorithm.statistics_share)
 
 
 def public_facts(

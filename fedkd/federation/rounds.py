@@ -90,11 +90,12 @@ class RoundsConfig(BaseRoundsConfig):
     count: PositiveInt = Field(
         DEFAULT_NUM_ROUNDS, description="Largest number of rounds in which teachers answer."
     )
-    protocol: Literal["anchored", "consensus", "one-shot"] | None = Field(
+    protocol: Literal["anchored", "consensus", "one-shot", "votes"] | None = Field(
         None,
         description="What clients receive between rounds: the student, soft labels or nothing. The "
         "default is `anchored`, unless the first method is FedMD, FedDF or DS-FL, or another "
-        "setting rules it out. `one-shot` is the papers' single round, without validation.",
+        "setting rules it out. `one-shot` is the papers' single round, without validation. Under "
+        "DP without public data, the default is `votes`: noisy gradients on the queries.",
     )
     bounded: bool | None = Field(
         None,

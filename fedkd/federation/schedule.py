@@ -100,6 +100,9 @@ class Step:
         holds_out: Whether it needs samples that the client keeps out of all training.
         keeps_state: Whether it reads or changes what earlier such steps have left at the site.
         trains: Whether it trains a model, for estimates of cost and for Ray's resources.
+        num_query_weights: The size of ``record.query_weights``, if it reads them.
+        statistics_share: If below 1, a generator's statistics keep this fraction of their DP
+            budget, and such steps divide the rest. It must equal the algorithm's.
         consent: The entries that it needs in a policy's ``allow`` list. By default, a release
             needs the step's name. Under DP, "noisy_statistics" then covers it too.
         supports: Tells whether a client's teacher can take the step. By default, any can, but one
@@ -128,6 +131,8 @@ class Step:
     holds_out: bool = False
     keeps_state: bool = False
     trains: bool = False
+    num_query_weights: int = 0
+    statistics_share: float = 1.0
     consent: tuple[str, ...] = ()
     supports: Callable[[ModelSpec], bool] | None = None
     request: RequestKind = "step"
@@ -315,9 +320,15 @@ class Schedule:
         return any(step.uses_student for step in self)
 
     @property
+    def statistics_share(self) -> float:
+        """The fraction of their DP budget that a generator's statistics keep if the steps run."""
+        return min((step.statistics_share for step in self), default=1.0)
+
+    @property
     def budget_share(self) -> float:
         """The fraction of the schedule's DP budget that each noisy step spends, in 1 / σ²."""
-        return 1 / max(1, sum(isinstance(step.release, ClippedSums) for step in self))
+        available = 1 - self.statistics_share if self.statistics_share < 1 else 1
+        return available / max(1, sum(isinstance(step.release, ClippedSums) for step in self))
 
     def step(self, name: str, index: int) -> Step:
         """Return the step of a round, or raise ``ReleaseError`` if it is not scheduled."""

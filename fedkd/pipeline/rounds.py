@@ -11,6 +11,7 @@ from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.calibration.validation import VALIDATION_FRACTION
 from fedkd.data.samples import format_truncated
+from fedkd.data.types.base import Inputs
 from fedkd.errors import Notice
 from fedkd.methods.base import Method
 
@@ -58,7 +59,7 @@ class RoundsResult:
     """The outcome of an algorithm that has a global student.
 
     Attributes:
-        history: Student 0, and then one entry per round.
+        history: Student 0, and then one entry per round. Empty if the rounds train no student.
         best: Index of the kept student.
         soft_labels: The calibrated blend of that student and student 0 on all queries, shape
             (num_samples, num_classes).
@@ -81,10 +82,12 @@ class Distiller:
         starts: What the first students can learn from: the generator's classifier as "none", the
             "independent" teachers, or both in that order.
         refit: Trains and saves one student. A resumed run gets the saved one.
+        queries: The samples that students learn on.
     """
 
     starts: Mapping[Teachers, Ensemble]
     refit: Refit
+    queries: Inputs
 
 
 class Rounds(Protocol):
@@ -94,7 +97,9 @@ class Rounds(Protocol):
         """Improve the student in rounds."""
 
 
-def check_shared_labels(methods: Sequence[Method]) -> Iterator[Notice]:
+def check_shared_labels(
+    methods: Sequence[Method], *, has_teachers: bool = True
+) -> Iterator[Notice]:
     """Say that the methods after the first have no rounds of their own."""
     main, *others = (method.key for method in methods)
     if others:
@@ -103,4 +108,9 @@ def check_shared_labels(methods: Sequence[Method]) -> Iterator[Notice]:
             f"a new student for {format_truncated(others)}. To compare whole methods, give each "
             "its own run."
         )
+        if not has_teachers:
+            text = (
+                "The soft labels are shared, and come from no teachers that a method could weigh. "
+                "This run compares only the students' losses."
+            )
         yield Notice(text, code="shared_soft_labels", methods=others)

@@ -17,7 +17,6 @@ from fedkd.methods.base import Method, follow_up_queries
 from fedkd.methods.subclass.query import FollowUpQuery
 from fedkd.models import Classifier
 from fedkd.pipeline.fitting import StudentSetup
-from fedkd.pipeline.private_rounds import PrivateRounds
 from fedkd.pipeline.queries import Queries, QuerySource, StatisticsCollector, draw_queries
 from fedkd.pipeline.rounds import (
     Distiller,
@@ -54,6 +53,10 @@ class Collector(StatisticsCollector, ABC, Generic[EnsembleT]):
         self, views: Mapping[str, EnsembleT], queries: Sequence[FollowUpQuery]
     ) -> Mapping[str, EnsembleT]:
         """Return ``views`` with the teachers' embeddings or pseudo-subclasses, if any are asked."""
+
+    def answer_follow_ups(self, student: RoundStudent, queries: Sequence[FollowUpQuery]) -> None:
+        """Store a student's embeddings or pseudo-subclasses, if the rounds lack teachers."""
+        raise NotImplementedError
 
 
 class Trainer(Protocol[EnsembleT_contra, StudentT_co]):
@@ -198,22 +201,22 @@ def run_pipeline(
     rounds = None
     soft_labels = settings.soft_labels
     kept = settings.kept_student
-    clients = None
     if federated is not None:
         clients, round_trainer = federated
         refit = partial(round_trainer.refit, main, spaces[main.key])
-        rounds = clients.run(Distiller(_first_targets(views[main.key], queries, settings), refit))
+        starts = _first_targets(views[main.key], queries, settings)
+        rounds = clients.run(Distiller(starts, refit, queries.samples))
         soft_labels = rounds.soft_labels
-        kept = rounds.history[rounds.best].student.folder
-        for notice in check_shared_labels(methods):
+        kept = rounds.history[rounds.best].student.folder if rounds.history else None
+        for notice in check_shared_labels(methods, has_teachers=bool(rounds.history)):
             collector.warn(notice)
 
     targets = views
     if soft_labels is not None:
         targets = {key: view.with_soft_labels(soft_labels) for key, view in views.items()}
     follow_ups = [q for m in methods for q in follow_up_queries(m, targets[m.key], spaces[m.key])]
-    if rounds is not None and isinstance(clients, PrivateRounds):
-        clients.collector.store_follow_ups(rounds.history[rounds.best].student, follow_ups)
+    if follow_ups and rounds is not None and not settings.has_teachers:
+        collector.answer_follow_ups(refit(0, targets[main.key], None, None), follow_ups)
         follow_ups = []
     targets = collector.follow_up(targets, follow_ups)
     train = partial(trainer.train, views=targets, spaces=spaces, positive=positive)

@@ -16,8 +16,12 @@ from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods import needs_bias, parse_methods
-from fedkd.methods.subclass.query import FollowUpQuery
+from fedkd.methods.subclass.query import FollowUpQuery, follow_up_response
+from fedkd.models.classifier import load_classifier
+from fedkd.models.determinism import single_thread
+from fedkd.models.training.embeddings import embed, head_weights
 from fedkd.pipeline.queries import Queries
+from fedkd.pipeline.rounds import RoundStudent
 from fedkd.pipeline.run import Collector
 from fedkd.pipeline.targets import Replies
 
@@ -28,6 +32,7 @@ from .protocol import ClientReplies, ProtocolSettings, run_protocol
 from .secure_aggregation import read_secure_sum, run_secure_protocol, store_aggregate
 from .server_teacher import ServerTeacher
 from .statistics import StatisticStore
+from .store import FollowUpStore
 
 
 class RoundCollector(StatisticStore, Collector[TeacherPredictions]):
@@ -97,6 +102,28 @@ class RoundCollector(StatisticStore, Collector[TeacherPredictions]):
             request_follow_ups(dispatcher, store, queries, clients, self.settings.quorum)
             write_checkpoint(self.folder, self.received)
         return views
+
+    @single_thread()
+    def answer_follow_ups(self, student: RoundStudent, queries: Sequence[FollowUpQuery]) -> None:
+        """Store a student's embeddings or pseudo-subclasses as those of the only teacher."""
+        context = self.context
+        transfer, _ = self.settings.stores(context.folder)
+        public = transfer.public
+        for query in queries:
+            store = FollowUpStore(
+                transfer.folder, public, transfer.label_id, transfer.num_classes, query
+            )
+            if not store.missing_chunks(AGGREGATE_NAME):
+                continue
+            model = load_classifier(student.folder, context.folder.cache.root)
+            values = follow_up_response(
+                query,
+                embed(model, public.inputs),
+                head_weights(model),
+                AGGREGATE_NAME,
+                context.seed,
+            )
+            store.write_whole(AGGREGATE_NAME, values.astype(np.float32))
 
     def as_replies(
         self, predictions: TeacherPredictions, name: Literal["transfer", "test"]

@@ -39,7 +39,6 @@ from .client_evaluation import evaluate_on_clients
 from .collector import RoundCollector
 from .consensus import Consensus
 from .distill import StudentTrainer
-from .private_rounds import private_rounds
 from .protocol import ProtocolSettings
 from .result import evaluate_classifiers
 from .round import RoundOutcome, method_ensembles
@@ -61,10 +60,11 @@ class ClassificationServer:
         self.space = spaces[plan.labels.geometry]
         positive = declared_positive(plan.labels, manifest.class_names)
         self.pipeline = plan.pipeline(spaces, positive)
-        self.federation = self._open(plan.algorithm) if plan.algorithm else None
-        if not (plan.has_teachers or BudgetSplit.read(context.folder.budget_split).num_rounds):
+        has_budget = BudgetSplit.read(context.folder.budget_split).num_rounds > 0
+        is_skipped = plan.shares_budget and (not has_budget or context.folder.origin.is_file())
+        self.federation = self._open(plan.algorithm) if plan.algorithm and not is_skipped else None
+        if not (plan.has_teachers or has_budget):
             self.pipeline = replace(self.pipeline, methods=only_student(plan.methods))
-        self.private_rounds = private_rounds(context, self.settings)
         if context.folder.origin.is_file() and context.folder.soft_labels.is_file():
             # `fedkd redistill` has copied the result of the rounds.
             self.pipeline = replace(self.pipeline, soft_labels=np.load(context.folder.soft_labels))
@@ -102,8 +102,7 @@ class ClassificationServer:
                 trainer = replace(trainer, test=to_inputs(trainer.transfer)[self.held_out])
         queries = replace(self.queries, samples=trainer.transfer)
         collector = RoundCollector(self.context, settings, folder, self.label_sets, self.teacher)
-        clients = self.federation or self.private_rounds
-        federated = (clients, trainer) if clients else None
+        federated = (self.federation, trainer) if self.federation else None
         outcome = run_pipeline(queries, self.pipeline, collector, trainer, federated)
         if outcome.rounds is not None:
             write_array(folder.soft_labels, outcome.rounds.soft_labels)

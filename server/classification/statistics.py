@@ -30,7 +30,7 @@ from fedkd.pipeline.queries import StatisticsCollector, SummedStatistics
 
 from ..statistics import collect, discover_contributors, planned_noise
 from ..task import RunContext
-from .private_rounds import divide_budget
+from .budget_split import divide_budget
 from .secure_aggregation import eligible_members
 
 
@@ -138,7 +138,7 @@ class StatisticStore(StatisticsCollector):
         return self.context.folder.statistic(name).with_suffix(".census.json")
 
     def _budget_share(self, name: str) -> float:
-        """Return how much of its budget a statistic keeps. Teachers may share the generator's."""
+        """Return how much of its budget a statistic keeps. Rounds may share the generator's."""
         if name != self.context.plan.privacy.generator_statistic:
             return 1.0
         return divide_budget(self.context, self._sizes).statistics_share

@@ -260,6 +260,7 @@ def test_models_scale_a_mostly_constant_column_by_its_range(tmp_path):
 def test_budget_goes_to_the_statistics_and_no_prediction_follows(tmp_path, secure):
     changes = {
         "privacy.epsilon": 3,
+        "privacy.statistics_only": True,
         "privacy.secure_aggregation": secure,
         "teacher.override": [{"clients": [0], "model": "sklearn"}],
         "teacher.epochs": None,
@@ -324,9 +325,11 @@ def test_bag_of_words_learns_from_hashed_words_under_dp(tmp_path, secure):
     scenario = shops(tmp_path, **{"privacy.epsilon": 8, "privacy.secure_aggregation": secure})
     assert "budget_split" in notices(make_plan(scenario))
     result = run(scenario)
-    assert releases(result) == {"hashed_words"}
-    spent = [e["epsilon_spent"] for e in result.folder.records("ledger") if e["arrays"]]
-    assert spent and all(7.9 < epsilon <= 8 for epsilon in spent)
+    assert releases(result) == {"hashed_words", "votes"}
+    spent = {
+        e["client"]: e["epsilon_spent"] for e in result.folder.records("ledger") if e["arrays"]
+    }
+    assert spent and all(7.9 < epsilon <= 8 for epsilon in spent.values())
     assert accuracy(result) > 0.8
 
 

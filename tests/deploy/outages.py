@@ -31,7 +31,7 @@ from tests.deploy.reviews import configure
 
 CONSENT = allow("exact_statistics", "student_evaluation", "anchored_rounds", "validation")
 BUDGET = "epsilon = 1\nmax_unmasked_epsilon = 14\nallow = ['defaults', 'student_evaluation']\n"
-TEACHING = BUDGET.replace("'defaults'", "'defaults', 'anchored_rounds'")
+TEACHING = BUDGET.replace("'defaults'", "'defaults', 'votes'")
 SMALL = "data.transfer.max_samples=100", "student.epochs=3", "student.hidden_sizes=[8]"
 JOBS = {
     "plain": (CONSENT, "rounds.count=2"),

@@ -62,7 +62,7 @@ def test_noisy_sums_of_grown_clients_stand_for_the_samples_in_them(tmp_path, kin
     agree_on(root, AGREED)
     run = run_job(root, submit(root, *SMALL, *settings))
     assert not events(run, code="round_failed") and not events(run, code="clipped_statistic")
-    assert run.at_round(2).checkpoint.is_file()
+    assert (step_dir(run, 2, "votes") / "sums.npz").is_file()
     (file,) = run.root.glob("statistics/*.npz")
     assert read_arrays(file)["_num_samples"] == size
 

@@ -1,4 +1,4 @@
-"""A coordinator crafts the students of rounds under DP, or gives the clients different ones."""
+"""A coordinator crafts the scores of rounds under DP, or gives the clients different ones."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import json
 import shutil
 from pathlib import Path
 
+import dp_accounting
 import numpy as np
 import pytest
 import torch
@@ -13,34 +14,29 @@ import torch
 from clients.client import load_client
 from clients.evaluation import load_test_data
 from clients.public_sets import accept_generator, public_fingerprint
+from fedkd.algorithms.votes import STATISTICS_SHARE
 from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.data.types.storage import fingerprint
-from fedkd.errors import PolicyError
-from fedkd.federation.privacy.budget_split import PASS_SHARE, STATISTICS_SHARE
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
-from fedkd.federation.privacy.secure_aggregation.terms import anchor_digest, session_name
+from fedkd.federation.privacy.secure_aggregation.terms import session_name
 from fedkd.federation.protocol.messages import read_refusal
 from fedkd.federation.protocol.sampling import Template, encode_generator
 from fedkd.generators import TableKind
+from fedkd.generators.query_weights import query_weights
 from fedkd.models import parse_model
 from server.classification.client_evaluation import iter_student_chunks
 from tests.deploy import hospitals
-from tests.deploy.coordinator import ask, forge
+from tests.deploy.coordinator import ask
 from tests.deploy.jobs import approve, submit
 from tests.deploy.reviews import configure
 from tests.deploy.sequences import SECURE, Session
-from tests.errors import raises
 from tests.patients import patients
+from tests.runtime.requests import SEND, STEP, StepRequest, array_fields
 
-POLICY = (
-    "epsilon = 20\nallow = ['defaults', 'anchored_rounds', 'validation', 'student_evaluation']\n"
-)
+POLICY = "epsilon = 20\nallow = ['defaults', 'votes', 'validation', 'student_evaluation']\n"
 # Rows of an odd width differ in their alignment, and thus in how BLAS rounds their products.
 JOB = ("privacy.epsilon=4", "rounds.count=2", "student.hidden_sizes=[13]")
 STATISTICS = {"moments": 0, "num_bins": 4}
-CANDIDATES = {"candidates": "[1, [[0, 0], [0, 0], [0, 0]], [0.5, 0.5]]"}
-VALIDATION_ROUND = 3
-TOTAL = 600
 
 
 @torch.no_grad()
@@ -80,8 +76,9 @@ class Coordinator:
 
     def ask(self, name, message_type, index, **fields):
         folder = self.root / "clients" / name
-        reply = ask(folder, self.job.runs[0], message_type, round_number=index, **fields)
+        reply = ask(folder, self.job.runs[0], message_type, **fields | {"round_number": index})
         assert not read_refusal(reply)
+        return reply
 
     def collect(self, statistic, parameters, share, index=0, **settings):
         fields = parameters | {"statistic": statistic, "budget_share": share}
@@ -97,7 +94,7 @@ class Coordinator:
         """Return the key in the refusal of each client that sends no masked values."""
         name = session_name(subject, public_id, index)
         session = Session(self.root, self.job, self.names, session=name, settings=settings)
-        session.set_up().upload(round_number=index, transfer_id=public_id, **fields)
+        session.set_up().upload(**fields | {"round_number": index, "transfer_id": public_id})
         return {name: refusal.key for name, refusal in session.refusals.items()}
 
     def send_generator(self, name, class_size=1):
@@ -109,14 +106,24 @@ class Coordinator:
         accept_generator(client.folder, client.config, fields)
         return public_fingerprint(client.folder, client.config, "transfer")
 
-    def send_student(self, name, index, seed=0, message_type="train.private_student"):
+    def send_scores(self, name, index, seed=0, class_size=1):
+        """Send huge scores that cancel up to rounding; return the request for the votes on them."""
+        queries = self.send_generator(name, class_size)
+        samples = self.client(name).public_inputs("transfer")
+        basis = query_weights(samples, len(samples)).basis
+        scores = 1e15 * np.random.default_rng(seed).normal(size=(len(basis), 2))
+        fields = array_fields("model", index, scores - basis @ (basis.T @ scores))
+        self.ask(name, SEND, index, **fields)
+        return StepRequest("votes", index, queries, [fields["sha256"]])
+
+    def send_student(self, name, seed=0):
         client = self.client(name)
-        model = parse_model(client.config.private_rounds.student, "student")
+        model = parse_model(client.config.student, "student")
         student = model.build(2, seed=seed, public_inputs=client.public_inputs("transfer"))
         amplify_rounding(student.module, seed)
         student.save(folder := self.root / "student", client.config.class_names)
         (chunk,) = iter_student_chunks(folder, 2**24)
-        self.ask(name, message_type, index, **chunk)
+        self.ask(name, "query.send_student", 0, **chunk)
         return chunk["sha256"]
 
 
@@ -132,25 +139,14 @@ def server(secure, tmp_path):
     return Coordinator(root, secure.job, secure.names)
 
 
-def test_teacher_with_another_student_or_step_is_in_no_sum(server):
-    """A huge total freezes a teacher, so that the sum would show only the others."""
-    for name, seed, total in (("c", 0, 10**15), ("b", 1, TOTAL), ("a", 0, TOTAL)):
-        queries = server.send_generator(name)
-        student = server.send_student(name, 1, seed)
-        server.ask(name, "train.private_teacher", 1, total_samples=total)
-        server.ask(name, "train.private_teacher", 1, total_samples=TOTAL)
-    settings = {"consensus": anchor_digest(student, TOTAL), "transfer_id": queries}
-    refused = server.upload("private_probabilities", queries, 1, settings)
-    assert refused == dict.fromkeys("bc", "student")
-
-
-def test_validation_of_another_student_or_with_other_queries_is_in_no_sum(server):
-    for name, seed, class_size in (("c", 0, 2), ("b", 1, 1), ("a", 0, 1)):
-        queries = server.send_generator(name, class_size)
-        student = server.send_student(name, VALIDATION_ROUND, seed)
-    given = {"consensus": student, "transfer_id": queries}
-    refused = server.collect("noisy_validation", CANDIDATES, PASS_SHARE, VALIDATION_ROUND, **given)
-    assert refused == dict.fromkeys("bc", "student")
+def test_votes_on_other_scores_or_queries_are_in_no_sum(server):
+    """Scores could silence a client, so that the sum would show only the others."""
+    server.send_scores("c", 1, class_size=2)
+    server.send_scores("b", 1, seed=1)
+    request = server.send_scores("a", 1)
+    settings = request.settings | {"noise_multiplier": 100}
+    refused = server.upload("votes", request.transfer_id, 1, settings, **request.fields)
+    assert refused == {"b": "inputs", "c": "transfer_id"}
 
 
 @pytest.mark.parametrize("num_records", [1, 21], ids=["record", "person"])
@@ -177,16 +173,12 @@ def test_amplified_rounding_stays_within_the_sensitivity(tmp_path, monkeypatch, 
 
     monkeypatch.setattr(NoiseShare, "add_to", record)
     for name in "ab":
-        server.send_generator(name)
-        server.send_student(name, 1)
-        server.ask(name, "train.private_teacher", 1, total_samples=TOTAL)
-        server.send_student(name, VALIDATION_ROUND)
-        server.send_student(name, 0, message_type="query.send_student")
-    server.collect("noisy_validation", CANDIDATES, PASS_SHARE, VALIDATION_ROUND)
-    gradient, validation = (np.linalg.norm(exact[i] - exact[i + 1]) for i in (0, 2))
+        server.ask(name, STEP, 1, **server.send_scores(name, 1).fields)
+        server.send_student(name)
+    assert 0 < np.linalg.norm(exact[0] - exact[1]) <= 1
     # The student ignores its input, so only a row's position could change its test prediction.
     num_distinct = len(np.unique(load_test_data(server.client("a")).predictions, axis=0))
-    assert max(gradient, validation, num_distinct) == 1
+    assert num_distinct == 1
 
 
 def test_second_approval_counts_what_the_job_can_still_spend(tmp_path):
@@ -194,10 +186,6 @@ def test_second_approval_counts_what_the_job_can_still_spend(tmp_path):
     folder = server.root / "clients/a"
     assert JobPlan(folder, server.job).epsilon == pytest.approx(4, rel=1e-3)
     shutil.rmtree(server.client("a").folder)  # The job can now start over.
-    assert JobPlan(folder, server.job).epsilon > 4.5
-
-
-def test_small_student_cannot_demand_a_huge_covariance(secure):
-    job = forge(secure.job, student={"model": "mlp", "hidden_sizes": [40_000]})
-    with raises(PolicyError, key="approval.max_memory_gb"):
-        JobPlan(secure.root / "clients/d", job)
+    noise = dp_accounting.get_sigma_gaussian(4, 1e-5) / (1 + STATISTICS_SHARE) ** 0.5
+    expected = dp_accounting.get_epsilon_gaussian(noise, 1e-5)
+    assert JobPlan(folder, server.job).epsilon == pytest.approx(expected, rel=1e-3)

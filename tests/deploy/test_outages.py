@@ -24,8 +24,8 @@ STAGES = {
     "plain": FIRST_ROUND,
     "secure": f"^(send|masked|unmask).*{FIRST_ROUND}",
     "dp": "",
-    "dp-rounds": "-[13]$",  # the first round, and the first pass of the validation
-    "secure-dp-rounds": "^(private-student|anchor|masked|unmask).*-[13]$",
+    "dp-rounds": "-[12]$",
+    "secure-dp-rounds": "^(send|masked|unmask).*-[12]$",
 }
 KINDS = [pytest.param(k, marks=pytest.mark.soak) if k == "secure-dp-rounds" else k for k in JOBS]
 
@@ -170,7 +170,7 @@ def test_client_that_misses_the_first_round_under_dp_joins_the_next(tmp_path, mo
     federation = Federation(tmp_path, monkeypatch, "dp-rounds", timeout=1)
 
     def disconnect(name, request):
-        federation.offline = {"b"} if federation.stage == "private-student-1" else set()
+        federation.offline = {"b"} if re.fullmatch("send.*-1", federation.stage) else set()
 
     federation.on_request = disconnect
     assert federation.work(steps=2) == "completed"

@@ -1,12 +1,14 @@
-"""Deployed clients let teachers share the budget of their statistics, and never spend more."""
+"""Deployed clients let votes share the budget of their statistics, and never spend more."""
 
 from __future__ import annotations
 
 from functools import partial
 
+import numpy as np
 import pytest
 
 from clients.classification.student import store_fetched_student
+from fedkd.algorithms.votes import STATISTICS_SHARE
 from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.app.deploy.fetch import read_student_chunk
 from fedkd.app.report.results import read_result
@@ -14,7 +16,6 @@ from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
-from fedkd.federation.privacy.budget_split import PASS_SHARE, STATISTICS_SHARE
 from fedkd.federation.protocol.messages import ARRAYS, read_refusal
 from fedkd.federation.protocol.sampling import Template
 from fedkd.models.safe_load import weights_hash
@@ -23,8 +24,9 @@ from tests.deploy.federation import set_policy
 from tests.deploy.hospitals import deploy
 from tests.deploy.jobs import approve, details, review, run_job, submit
 from tests.errors import assert_refused
+from tests.runtime.requests import SEND, STEP, StepRequest, array_fields
 
-POLICY = "epsilon = 20\nallow = ['defaults', 'anchored_rounds', 'validation']\n"
+POLICY = "epsilon = 20\nallow = ['defaults', 'votes', 'validation']\n"
 JOB = (
     "privacy.epsilon=4",
     "rounds.count=2",
@@ -51,10 +53,10 @@ def finished(request, tmp_path_factory):
     return root, job, run_job(root, job), forecast
 
 
-def test_job_with_teachers_costs_what_the_client_forecast(finished):
+def test_job_with_votes_costs_what_the_client_forecast(finished):
     root, _, run, forecast = finished
     assert read_result(run).num_rounds == 2
-    assert details(describe_leakage([read_result(run)]), "dp_teachers", "num_rounds") == {2}
+    assert details(describe_leakage([read_result(run)]), "dp_rounds", "num_rounds") == {2}
     assert spent(root / "clients/a") == pytest.approx(forecast)
     assert forecast == pytest.approx(4, rel=1e-3)
 
@@ -62,54 +64,47 @@ def test_job_with_teachers_costs_what_the_client_forecast(finished):
 def test_no_further_request_gets_new_noise_or_another_charge(finished):
     root, job, run, forecast = finished
     client = root / "clients/a"
-    (transfer_id,) = {
-        e["set"] for e in run.records("ledger") if e["kind"].endswith("probabilities")
-    }
+    (transfer_id,) = {e["set"] for e in run.records("ledger") if e["kind"] == "votes"}
+    scores = np.fromfile(run.root / "rounds/1/inputs/model.bin")
+    hashes = [array_fields("model", 1, scores)["sha256"]]
 
-    def request(message_type, **fields):
-        fields = {"round_number": 1, "transfer_id": transfer_id, "stop": 400} | fields
-        return ask(client, job.runs[0], message_type, **fields)
+    def request(index, **fields):
+        fields |= StepRequest("votes", index, transfer_id, hashes).fields
+        return ask(client, job.runs[0], STEP, **fields)
 
-    before = request("query.private_teacher")
-    assert not read_refusal(request("train.private_teacher", total_samples=1))
-    after = request("query.private_teacher")
+    before = request(1)
+    other = ask(client, job.runs[0], SEND, **array_fields("model", 1, scores + 1))
+    assert_refused(other, PolicyError)
+    after = request(1, request_id="again", budget_share=1.0)
     if job.scenario["privacy"]["secure_aggregation"]:
         assert_refused(after, ReleaseError, key="query")
     else:
-        assert before[ARRAYS]["probs"].data == after[ARRAYS]["probs"].data
+        assert before[ARRAYS]["votes"].data == after[ARRAYS]["votes"].data
         assert_refused(ask_statistics(client, job), PolicyError, code="second_split")
-        other = {"candidates": "[1, [[0, 0], [0, 0], [0, 0]], [0, 1]]", "budget_share": PASS_SHARE}
-        other["statistic"] = "noisy_validation"
-        reply = ask_statistics(client, job, round_number=5, **other)
-        assert_refused(reply, PolicyError, code="second_query")
-        assert_refused(
-            ask_statistics(client, job, round_number=6, **other), ReleaseError, key="round"
-        )
     for index in (0, 3, 4):
-        reply = request("train.private_teacher", total_samples=9, round_number=index)
-        assert_refused(reply, ReleaseError, key="round")
+        assert_refused(request(index), ReleaseError, key="round")
     assert spent(client) == pytest.approx(forecast)
 
 
-def test_client_can_fetch_the_student_that_its_teachers_paid_for(finished):
+def test_client_can_fetch_the_student_that_its_votes_paid_for(finished):
     root, job, run, _ = finished
     folder = root / "clients/a/state" / job.id / "0"
     student = store_fetched_student(folder, partial(read_student_chunk, run.root))
     assert weights_hash(student) == weights_hash(run.root / "student")
 
 
-def test_second_job_with_teachers_is_not_forecast_as_a_free_replay(finished):
+def test_second_job_with_votes_is_not_forecast_as_a_free_replay(finished):
     root, _, _, forecast = finished
     assert JobPlan(root / "clients/a", submit(root, *JOB, "name='again'")).epsilon > 1.2 * forecast
 
 
-def test_statistics_with_the_whole_budget_rule_out_teachers(tmp_path):
+def test_statistics_with_the_whole_budget_rule_out_votes(tmp_path):
     root = deploy(tmp_path, POLICY)
     client = root / "clients/a"
     approve(client, job := submit(root, *JOB))
     assert_refused(ask_statistics(client, job, budget_share=2.0), PolicyError, key="budget_share")
     assert not read_refusal(ask_statistics(client, job))
-    reply = ask(client, job.runs[0], "train.private_teacher", total_samples=9, round_number=1)
+    reply = ask(client, job.runs[0], STEP, **StepRequest("votes", 1).fields)
     assert_refused(reply, PolicyError, code="second_split")
     reply = ask_statistics(client, job, budget_share=STATISTICS_SHARE)
     assert_refused(reply, PolicyError, code="second_split")
@@ -121,12 +116,16 @@ def test_client_without_consent_gives_its_statistics_the_whole_budget(tmp_path):
     set_policy(client, "epsilon = 20\n")
     for name, allowed in (("a", True), ("b", False)):
         lines = review(root / "clients" / name, *JOB)
-        assert details(lines, "allow.anchored_rounds", "allowed") == {allowed}
-        assert details(lines, "allow.anchored_rounds", "required") == {True}
+        assert details(lines, "budget_split", "allowed") == {allowed}
+        assert details(lines, "budget_split", "required") == {True}
     approve(client, job := submit(root, *JOB))
     reply = ask_statistics(client, job, budget_share=STATISTICS_SHARE)
     assert_refused(reply, PolicyError, key="budget_share")
-    assert_refused(ask(client, job.runs[0], "train.private_student", round_number=1), PolicyError)
+    assert_refused(
+        ask(client, job.runs[0], STEP, **StepRequest("votes", 1).fields),
+        PolicyError,
+        key="allow.votes",
+    )
 
 
 def test_review_forecasts_with_the_share_that_the_server_would_choose(tmp_path):
@@ -137,6 +136,6 @@ def test_review_forecasts_with_the_share_that_the_server_would_choose(tmp_path):
         (size,) = details(lines, "signal", "required") | details(lines, "low_signal", "required")
         return size
 
-    # The gradients' signal-to-noise ratio is 800 / (1.08 √(4 × 34)) = 63, so teachers are chosen.
-    with_teachers = required("privacy.statistics_only=false")
-    assert required() == with_teachers > required("privacy.statistics_only=true")
+    # The signal-to-noise ratio per class is 400 / (1.08 √4) = 185, so votes are chosen.
+    with_votes = required("privacy.statistics_only=false")
+    assert required() == with_votes > required("privacy.statistics_only=true")

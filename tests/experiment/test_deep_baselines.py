@@ -6,7 +6,6 @@ import pytest
 
 from fedkd.app.experiment.runner import pending_seeds, run_scenario
 from fedkd.app.report.results import read_result
-from fedkd.federation.privacy.dp_teacher import Anchor
 from fedkd.models.training import trainer
 from fedkd.models.training.anchored import AnchoredTask
 from fedkd.pipeline import student, tuning
@@ -32,7 +31,6 @@ def fits(monkeypatch):
     record(student, "fit_student")
     record(tuning, "fit_student")
     record(AnchoredTask, "_fit")
-    record(Anchor, "teach")
     return calls
 
 

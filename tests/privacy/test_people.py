@@ -12,12 +12,9 @@ import pytest
 import torch
 from hypothesis import example, given, settings
 
-from clients import private_rounds
 from clients.client import Client, load_client
 from clients.evaluation import save_predictions
-from clients.private_rounds import LOGITS_FILE
 from clients.statistics import StatisticRequest
-from fedkd._utils.files import write_array
 from fedkd._utils.registry import load_plugins
 from fedkd.app.report.export.model_cards import privacy_metadata
 from fedkd.app.report.results import load_results, seed_guarantee
@@ -75,7 +72,6 @@ def queries():
         "text_statistics": (TEXTS, {"vocabulary": "red green blue cyan pink gray", "max_words": 3}),
         "hashed_words": (TEXTS, {"num_buckets": 4}),
         "evaluation": (TEXTS, {}),
-        "noisy_validation": (TEXTS, {"candidates": "[3, [[0, 0], [0, 0], [0, 0]], [0, 1]]"}),
         "label_counts": (TEXTS, {}),  # a plugin that knows nothing about people
     }
     return {name: (pool, Query(2, pool, plan, SCHEMA)) for name, (pool, plan) in plans.items()}
@@ -95,7 +91,6 @@ def test_every_statistic_with_noise_is_covered_below():
         "text_statistics",
         "hashed_words",
         "evaluation",
-        "noisy_validation",
         "label_counts",
     ],
 )
@@ -115,8 +110,6 @@ def test_person_changes_the_integers_of_a_statistic_by_at_most_its_sensitivity(
         data.write(client.folder / "private.jsonl")
         probs = PROBS[[record.sample for record in records]]
         save_predictions(client, probs, client.load_private_data("private"))
-        write_array(client.folder / LOGITS_FILE, 9 * probs)
-        monkeypatch.setattr(private_rounds, "last_round", lambda client: client)  # has the folder
         values = StatisticRequest(client, statistic, query, "").compute()
         assert values.dtype == np.int64
         return values

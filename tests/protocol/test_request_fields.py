@@ -21,7 +21,6 @@ ROOT = Path(clients.__file__).parent
 COMPUTED_KEYS = {
     ("app.py", "ROUND"): ["round_number"],
     ("runtime.py", "ROUND"): ["round_number"],
-    ("private_rounds.py", "ROUND"): ["round_number"],
     ("runtime.py", "key"): ["inputs", "history"],
     ("app.py", "GENERATOR_FIELD"): ["generator"],
     ("classification/student.py", "GENERATOR_FIELD"): ["generator"],

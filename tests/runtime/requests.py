@@ -7,10 +7,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 from flwr.app import Message
 
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.privacy.secure_aggregation.terms import session_name
+from fedkd.federation.protocol.inputs import iter_chunks
 from server.classification.client_evaluation import iter_student_chunks
 
 SEND = "train.send"
@@ -21,6 +23,13 @@ def student_fields(student: Path, index: int) -> dict[str, Any]:
     """Return the fields of a ``SEND`` request with a saved student, as the input of a round."""
     (chunk,) = iter_student_chunks(student, 2**24)
     return {"input": "student", "input_round": index, "round_number": index, **chunk}
+
+
+def array_fields(name: str, index: int, values: np.ndarray) -> dict[str, Any]:
+    """Return the fields of a ``SEND`` request with an input that has one array."""
+    data = values.astype("<f8").tobytes()
+    (chunk,) = iter_chunks(data, 2**24)
+    return {"input": name, "input_round": index, "round_number": index, **chunk}
 
 
 @dataclass(frozen=True)

@@ -127,6 +127,7 @@ OPTIONS = {
     "generator": {"data.transfer.generator": "text"},
     "anchored": {"rounds.protocol": "anchored"},
     "consensus": rounds(protocol="consensus"),
+    "votes": {"rounds.protocol": "votes"},
     "bounded": {"rounds.bounded": True},
     "top-k": {"release.encoding": "top-k"},
     "statistics-only": {"privacy.statistics_only": True},
@@ -304,8 +305,6 @@ EXPECTED = {
     **{
         f"synthetic table epsilon {name}": ["rounds.protocol"]
         for name in (
-            "teachers sklearn-teacher",
-            "teachers sklearn",
             "teachers server",
             "slices",
             "fraction",
@@ -313,6 +312,10 @@ EXPECTED = {
     },
     "synthetic table epsilon consensus": ["rounds.count"],
     "epsilon teachers": [],
+    "votes": ["rounds.protocol"],
+    "synthetic table epsilon teachers sklearn": [],
+    "synthetic table epsilon teachers sklearn-teacher": [],
+    "synthetic table epsilon bounded": ["rounds.bounded"],
     "prototypes teachers": ["privacy.statistics_only"],
     "synthetic statistics-only lelp": ["privacy.statistics_only"],
     "synthetic dp-sgd": [MECHANISM],

@@ -1,8 +1,6 @@
-"""Simulated runs in which teachers share the DP budget of the statistics."""
+"""Simulated runs in which private votes share the DP budget of the statistics."""
 
 from __future__ import annotations
-
-from unittest.mock import patch
 
 import dp_accounting
 import numpy as np
@@ -13,11 +11,11 @@ from fedkd.app.audit.attacks.canary import audit_canaries
 from fedkd.app.experiment.redistill import redistill_run
 from fedkd.app.report.page import render_report
 from fedkd.app.report.results import read_result
+from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.app.report.summary import summarize
 from fedkd.app.tasks.task_type import make_plan
-from fedkd.errors import ModelError, PolicyError
+from fedkd.errors import ModelError, PolicyError, ScenarioError
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
-from fedkd.federation.privacy.dp_teacher import UNITS
 from fedkd.federation.progress import read_rounds
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.kd import KD
@@ -72,14 +70,13 @@ def chosen(tmp_path_factory):
     return changes, run(hospitals(tmp_path_factory.mktemp("chosen"), interaction(3000), **changes))
 
 
-@pytest.mark.parametrize(("name", "epsilon", "num_rounds"), [("forced", 1, 2), ("chosen", 8, 4)])
+@pytest.mark.parametrize(("name", "epsilon", "num_rounds"), [("forced", 1, 2), ("chosen", 8, 5)])
 def test_total_epsilon_equals_an_independent_composition(request, name, epsilon, num_rounds):
     _, folder = request.getfixturevalue(name)
     entries = charges(folder)
-    kinds = ["table_statistics", *["private_probabilities"] * num_rounds]
-    kinds += ["noisy_validation"] * 3
+    kinds = ["table_statistics", *["votes"] * num_rounds]
     assert [entry["kind"] for entry in entries] == kinds
-    assert not any(entry["event"].get("num_honest") for entry in entries[1:-3])
+    assert {bool(entry["event"].get("num_honest")) for entry in entries} == {name == "chosen"}
     accountant = dp_accounting.pld.PLDAccountant(value_discretization_interval=1e-3)
     for entry in entries:
         accountant.compose(dp_accounting.GaussianDpEvent(entry["event"]["noise"]))
@@ -88,7 +85,7 @@ def test_total_epsilon_equals_an_independent_composition(request, name, epsilon,
     assert entries[-1]["epsilon_spent"] <= epsilon
 
 
-def test_teachers_beat_the_statistics_with_the_whole_budget(chosen, tmp_path):
+def test_votes_beat_the_statistics_with_the_whole_budget(chosen, tmp_path):
     changes, folder = chosen
     alone = run(
         hospitals(tmp_path, interaction(3000), **changes, **{"privacy.statistics_only": True})
@@ -99,14 +96,15 @@ def test_teachers_beat_the_statistics_with_the_whole_budget(chosen, tmp_path):
     assert all(set(entry["arrays"]) <= {"masked"} for entry in folder.records("ledger"))
 
 
-@pytest.mark.parametrize("silenced", ["", "all", "teachers"])
+@pytest.mark.parametrize("silenced", ["", "all", "votes"])
 def test_canary_audit_over_all_rounds_refutes_epsilon_only_without_noise(
     forced, monkeypatch, silenced
 ):
     add_to = NoiseShare.add_to
+    noise = charges(forced[1])[-1]["event"]["noise"]
 
     def broken(share, values, stream):
-        is_silent = silenced == "all" or (silenced == "teachers" and share.sensitivity > UNITS)
+        is_silent = silenced == "all" or (silenced == "votes" and share.noise_multiplier == noise)
         return values if is_silent else add_to(share, values, stream)
 
     monkeypatch.setattr(NoiseShare, "add_to", broken)
@@ -122,11 +120,12 @@ def test_interrupted_run_adds_the_charged_noise_once_and_gives_the_same_students
     draws = {}
 
     def record(share, values, stream):
-        draws.setdefault(stream.name, []).append(share.noise_multiplier)
-        return add_to(share, values, stream)
+        noisy = add_to(share, values, stream)  # A simulation replays by computing the same bits.
+        draws.setdefault(stream.name, set()).add((share.noise_multiplier, noisy.tobytes()))
+        return noisy
 
     def interrupt(direction, message, data):
-        if direction == "up" and message.metadata.message_type == "query.private_teacher":
+        if direction == "up" and message.metadata.message_type == "train.step":
             raise PowerCutError
 
     monkeypatch.setattr(NoiseShare, "add_to", record)
@@ -134,7 +133,7 @@ def test_interrupted_run_adds_the_charged_noise_once_and_gives_the_same_students
         run(scenario, tap=interrupt)
     folder = run(scenario)
     charged = [entry["event"]["noise"] for entry in folder.records("ledger") if entry["event"]]
-    assert sorted(noise for noises in draws.values() for noise in noises) == sorted(charged)
+    assert sorted(noise for noises in draws.values() for noise, _ in noises) == sorted(charged)
     assert len(draws) == len(charged)
     assert read_result(folder).hashes == read_result(forced[1]).hashes
 
@@ -142,15 +141,14 @@ def test_interrupted_run_adds_the_charged_noise_once_and_gives_the_same_students
 def test_run_can_be_reported_and_redistilled(forced):
     scenario, folder = forced
     result = read_result(folder)
-    assert [record["teachers"] for record in result.rounds] == ["none", "anchored", "anchored"]
-    assert "noisy_teachers" in {event.get("code") for event in folder.records("events")}
+    assert {"noisy_votes", "dp_rounds"} <= set(codes(describe_leakage([result])))
     assert render_report([result], summarize([result]))
     again = read_result(RunDirectory(redistill_run([folder], scenario, ()).folder / "0"))
     assert (again.hashes, again.statistics_share) == (result.hashes, result.statistics_share)
 
 
 @pytest.mark.slow
-def test_validation_alone_restores_the_rate_of_a_rare_class_of_texts(tmp_path):
+def test_votes_restore_the_rate_of_a_rare_class_of_texts(tmp_path):
     rng = np.random.default_rng(0)
     is_rare = rng.random(9000) < 0.03
     words = np.array([f"w{index:03}x" for index in range(300)])
@@ -162,14 +160,12 @@ def test_validation_alone_restores_the_rate_of_a_rare_class_of_texts(tmp_path):
     write_csv(tmp_path / "texts.csv", list(zip(texts, labels, strict=True)))
     changes = {"data.source": str(tmp_path / "texts.csv"), "run.baselines": False}
     changes |= {"privacy.epsilon": 8, "privacy.secure_aggregation": True}
-    with patch("fedkd.federation.privacy.budget_split.MIN_GRADIENT_SNR", np.inf):
-        folder = run(build(tmp_path, **changes, **{"data.transfer.max_samples": 1000}))
+    folder = run(build(tmp_path, **changes, **{"data.transfer.max_samples": 1000}))
     assert [entry["kind"] for entry in charges(folder)] == [
         "hashed_words",
-        *["noisy_validation"] * 3,
+        *["votes"] * 5,
     ]
     assert charges(folder)[-1]["epsilon_spent"] == pytest.approx(8, rel=1e-3)
-    assert not read_result(folder).has_teachers
     probs = fedkd.load_student(folder.root / "student").predict_proba(texts)
     assert probs[:, 0].sum() / is_rare.sum() == pytest.approx(1, abs=0.2)
 
@@ -181,8 +177,8 @@ def test_lelp_runs_per_person_in_a_secure_sum_that_loses_a_client(tmp_path):
     changes |= {"data.group_column": "person", "clients.count": 4, "run.max_retries": 0}
     changes |= {"rounds.count": 2, "method": [{"name": "lelp", "splitter": "pca"}]}
     scenario = hospitals(tmp_path, rows.assign(person=rows.index // 2), **changes)
-    folder = run(scenario, client_app=DropoutClients({(3, "train.private_teacher"): 1}))
-    assert [len(charges(folder, f"client-{index}")) for index in (0, 3)] == [6, 5]
+    folder = run(scenario, client_app=DropoutClients({(3, "train.send"): 2}))
+    assert [len(charges(folder, f"client-{index}")) for index in (0, 3)] == [3, 2]
     assert {entry["unit"] for entry in charges(folder)} == {"person"}
     assert accuracy(folder) > 0.8
 
@@ -190,41 +186,35 @@ def test_lelp_runs_per_person_in_a_secure_sum_that_loses_a_client(tmp_path):
 @pytest.mark.parametrize(
     ("changes", "num_rounds"),
     [
-        ({"privacy.epsilon": 8}, 4),
-        ({"privacy.epsilon": 1}, 0),
-        ({"privacy.epsilon": 1, "rounds.count": 3}, 3),
-        ({"privacy.epsilon": 8, "clients.count": 30}, 0),
-        (
-            {
-                "privacy.epsilon": 8,
-                "privacy.allow": ["defaults", "-anchored_rounds", "-validation"],
-            },
-            0,
-        ),
+        ({"privacy.epsilon": 8}, 5),
+        ({"privacy.epsilon": 0.1}, 0),
+        ({"privacy.epsilon": 0.1, "rounds.count": 3}, 3),
+        ({"privacy.epsilon": 0.5, "clients.count": 30}, 0),
+        ({"privacy.epsilon": 0.5, "clients.count": 30, "privacy.secure_aggregation": True}, 5),
+        ({"privacy.epsilon": 8, "privacy.allow": ["defaults", "-votes"]}, 0),
     ],
 )
-def test_check_says_whether_the_budget_covers_teachers(tmp_path, changes, num_rounds):
+def test_check_says_whether_the_budget_covers_rounds(tmp_path, changes, num_rounds):
     plan = make_plan(hospitals(tmp_path, **changes))
-    (notice,) = (text for _, text in plan.releases if getattr(text, "code", "") == "dp_teachers")
+    (notice,) = (text for _, text in plan.releases if getattr(text, "code", "") == "dp_rounds")
     assert notice.details["num_rounds"] == num_rounds
+    assert ("noisy_rounds" in codes(plan.warnings)) == ("rounds.count" in changes)
 
 
-def test_check_refuses_teachers_that_cannot_be_had(tmp_path):
+def test_check_refuses_rounds_that_cannot_be_had(tmp_path):
     with raises(PolicyError, key="privacy.allow"):
-        make_plan(
-            hospitals(
-                tmp_path,
-                **FORCED,
-                **{"privacy.allow": ["defaults", "-anchored_rounds", "-validation"]},
-            )
-        )
+        make_plan(hospitals(tmp_path, **FORCED, **{"privacy.allow": ["defaults", "-votes"]}))
+    with raises(ScenarioError, key="rounds.bounded"):
+        make_plan(hospitals(tmp_path, **{"privacy.epsilon": 8, "rounds.bounded": True}))
+    with raises(ScenarioError, key="rounds.protocol"):
+        make_plan(hospitals(tmp_path, **{"rounds.protocol": "votes"}))
     with raises(ModelError, key="student.hidden_size"):
         make_plan(shops(tmp_path, method=[{"name": "lelp"}], **{"privacy.epsilon": 8}))
 
 
 def test_private_rounds_are_reported_without_a_loss(forced):
     _, folder = forced
-    assert [(m.round, m.val_loss) for m in read_rounds(folder)] == [(0, None), (1, None), (2, None)]
+    assert [(m.round, m.val_loss) for m in read_rounds(folder)] == [(1, None), (2, None)]
 
 
 def test_no_baseline_is_named_after_independent_teachers_that_do_not_exist(tmp_path):

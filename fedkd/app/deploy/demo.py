@@ -96,7 +96,6 @@ def demo_policy(
     policy = privacy.for_client(index, name)
     server = scenario.server if isinstance(scenario, Scenario) else None
     needs = {
-        "anchored_rounds": isinstance(scenario, Scenario) and scenario.plan.requires_teachers,
         "codistillation": scenario.plan.rounds.count > 1,
         "pretraining": bool(server and server.pretrain_teachers),
         "student_evaluation": scenario.plan.clients.evaluate_student,

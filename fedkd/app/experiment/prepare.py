@@ -40,7 +40,6 @@ from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.protocol.client_config import (
     AlgorithmJob,
     ClientConfig,
-    PrivateRoundsConfig,
 )
 from fedkd.federation.protocol.config import ReleaseConfig
 from fedkd.federation.protocol.sampling import Template
@@ -269,12 +268,8 @@ def build_client_config(
     if isinstance(scenario, TopicScenario):
         return config
     secure_plan = scenario.plan.secure_sum
-    private_rounds = None
-    if rounds := scenario.plan.private_rounds:
-        private_rounds = PrivateRoundsConfig(rounds.count, scenario.student, scenario.clients.count)
     return replace(
         config,
-        private_rounds=private_rounds,
         algorithm=_algorithm_job(scenario, class_names, transfer, total_samples),
         sum_weighting=secure_plan.weighting if secure_plan else SumWeighting(),
         instance_weights=scenario.plan.instance_weights,

@@ -71,7 +71,7 @@ def redistill_run(
     if isinstance(scenario, Scenario):
         clients = scenario.clients.model_copy(update={"evaluate_student": False})
         changes |= {"clients": clients, "baseline": ()}
-        if scenario.plan.private_rounds is None:  # Those are skipped in any case.
+        if not scenario.plan.shares_budget:  # Those are skipped in any case.
             changes["rounds"] = RoundsConfig(protocol="one-shot")
     task = get_task(scenario)
     scenario = scenario.model_copy(update=changes)

@@ -223,7 +223,9 @@ def _client_rows(results: Sequence[SeedResult]) -> list[tuple[str, ...]]:
     return [
         (
             name,
-            str(client.get("teacher", "–")) if results[0].has_teachers else "none",
+            str(client.get("teacher", "–"))
+            if results[0].has_teachers and not results[0].has_private_rounds
+            else "none",
             train_size(client),
             f"{client.get('num_test', 0):,}",
             traffic(name, "up"),

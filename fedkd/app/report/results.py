@@ -20,6 +20,7 @@ from fedkd._utils.files import read_json_or_none, read_jsonl, read_text_or_none,
 from fedkd._utils.format_version import FORMAT_VERSION
 from fedkd.data.types.storage import serialized_size
 from fedkd.errors import DataError, Notice
+from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.privacy.guarantee import Guarantee, guarantees_by_client, weakest_guarantee
 from fedkd.federation.run_directory import POOL_FILE, TEMPLATE_FILE, RunDirectory, completed_seeds
 from fedkd.metrics.checks import check_predictions
@@ -55,7 +56,7 @@ class SeedResult:
         calibration: The temperature of each student, and the sources of it and of the class prior.
         has_teachers: False if students learned from a classifier fitted to the clients' statistics.
         statistics_share: Under DP, the fraction of the budget that a generator's statistics kept.
-            The rest went to validation and, if ``has_teachers``, to teachers.
+            The rest went to private votes.
         positive: Index of the students' positive class, if there are two classes.
     """
 
@@ -95,7 +96,9 @@ class SeedResult:
 
     @property
     def num_rounds(self) -> int:
-        """The number of rounds in which teachers predicted, or 1 if there are no teachers."""
+        """The number of rounds in which teachers predicted or records voted, but at least 1."""
+        if self.has_private_rounds:
+            return BudgetSplit.read(self.folder.budget_split).num_rounds or 1
         return len([record for record in self.rounds if record.get("teachers") != "none"]) or 1
 
     @property
@@ -105,7 +108,7 @@ class SeedResult:
 
     @property
     def has_private_rounds(self) -> bool:
-        """Whether these rounds had DP, and thus a fixed schedule and no held-out samples."""
+        """Whether rounds under DP shared the budget of the statistics."""
         return self.statistics_share < 1
 
     @property

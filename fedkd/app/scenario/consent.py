@@ -11,7 +11,7 @@ from fedkd.federation.privacy.allow_list import SHARED_ENTRIES
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy
 from fedkd.federation.protocol.client_config import Facts
 
-BUILT_IN_ENTRIES = (*SHARED_ENTRIES, "anchored_rounds")
+BUILT_IN_ENTRIES = (*SHARED_ENTRIES, "anchored_rounds", "votes")
 _TYPICAL_FACTS = Facts(num_classes=2, num_queries=1000)
 
 

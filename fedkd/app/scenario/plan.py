@@ -10,6 +10,7 @@ from typing import Any, Generic, TypeVar
 
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.algorithms.anchored import AnchoredRounds
+from fedkd.algorithms.votes import PrivateVotes
 from fedkd.app.scenario.algorithm import parse_algorithm
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.consent import check_scenario_entries
@@ -19,7 +20,6 @@ from fedkd.data.clients_config import NATURAL_PARTITIONS, ClientsConfig
 from fedkd.data.config import SAMPLED_ORIGINS, DataConfig
 from fedkd.errors import ScenarioError
 from fedkd.federation.plan import Choice, Plan, RequestSettings, TopicPlan
-from fedkd.federation.privacy.budget_split import DEFAULT_NUM_PRIVATE_ROUNDS
 from fedkd.federation.privacy.config import MechanismSpec, PrivacyConfig, sends_only_statistics
 from fedkd.federation.protocol.client_config import Sampling
 from fedkd.federation.releases import CLASS_SUMS, TOPIC_STATISTICS, WORD_ANSWERS, WORDS
@@ -58,15 +58,15 @@ class _Draft(Generic[TablesT]):
 
     @property
     def is_private(self) -> bool:
-        """Whether those rounds would share the DP budget of the generator's statistics."""
-        privacy = self.privacy
-        return self.is_anchored and privacy.has_noisy_generator and not privacy.statistics_only
+        """Whether private votes may share the DP budget of the generator's statistics."""
+        rounds = self.tables.rounds
+        return isinstance(rounds, RoundsConfig) and rounds.protocol == "votes"
 
     @property
     def has_anchored_rounds(self) -> bool:
-        """Whether that protocol has more than one round, so that teachers can be anchored."""
+        """Whether the anchored protocol has several rounds, so that teachers can be anchored."""
         rounds = self.tables.rounds
-        return self.is_anchored and not self.is_private and rounds is not None and rounds.count > 1
+        return self.is_anchored and rounds is not None and rounds.count > 1
 
     def set(self, key: str, value: object) -> None:
         """Set a dotted key, given by the names of its attributes."""
@@ -91,7 +91,11 @@ class _Draft(Generic[TablesT]):
         tables = self.tables
         run = tables.run
         rounds = RoundsConfig(count=1)  # One round uses every client and the whole transfer set.
-        if tables.rounds is not None and tables.rounds.count > 1 and not self.is_anchored:
+        if (
+            tables.rounds is not None
+            and tables.rounds.count > 1
+            and not (self.is_anchored or self.is_private)
+        ):
             count = {"count": tables.rounds.count}  # Topics have their own default.
             rounds = RoundsConfig.from_base(tables.rounds).model_copy(update=count)
         return {
@@ -123,7 +127,8 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
     else:
         for step in _CLASSIFICATION_STEPS:
             step(draft)
-    anchored = draft.tables.rounds if draft.is_anchored and not draft.is_private else None
+    anchored = draft.tables.rounds if draft.is_anchored else None
+    algorithm = _anchored_rounds(anchored, scenario.clients.count) if anchored else custom
     return Plan(
         **draft.shared_settings(),
         labels=scenario.labels,
@@ -132,10 +137,10 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
         server=scenario.server,
         release=scenario.release,
         sampling=Sampling(0) if custom and not custom.needs_queries else _sampling(draft),
-        algorithm=_anchored_rounds(anchored, scenario.clients.count) if anchored else custom,
+        algorithm=_private_votes(draft) if draft.is_private else algorithm,
         anchored=anchored,
         private_rounds=draft.tables.rounds if draft.is_private else None,
-        requires_teachers=draft.is_private and bool(_key_asking_for_teachers(scenario)),
+        requires_rounds=draft.is_private and bool(_key_asking_for_rounds(scenario)),
         compares_sites=draft.compares_sites,
         may_cross_validate=draft.compares_sites and _can_run_folds(scenario),
         code_version=scenario.run.code_version,
@@ -285,13 +290,15 @@ def _choose_instance_weights(draft: _Draft[ClassificationTables]) -> None:
         draft.choose("aggregation.instance_weights", "none", reason, "data.transfer.from")
 
 
-def _key_asking_for_teachers(tables: ClassificationTables) -> str:
+def _key_asking_for_rounds(tables: ClassificationTables) -> str:
     """Return the key with which a scenario rules out learning from the statistics alone, or ""."""
     rounds = tables.rounds
     if tables.privacy is not None and tables.privacy.statistics_only is False:
         return "privacy.statistics_only"
-    if rounds is not None and rounds.protocol == "anchored":
+    if rounds is not None and rounds.protocol == "votes":
         return "rounds.protocol"
+    if rounds is not None and rounds.bounded:
+        return "rounds.bounded"
     if rounds is not None and rounds.count > 1 and "count" in rounds.model_fields_set:
         return "rounds.count"
     methods = enumerate(parse_methods(tables.method))
@@ -299,27 +306,25 @@ def _key_asking_for_teachers(tables: ClassificationTables) -> str:
 
 
 def _choose_private_rounds(draft: _Draft[ClassificationTables]) -> None:
-    """Under DP and without public data, let teachers share the budget of the statistics."""
+    """Under DP and without public data, let private votes share the budget of the statistics."""
     tables = draft.tables
     rounds = tables.rounds or RoundsConfig()
     if not draft.privacy.has_noisy_generator or draft.privacy.statistics_only:
         return
-    cause = _key_asking_for_teachers(tables)
+    cause = _key_asking_for_rounds(tables)
     is_one_round = rounds.count == 1 and not cause
-    if is_one_round or rounds.protocol not in (None, "anchored"):
+    if is_one_round or rounds.protocol:
         return
     ruling_out = [] if cause else keys_ruling_out(features.PRIVATE_ROUNDS, tables)
     if ruling_out:
-        reason = f"`{ruling_out[0]}` rules out teachers under DP"
+        reason = f"`{ruling_out[0]}` rules out private votes"
         draft.choices.append(Choice("the whole budget", "goes to the statistics", reason))
         return
-    if "count" not in rounds.model_fields_set:
-        rounds = rounds.model_copy(update={"count": DEFAULT_NUM_PRIVATE_ROUNDS})
     draft.set("rounds", rounds)
-    reason = "teachers can share the budget, if it is large enough for the clients' declared sizes"
-    if rounds.protocol is None:
-        reason = f"`{cause}` asks for teachers under DP" if cause else reason
-        draft.choose("rounds.protocol", "anchored", reason, cause)
+    reason = "votes can share the budget, if it is large enough for the clients' declared sizes"
+    if cause:
+        reason = f"`{cause}` asks for rounds under DP"
+    draft.choose("rounds.protocol", "votes", reason, cause)
 
 
 def _choose_rounds(draft: _Draft[ClassificationTables]) -> None:
@@ -517,6 +522,15 @@ def _anchored_rounds(rounds: RoundsConfig, num_clients: int) -> AnchoredRounds:
     return AnchoredRounds(
         count=rounds.count, bounded=bool(rounds.bounded), clients_per_round=num_sampled
     )
+
+
+def _private_votes(draft: _Draft[ClassificationTables]) -> PrivateVotes:
+    tables = draft.tables
+    assert tables.rounds is not None
+    kind = draft.privacy.generator
+    has_embeddings = kind is not None and kind.reads_features
+    on_words = input_type(tables.data, tables.student) == "text" and not has_embeddings
+    return PrivateVotes(count=tables.rounds.count, on_words=on_words)
 
 
 def _sampling(draft: _Draft[ClassificationTables]) -> Sampling | None:

@@ -34,7 +34,6 @@ from fedkd.federation.releases import (
     ARRAY_RELEASES,
     CLASS_SUMS,
     EVALUATION,
-    NOISY_VALIDATION,
     STATISTICS,
     Statistic,
 )
@@ -90,7 +89,7 @@ class StatisticSpec(ExtensibleConfig):
 
     @model_validator(mode="after")
     def _check_settings(self) -> Self:
-        if self.name in (*RESERVED_NAMES, NOISY_VALIDATION):  # Only rounds use it.
+        if self.name in RESERVED_NAMES:
             raise ScenarioError("A statistic cannot be named $value.", key="name", value=self.name)
         self.resolve()
         return self
@@ -185,11 +184,12 @@ class BasePolicy(_PerClientLimits):
     @field_validator("allowed_requests", mode="before")
     @classmethod
     def _reject_removed_request(cls, kinds: object) -> object:
-        if isinstance(kinds, list | tuple) and "anchor" in kinds:
+        listed = kinds if isinstance(kinds, list | tuple) else ()
+        if removed := [k for k in ("anchor", "private_round", "predict_private") if k in listed]:
             raise ScenarioError(
                 "The request $value in $key was removed.",
                 key="allowed_requests",
-                value="anchor",
+                value=removed[0],
                 code="removed",
                 hint="List 'send' and 'step' instead. A job of fedkd 0.4 must be submitted again.",
             )
@@ -309,8 +309,6 @@ class PrivacyPolicy(BasePolicy, _PerClientBudget):
         """
         is_exact = self.mechanism.resolve().protection is None
         names = [EVALUATION] if is_exact else []
-        if self.has_noisy_generator:
-            names.append(NOISY_VALIDATION)
         implied = {name: STATISTICS.parse({"name": name}, "statistics") for name in names}
         return implied | self.released_statistics
 
@@ -322,7 +320,7 @@ class PrivacyPolicy(BasePolicy, _PerClientBudget):
 
     @property
     def has_noisy_generator(self) -> bool:
-        """Whether the queries come from statistics with DP, whose budget teachers can share."""
+        """Whether the queries come from statistics with DP, whose budget rounds can share."""
         is_noisy = self.mechanism.resolve().protection == "noisy-sums"
         return is_noisy and bool(self.generator_statistic)
 
@@ -430,7 +428,7 @@ class PrivacyConfig(PrivacyPolicy, BasePrivacyConfig):
         None,
         description="Train no teachers: each client sends only statistics, and students learn from "
         "the generator's classifier, which with public data consists of class prototypes. Under "
-        "DP, false asks for teachers. If unset, they are trained if the budget is large enough.",
+        "DP, false asks for rounds. If unset, they run if the budget is large enough.",
     )
     override: tuple[PrivacyOverride, ...] = ()
 

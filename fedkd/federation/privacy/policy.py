@@ -320,26 +320,6 @@ def check_accepts(policy: PrivacyPolicy, *entries: str, deployed: bool) -> None:
         raise not_allowed_error(missing)
 
 
-def accepts_private_rounds(policy: PrivacyPolicy, teacher: ModelSpec, *, deployed: bool) -> bool:
-    """Return whether a client lets anchored teachers share the DP budget of its statistics.
-
-    Args:
-        policy: The client's policy for the job.
-        teacher: Its model. A client that chose an estimator or a ready-made one declines.
-        deployed: Whether it is deployed, and thus has to opt in. So does one with limits on its
-            replies, which could end the rounds after the statistics have given up their share.
-    """
-    must_opt_in = bool(deployed or policy.max_queries or policy.max_bytes)
-    return (
-        policy.allows("anchored_rounds", deployed=must_opt_in)
-        and "-validation" not in policy.allow
-        and policy.has_noisy_generator
-        and policy.protected_unit in ("record", "person")
-        and {"private_round", "predict_private"} <= set(policy.effective_requests)
-        and is_trainable(teacher.model)
-    )
-
-
 def check_dp_consent(own: ClientPolicy, policy: PrivacyPolicy) -> None:
     """Raise :class:`PolicyError` unless a deployed client has DP, or consents to go without it.
 

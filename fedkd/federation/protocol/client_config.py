@@ -95,21 +95,6 @@ class AlgorithmJob:
 
 
 @dataclass(frozen=True)
-class PrivateRoundsConfig:
-    """The rounds that may share the DP budget of a job's statistics.
-
-    Attributes:
-        count: The number of rounds.
-        student: Model settings of the student that the server sends in each.
-        num_clients: The number of clients whose noise adds up, against which a teacher is damped.
-    """
-
-    count: int
-    student: ModelSpec
-    num_clients: int
-
-
-@dataclass(frozen=True)
 class ClientConfig:
     """Settings of one client for one run, stored in its ``client.json``.
 
@@ -136,7 +121,6 @@ class ClientConfig:
         instance_weights: Whether the scenario asks for open-set odds and class frequencies.
         rounds: Co-distillation settings. If None, the client does not train on a consensus.
         algorithm: The algorithm whose steps the client may be asked for, if any.
-        private_rounds: The job's rounds under DP, if any.
         student: Model settings of the student that the client agrees to evaluate, if any.
         pretrain_teacher: Whether the teacher is pretrained on the server's labeled data.
         declared_samples: Training set size that is reported in place of the exact one. With
@@ -166,7 +150,6 @@ class ClientConfig:
     instance_weights: bool = False
     rounds: RoundsConfig | None = None
     algorithm: AlgorithmJob | None = None
-    private_rounds: PrivateRoundsConfig | None = None
     student: ModelSpec | None = None
     pretrain_teacher: bool = False
     declared_samples: int | None = None

@@ -32,7 +32,6 @@ ARRAY_RELEASES: Mapping[str, type[ArrayRelease]] = {
     declared.kind: declared
     for declared in (
         predictions.Probabilities,
-        predictions.PrivateProbabilities,
         predictions.Bias,
         predictions.Subclasses,
         predictions.Embeddings,
@@ -45,7 +44,6 @@ ARRAY_RELEASES: Mapping[str, type[ArrayRelease]] = {
 CLASS_SUMS = "class_sums"
 WORDS = "words"
 EVALUATION = "evaluation"
-NOISY_VALIDATION = "noisy_validation"
 WORD_ANSWERS = "word_answers"
 # All that word queries can need. Only secure aggregation builds the vocabulary from statistics.
 TOPIC_STATISTICS = ("topic_words", "word_frequencies", WORD_ANSWERS)
@@ -78,7 +76,6 @@ STATISTICS = _StatisticRegistry(
     {
         "class_sums": "fedkd.federation.releases.class_sums:ClassSums",
         "evaluation": "fedkd.federation.releases.evaluation:StudentEvaluation",
-        "noisy_validation": "fedkd.federation.releases.validation:NoisyValidation",
         "words": "fedkd.federation.releases.generators:Words",
         "topic_words": "fedkd.federation.releases.word_queries:TopicWords",
         "word_frequencies": "fedkd.federation.releases.word_queries:WordFrequencies",

@@ -68,18 +68,6 @@ class Probabilities(ArrayRelease):
         super().check_values({**arrays, "probs": probs[prediction_mask(probs)]})
 
 
-class PrivateProbabilities(Probabilities):
-    """The probabilities of an anchored teacher under DP, plain or masked.
-
-    They get no further noise, so a release must carry the privacy event of its teacher.
-    """
-
-    kind = "private_probabilities"
-    reveals = "class probabilities of a teacher that learned from one clipped gradient"
-    protected_by = frozenset({"noisy-sums"})
-    specs: Mapping[str, ArraySpec] = {"probs": _PROBS}
-
-
 class Bias(ArrayRelease):
     """The teacher's class distribution on random inputs. Noisy voting does not apply to it."""
 

@@ -51,7 +51,7 @@ class Description(ScalarReply):
     protected_by = ANY_PROTECTION
     public_fields = frozenset(
         {"client", "num_samples", "label_id", "teacher"}
-        | {"pretrains", "noise_multiplier", "sends_statistics", "private_rounds"}
+        | {"pretrains", "noise_multiplier", "sends_statistics"}
         | {"steps", "student_architecture"}
     )
 
@@ -128,14 +128,6 @@ class StepReceipt(ScalarReply):
     reveals = "confirmation of a step whose result stays on the client"
     protected_by = WITHOUT_MECHANISM
     public_fields = frozenset({"round"})
-
-
-class PrivateRoundReceipt(ScalarReply):
-    """Confirms a chunk of a student under DP, or that a teacher has been trained from it."""
-
-    reveals = "number of bytes of a round's student received, or of queries predicted"
-    protected_by = frozenset({"noisy-sums"})
-    public_fields = frozenset({"bytes", "num_samples"})
 
 
 class PublicKeys(ScalarReply):

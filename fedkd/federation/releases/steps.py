@@ -80,7 +80,7 @@ class Outputs(StepRelease):
 
     @property
     def protections(self) -> Protections:
-        """Those of the kind. Noisy voting only covers votes that the runtime counts itself."""
+        """Those of the kind. Noisy voting only covers labels that the runtime counts itself."""
         return self.declared.protected_by - {"noisy-labels"}
 
 

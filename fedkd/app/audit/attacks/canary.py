@@ -11,18 +11,14 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.fixed_point import scale_to_norm
+from fedkd.algorithms import ClippedSums, Facts, Record
+from fedkd.algorithms.votes import VOTES, PrivateVotes, vote
 from fedkd.app.audit.attacks.scoring import AttackResult, evaluate_attack
-from fedkd.calibration.noisy_validation import OCTAVES, Candidates
+from fedkd.data.types.text import Texts
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
-from fedkd.federation.privacy.dp_teacher import Anchor, Outputs
 from fedkd.federation.privacy.keystream import NoiseKey
-from fedkd.federation.releases import NOISY_VALIDATION
-from fedkd.federation.releases.predictions import PrivateProbabilities
-from fedkd.federation.releases.statistic import PrivateData, Query
-from fedkd.federation.releases.validation import NoisyValidation
 from fedkd.generators import SENSITIVITY
 from fedkd.generators.prototypes import ClassSumKind, Projection
-from fedkd.models.spec import ModelSpec
 
 NUM_TRIALS = 20_000
 CANARY_NOTE = (
@@ -30,8 +26,6 @@ CANARY_NOTE = (
     "or client, at the noise levels in the ledger. It adds up the evidence of all releases, "
     "including any rounds. Clients with equal settings share one row."
 )
-_CANARY = Outputs(features=np.zeros((1, 1)), logits=np.array([[1e9, -1e9]]))
-_CANARY_LABEL = np.ones(1, np.int64)
 
 
 def audit_canaries(
@@ -39,13 +33,12 @@ def audit_canaries(
 ) -> dict[str, dict[str, AttackResult]]:
     """Audit each distinct setting in a ledger; return the results by client and attack.
 
-    The attacker adds up the evidence of a client's statistics, teachers and validation.
+    The attacker adds up the evidence of a client's statistics and votes.
     """
     releases = defaultdict(list)
     guarantees = {}
     for entry in entries:
-        is_later_chunk = entry["kind"] == PrivateProbabilities.kind and not entry["event"]
-        if entry["unit"] and not is_later_chunk:
+        if entry["unit"]:
             # A statistic that is replayed from an earlier job has no event.
             event = entry["event"] or {"noise": entry["parameters"]["noise_multiplier"]}
             share = NoiseShare(event["noise"], SENSITIVITY, event.get("num_honest", 1))
@@ -74,10 +67,8 @@ def _combined_scores(
     parts = []
     for index, (kind, share) in enumerate(releases):
         key = NoiseKey(seed, f"canary {index}")
-        if kind == PrivateProbabilities.kind:
-            parts.append(_teacher_scores(share.noise_multiplier, key))
-        elif kind == NOISY_VALIDATION:
-            parts.append(_validation_scores(share, key))
+        if kind == VOTES:
+            parts.append(_vote_scores(share, key))
         else:
             parts.append(canary_scores(share, key, client_level=client_level))
     kinds = np.array([kind for kind, _ in releases])
@@ -102,28 +93,14 @@ def canary_scores(share: NoiseShare, key: NoiseKey, *, client_level: bool) -> Fl
     return _sum_scores(canary, share, key)
 
 
-def _validation_scores(share: NoiseShare, key: NoiseKey) -> Float64Array:
-    """Score a record on which the attacker's student is confidently wrong, as above."""
-    statistic = NoisyValidation()
-    hostile = Candidates(1.0, np.zeros((len(OCTAVES), 2)), prior=np.array([0.0, 1.0]))
-    query = Query(2, (), {"candidates": hostile.to_json()})
-    data = PrivateData((), _CANARY_LABEL, ModelSpec(), predictions=_CANARY.logits)
-    canary = statistic.encode(statistic.compute(data, query), query)
-    return _sum_scores(canary, replace(share, sensitivity=statistic.sent_sensitivity(query)), key)
-
-
-def _teacher_scores(noise_multiplier: float, key: NoiseKey) -> Float64Array:
-    """Score the same record by a teacher's probabilities, whose log odds reveal its gradient."""
-    anchor = Anchor(Outputs(np.zeros((1, 1)), np.zeros((1, 2))))
-    canary = anchor.gradient(_CANARY, _CANARY_LABEL, np.ones(1))
-
-    def log_odds(gradient: Int64Array) -> Float64Array:
-        probs = anchor.teach(gradient, total_samples=1, total_noise=noise_multiplier, index=1)
-        return np.asarray(np.log(probs[..., 0, 1] / probs[..., 0, 0]))
-
-    gradients = np.repeat([[canary], [0 * canary]], NUM_TRIALS, axis=1)
-    noisy = anchor.noise(noise_multiplier).add_to(gradients, key.stream("0", "audit"))
-    return log_odds(noisy) / log_odds(canary)
+def _vote_scores(share: NoiseShare, key: NoiseKey) -> Float64Array:
+    """Score a record on which the attacker's scores are confidently wrong, as above."""
+    facts = Facts(num_classes=2, num_queries=1)
+    sums = next(PrivateVotes().schedule(facts)).release
+    assert isinstance(sums, ClippedSums)
+    votes = vote(Record(Texts([""]), 1, facts, np.ones(1)), {"scores": np.array([[1e9, -1e9]])})
+    canary = sums.clip(votes[VOTES].ravel())
+    return _sum_scores(canary, replace(share, sensitivity=sums.scale * sums.max_norm), key)
 
 
 def _sum_scores(canary: Int64Array, share: NoiseShare, key: NoiseKey) -> Float64Array:

@@ -38,25 +38,22 @@ from fedkd.errors import PolicyError
 from fedkd.federation.client_settings import ClientSettings
 from fedkd.federation.privacy.config import ApprovalPolicy, PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.policy import POLICY_FILE
-from fedkd.federation.privacy.public_features import NUM_LATENT_FEATURES
 from fedkd.federation.protocol.job import Job, PublicData
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
-from fedkd.federation.releases.steps import Sums
-from fedkd.federation.rounds import RoundsConfig
+from fedkd.federation.releases.steps import ClippedSums, Sums
 from fedkd.federation.schedule import Admission, Schedule, Step
 from fedkd.federation.topics.encoding import MAX_VOCAB_SIZE
 from fedkd.methods import parse_methods
 from fedkd.models import parse_model
-from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.vision.backbone import EVAL_BATCH_SIZE, BackboneModel
-from fedkd.pipeline.settings import MAX_ROUND_QUERIES
 from fedkd.topics.config import MAX_QUERIED_WORDS, TopicModelConfig
 
 _TYPICAL_BACKBONE_IMAGE_SIZE = 224
 _BATCH_PIXEL_BYTES = 100  # three float copies of an RGB pixel, and the first layer's activations
 _TYPICAL_MAX_TOKENS = 512
 _BATCH_TOKEN_BYTES = 32_000  # the activations of one layer of BERT-base, which has 3,072 units
+CLIPPING_PRODUCTS = 100  # Clipping and rounding a value takes as long as so many products.
 
 
 @dataclass(frozen=True)
@@ -169,6 +166,10 @@ class _ClassifierJob:
         for slot in steps.inputs.values():
             num_values += sum(map(math.prod, (slot.shapes or {}).values()))
         seconds = teacher.seconds(sum(self._num_passes(s) for s in steps if not s.uses_student))
+        for step in steps:  # Each record is compared with the queries, and clipped on its own.
+            if isinstance(step.release, ClippedSums):
+                products = step.num_query_weights**2 + CLIPPING_PRODUCTS * step.release.num_values
+                seconds += SECONDS_PER_PRODUCT * self.num_private * products
         key = "rounds" if self.scenario.plan.has_student else "algorithm"
         return Demand(f"{len(steps):,} steps", key, OUTPUT_BYTES * num_values, seconds)
 
@@ -248,13 +249,6 @@ class _ClassifierJob:
             "student_evaluation", deployed=True
         ):
             num_passes += self._num_queries + self.num_private
-        may_teach_with_dp = plan.private_rounds and self.policy.allows(
-            "anchored_rounds", deployed=True
-        )
-        if may_teach_with_dp:
-            num_rounds = (self.scenario.rounds or RoundsConfig()).count
-            num_samples = min(self._num_queries, MAX_ROUND_QUERIES) + self.num_private
-            num_passes += num_rounds * TYPICAL_EPOCHS * num_samples
         if num_passes:
             model = parse_model(self.scenario.student, "student")
             values = model.model_dump()
@@ -271,21 +265,6 @@ class _ClassifierJob:
                 yield _image_batch_demand(model)
             elif isinstance(model, Transformer):
                 yield _text_batch_demand(model)
-        if may_teach_with_dp:
-            yield self._whitening_demand(width, num_samples, num_rounds)
-
-    def _whitening_demand(self, width: float, num_samples: int, num_rounds: int) -> Demand:
-        """A teacher under DP holds all inputs of the output layer, and their covariance."""
-        student = parse_model(self.scenario.student, "student")
-        dim = student.feature_dim or width
-        num_basis_values = 0
-        if isinstance(student, BagOfWords) and not student.hidden_size:
-            dim = NUM_LATENT_FEATURES
-            num_basis_values = NUM_LATENT_FEATURES * student.num_features
-        num_values = dim * (dim + num_samples)
-        num_bytes = OUTPUT_BYTES * num_values + FEATURE_BYTES * num_basis_values
-        seconds = num_rounds * SECONDS_PER_PRODUCT * num_values * dim
-        return Demand(f"whitening {dim:,.0f} features", "student", num_bytes, seconds)
 
 
 def _image_batch_demand(model: BackboneModel) -> Demand:

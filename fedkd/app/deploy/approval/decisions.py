@@ -311,14 +311,10 @@ def _check_routine(plan: JobPlan) -> None:
     seeds = len(plan.seeds)
     epochs = seeds * (rounds.count - 1) * (rounds.digest_epochs + rounds.revisit_epochs)
     # The last student is validated in a further round.
-    num_rounds = len({step.round for step in plan.schedule}) - 1
+    num_rounds = len({step.round for step in plan.schedule}) - (not plan.shares_budget)
     if num_rounds > RoundsConfig().count:
         message = "$value rounds reveal more than the default, so they need approval."
         raise PolicyError(message, value=num_rounds, code="expensive_job")
-    private = plan.seeds[0].config.private_rounds
-    if private and plan.teaches_privately and private.count > RoundsConfig().count:
-        message = "$value rounds take longer than the default, so they need approval."
-        raise PolicyError(message, value=private.count, code="expensive_job")
     steps = seeds * rounds.num_trainings * getattr(plan.mechanism, "steps", 0)
     if epochs > MAX_ROUTINE_EPOCHS or steps > MAX_ROUTINE_STEPS:
         message = f"{epochs:,} extra epochs and {steps:,} DP-SGD steps need explicit approval."

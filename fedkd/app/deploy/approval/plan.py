@@ -95,7 +95,7 @@ _NEGLIGIBLE_SHARE = 1e-9
 # Jobs that differ only in these fields of `ClientConfig` share a teacher and its noisy releases.
 _JOB_FIELDS = {"encoding", "top_k", "bias_estimator", "num_bias_inputs", "secure_aggregation"}
 _JOB_FIELDS |= {"student", "rounds", "algorithm", "runtime", "code_version"}
-_JOB_FIELDS |= {"instance_weights", "sum_weighting", "private_rounds"}
+_JOB_FIELDS |= {"instance_weights", "sum_weighting"}
 
 
 @dataclass(frozen=True)
@@ -218,9 +218,9 @@ class JobPlan:
         return client_schedule(self.seeds[0].config, self.policy)
 
     @property
-    def teaches_privately(self) -> bool:
-        """Whether teachers may share the DP budget of the statistics, and the client accepts."""
-        return policies.accepts_private_rounds(self.policy, self.settings.teacher, deployed=True)
+    def shares_budget(self) -> bool:
+        """Whether steps may share the DP budget of the statistics, and the client accepts."""
+        return self.schedule.statistics_share < 1
 
     @property
     def models(self) -> list[str]:
@@ -231,7 +231,7 @@ class JobPlan:
         evaluates = self.seeds[0].config.student and self.policy.allows(
             "student_evaluation", deployed=True
         )
-        gets_students = self.schedule.sends_students or self.teaches_privately
+        gets_students = self.schedule.sends_students or self.shares_budget
         return student_models(self.scenario) if evaluates or gets_students else []
 
     @property
@@ -271,7 +271,7 @@ class JobPlan:
 
     def _pending_events(self, num_honest: int) -> Iterator[PrivacyEvent]:
         """Yield what each seed can still spend after its first statistic, unless it is replayed."""
-        if self.scenario.plan.has_student and not (self.teaches_privately or num_honest):
+        if self.scenario.plan.has_student and not (self.shares_budget or num_honest):
             return
         for seed in self.seeds:
             if not seed.is_trained:
@@ -481,9 +481,10 @@ class JobPlan:
             inputs.append(self.job.id)  # A replayed share of noise would cancel between two sums.
         if config.sampling and config.sampling.statistic and mechanism.protection != "noisy-sums":
             inputs.append(self.job.id)  # The teacher depends on a generator that is not known yet.
-        if self.teaches_privately:
-            inputs.append(self.job.id)  # Teachers learn from this job's students, at a new cost.
-        if not self.scenario.plan.has_student:
+        if (
+            client_schedule(config, self.policy).statistics_share < 1
+            or not self.scenario.plan.has_student
+        ):
             inputs.append(self.job.id)  # No other job can replay its steps.
         transfer = self.job.public[config.seed].transfer
         settings = json.dumps([*inputs, *transfer.schema.items()], sort_keys=True)

@@ -18,9 +18,6 @@ from fedkd.data.samples import format_truncated
 from fedkd.errors import FedkdError, Notice
 from fedkd.federation.privacy.budget import describe_budget, open_budget
 from fedkd.federation.privacy.budget_split import (
-    STATISTICS_SHARE,
-    TEACHERS_SHARE,
-    VALIDATION_SHARE,
     share_noise,
 )
 from fedkd.federation.privacy.config import (
@@ -41,12 +38,10 @@ from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.public_facts import choose_split
 from fedkd.federation.releases import EVALUATION
-from fedkd.federation.releases.validation import NoisyValidation
 from fedkd.federation.requests import REQUESTS
 from fedkd.federation.run_directory import MODEL_DIR
 from fedkd.models import parse_teacher
 from fedkd.models.coverage import TextUse, check_coverage
-from fedkd.pipeline.settings import MAX_ROUND_QUERIES
 
 _CALIBRATION_TOLERANCE = 0.99  # Calibrated noise spends slightly less than its target.
 # Each client takes its teacher from client.toml, so listing the job's would mislead.
@@ -70,7 +65,7 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         text += ", with noise that hides small counts but not which classes occur"
         yield Notice(text, code="release", kind="instance_weights")
     yield from _describe_steps(plan)
-    yield from _describe_private_rounds(plan)
+    yield from _describe_budget_split(plan)
     opt_ins = {
         "codistillation": config.rounds is not None and config.rounds.count > 1,
         "pretraining": config.pretrain_teacher,
@@ -174,29 +169,19 @@ def _describe_demands(plan: JobPlan) -> Iterator[str]:
         yield Notice(text, code="new_classes", count=len(unknown))
 
 
-def _describe_private_rounds(plan: JobPlan) -> Iterator[str]:
-    """Say how teachers would share the DP budget of the statistics, or what they would need."""
-    rounds = plan.seeds[0].config.private_rounds
-    if rounds is None:
+def _describe_budget_split(plan: JobPlan) -> Iterator[str]:
+    """Say how the steps would share the DP budget of the statistics, or what declining means."""
+    if not (isinstance(plan.scenario, Scenario) and plan.scenario.plan.shares_budget):
         return
-    is_required = isinstance(plan.scenario, Scenario) and plan.scenario.plan.requires_teachers
-    outcome = "so the whole budget goes to the statistics"
-    if is_required:
-        outcome = "but the job requires them, so it would fail before it spends any budget"
-    text = (
-        f"  anchored rounds: declined, {outcome}. They need "
-        "'anchored_rounds' in `allow` in policy.toml and a trainable teacher, and cost no more"
-    )
-    if plan.teaches_privately:
-        text = (
-            f"  anchored rounds: allowed, at the same total epsilon. The server may give "
-            f"{TEACHERS_SHARE:.0%} of the statistics' budget to {rounds.count} teachers, which "
-            f"predict up to {MAX_ROUND_QUERIES} transfer samples each from one noisy gradient at "
-            f"its student, and {VALIDATION_SHARE:.0%} to {NoisyValidation.reveals}"
-        )
-    yield Notice(
-        text, code="allow.anchored_rounds", allowed=plan.teaches_privately, required=is_required
-    )
+    is_required = plan.scenario.plan.requires_rounds
+    if plan.shares_budget:
+        share = 1 - plan.schedule.statistics_share
+        text = f"  The server may give these rounds {share:.0%} of the same total budget"
+    elif is_required:
+        text = "  The job requires these rounds, so it would fail before it spends any budget"
+    else:
+        text = "  Without these rounds, the whole budget goes to the statistics"
+    yield Notice(text, code="budget_split", allowed=plan.shares_budget, required=is_required)
 
 
 def _sends_test_metrics(policy: PrivacyPolicy) -> bool:
@@ -212,8 +197,8 @@ def _describe_teachers(plan: JobPlan) -> Iterator[str]:
             text = f"{'reuses the' if seed.is_trained else 'uses a new'} {model} from client.toml"
         elif not plan.scenario.plan.has_student:
             text = f"takes these steps, and saves any model in {seed.run_dir / MODEL_DIR}"
-        elif plan.teaches_privately:
-            text = "sends statistics, and may train teachers from the student"
+        elif plan.shares_budget:
+            text = "sends statistics, may take these steps and trains no teacher"
         else:
             text = "sends only statistics and trains no teacher"
         if seed.is_trained:
@@ -305,14 +290,10 @@ def _forecast_utility(plan: JobPlan) -> Iterator[str]:
 
 def _statistics_share(plan: JobPlan, scenario: Scenario, sizes: list[int], noise: float) -> float:
     """Return the share of the budget that the server would give to the statistics."""
-    if not plan.teaches_privately:
+    if not plan.shares_budget:
         return 1.0
-    if scenario.plan.student.model == "encoder":
-        return STATISTICS_SHARE  # Assume teachers, rather than load a model that is not approved.
-    config = plan.seeds[0].config
-    public = plan.job.public[config.seed].transfer
-    split = choose_split(scenario.plan, public, len(config.class_names), sizes, noise)
-    return split.statistics_share
+    num_classes = len(plan.seeds[0].config.class_names)
+    return choose_split(scenario.plan, num_classes, sizes, noise).statistics_share
 
 
 def _describe_coverage(plan: JobPlan) -> list[str]:
@@ -375,7 +356,9 @@ def _describe_sampling(plan: JobPlan) -> Iterator[str]:
             "and no `statistics` list that lacks it. The job fails if all clients decline"
         )
         yield Notice(text, code="allow.exact_statistics", allowed=False)
-    may_predict = plan.scenario.plan.has_teachers or not plan.scenario.plan.has_student
+    may_predict = (
+        plan.scenario.plan.has_teachers or not plan.scenario.plan.has_student or plan.shares_budget
+    )
     if not (may_predict and sampling.num_samples):
         return
     origin = "the job's schema alone"

@@ -18,6 +18,11 @@ from fedkd.federation.privacy.description import (
 from fedkd.federation.privacy.guarantee import max_unmasked_epsilon, weakest_guarantee
 from fedkd.federation.privacy.ledger import LEDGER_FILE
 
+NOISY_VOTES = Notice(
+    "The rounds released clipped, noisy gradients on the queries, not teachers’ probabilities. All "
+    "methods learn from the same soft labels, so this run is no comparison of teachers.",
+    code="noisy_votes",
+)
 NO_TEACHERS = Notice(
     "No teacher was trained. The only student learned from the clients’ statistics, so this run "
     "does not compare distillation methods.",
@@ -49,6 +54,7 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
         f"Clients sent {format_bytes(sent)} in total, with {privacy}.",
         *([describe_collusion(worst)] if worst and guarantee.unit else []),
         *([] if results[0].has_teachers else [NO_TEACHERS]),
+        *([NOISY_VOTES] if results[0].has_private_rounds else []),
         *describe_disclosed(results),
         *(f"Chosen: {text}." for text in results[0].choices if text.startswith("privacy.")),
         *_describe_split(results),
@@ -57,7 +63,7 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
 
 
 def _describe_split(results: Sequence[SeedResult]) -> list[Notice]:
-    """Say whether teachers shared the budget, and why. Seeds may differ in that."""
+    """Say whether votes shared the budget, and why. Seeds may differ in that."""
     splits = (BudgetSplit.read(result.folder.budget_split) for result in results)
     notes = {split.num_rounds: split.describe() for split in splits if split.reason}
     return [Notice(f"Chosen: {note}.", code=note.code, **note.details) for note in notes.values()]

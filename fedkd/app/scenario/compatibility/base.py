@@ -136,8 +136,8 @@ class Settings:
         aggregation: The ``[aggregation]`` table.
         privacy: The ``[privacy]`` table, or its defaults.
         rounds: The ``[rounds]`` table if there are several rounds on a consensus, else None.
-        anchored: The same for any number of rounds with the anchored protocol, without DP.
-        has_private_rounds: Whether that protocol shares the DP budget of the statistics instead.
+        anchored: The same for any number of rounds with the anchored protocol.
+        has_private_rounds: Whether private votes share the DP budget of the statistics.
     """
 
     def __init__(self, scenario: BaseScenario, deployed: bool) -> None:
@@ -151,10 +151,9 @@ class Settings:
         self.privacy = PrivacyConfig.from_base(scenario.privacy)
         rounds = scenario.rounds if scenario.rounds and scenario.rounds.count > 1 else None
         is_anchored = self.get("rounds.protocol") == "anchored"
-        self.rounds = None if is_anchored else rounds
-        can_share = self.privacy.has_noisy_generator and not self.privacy.statistics_only
-        self.has_private_rounds = is_anchored and can_share
-        self.anchored = scenario.rounds if is_anchored and not can_share else None
+        self.has_private_rounds = self.get("rounds.protocol") == "votes"
+        self.rounds = None if is_anchored or self.has_private_rounds else rounds
+        self.anchored = scenario.rounds if is_anchored else None
 
     def uses(self, feature: Feature) -> tuple[Use, ...]:
         """Return the settings that turn a feature on, which is off if there are none."""

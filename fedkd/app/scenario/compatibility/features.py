@@ -78,7 +78,7 @@ def _method_needing(kind: str) -> Feature:
     find = methods(lambda method: kind in method.requirements.releases)
     return Feature(
         f"a method that needs each teacher's {kind}",
-        # Teachers under DP have the student's hidden layers, so they need not release them.
+        # A first student of the votes' soft labels stands in for the teachers.
         lambda settings: () if settings.has_private_rounds else find(settings),
         release=ARRAY_RELEASES[kind],
         remedy=_OTHER_METHOD,
@@ -213,12 +213,20 @@ WEIGHT_CAP = Feature(
 ANCHORED = Feature(
     "anchored rounds",
     keys("rounds.protocol", given=lambda settings: settings.anchored),
-    remedy="Remove it, or set it to 'one-shot'.",
+    remedy="Remove it, or set it to 'one-shot'. Rounds under DP have the protocol 'votes'.",
 )
 PRIVATE_ROUNDS = Feature(
-    "teachers under DP",
+    "private votes",
     keys("rounds.protocol", given=lambda settings: settings.has_private_rounds),
-    remedy="Change one of the two. Without teachers, students learn from the statistics alone.",
+    remedy="Change one of the two. Without votes, students learn from the statistics alone.",
+)
+NO_SHARED_BUDGET = Feature(
+    "a run without noisy statistics whose budget rounds can share",
+    lambda s: (
+        ()
+        if s.privacy.has_noisy_generator and not s.privacy.statistics_only
+        else (Use("privacy.epsilon", s.privacy.epsilon),)
+    ),
 )
 UNMET_TEACHERS = Feature(
     "a request for teachers",
@@ -227,8 +235,8 @@ UNMET_TEACHERS = Feature(
         where=lambda value: value is False,
         given=lambda settings: not settings.has_private_rounds,
     ),
-    remedy="Remove it. Under 'gaussian', teachers need a synthetic transfer set and anchored "
-    "rounds. With public data, use 'dp-sgd'.",
+    remedy="Remove it. Under 'gaussian', rounds need a synthetic transfer set and the protocol "
+    "'votes'. With public data, use 'dp-sgd'.",
 )
 ANY_MECHANISM = Feature("a privacy mechanism", mechanisms(lambda mechanism: mechanism.protection))
 CONSENSUS_OPTIONS = Feature("options of consensus rounds", finders.consensus_options)
@@ -306,10 +314,6 @@ LOCAL_STUDENT = Feature(
         *keys("student.model", where=_is_local_only)(settings),
         *keys("student.model", given=_has_local_transformer)(settings),
     ),
-)
-OTHER_STUDENT = Feature(
-    "a student other than 'mlp', 'encoder' or 'bow'",
-    keys("student.model", where=lambda model: model not in ("mlp", "encoder", "bow")),
 )
 ESTIMATOR_STUDENT = Feature(
     "a scikit-learn student",

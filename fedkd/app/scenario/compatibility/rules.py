@@ -121,15 +121,15 @@ _TRAINING = (
 )
 
 _ANCHORED = (
-    Rule(f.ANCHORED, f.ANY_MECHANISM, "only the statistics of a generator can share a budget"),
+    Rule(f.ANCHORED, f.ANY_MECHANISM, "nothing bounds a record's effect on their teachers"),
     Rule(f.ANCHORED, f.NO_TEACHERS, "the clients then train no teachers"),
     Rule(f.ANCHORED, f.LOCAL_STUDENT, "clients cannot rebuild it from its weights"),
     Rule(f.ANCHORED, f.LABEL_SETS, "teachers start from the student, with its classes"),
     Rule(f.ANCHORED, f.SERVER_DATA, "the rounds would unlearn it"),
     Rule(f.ANCHORED, f.CONSENSUS_OPTIONS, "they have their own schedule and validation"),
     Rule(f.UNMET_TEACHERS, f.NO_TEACHERS, "the clients then train no teachers"),
-    Rule(f.PRIVATE_ROUNDS, f.UNTRAINABLE_TEACHER, "it has no gradients to clip"),
-    Rule(f.PRIVATE_ROUNDS, f.OTHER_STUDENT, "clients must rebuild it as layers on fixed features"),
+    Rule(f.PRIVATE_ROUNDS, f.NO_SHARED_BUDGET, "they need 'gaussian' noise and synthetic queries"),
+    Rule(f.BOUNDED_ROUNDS, f.PRIVATE_ROUNDS, "votes have no bound but the client's size and noise"),
     Rule(f.PRIVATE_ROUNDS, f.SERVER_DATA, "the rounds would unlearn it"),
     Rule(f.PRIVATE_ROUNDS, f.CONSENSUS_OPTIONS, "they have their own schedule and validation"),
     Rule(f.PRIVATE_ROUNDS, f.CLIENT_SAMPLING, "each client sets its budget aside for all rounds"),

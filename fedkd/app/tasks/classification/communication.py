@@ -82,7 +82,7 @@ def instance_weight_bytes(num_samples: int, num_classes: int, chunk_size: int) -
 
 def distinct_follow_ups(scenario: Scenario) -> set[tuple[str, SubclassConfig, str]]:
     """Return the kind, settings and weighting of each embedding or LELP request to a client."""
-    if scenario.plan.private_rounds:  # The server computes them from its student.
+    if scenario.plan.shares_budget:  # The server computes them from its student.
         return set()
     methods = parse_methods(scenario.method)
     return {(kind, split, m.weights) for m in methods for kind, split in m.requirements.follow_ups}

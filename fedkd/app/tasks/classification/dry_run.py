@@ -120,7 +120,7 @@ def dry_run(scenario: Scenario) -> DryRun:
     if not is_independent:
         byte_counts.clear()
         queries = iter(())
-    byte_counts |= forecast.upload_bytes(scenario, num_transfer, num_classes)
+    byte_counts |= forecast.upload_bytes(scenario, num_classes)
     if scenario.plan.privacy.released_statistics:
         names = " and ".join(scenario.plan.privacy.released_statistics).replace("_", " ")
         byte_counts[f"for {names}"] = usage.statistic_bytes
@@ -183,7 +183,7 @@ def dry_run(scenario: Scenario) -> DryRun:
             (m.key, _describe_targets(m, secagg) if has_teachers else forecast.source(stand_in))
             for m in (
                 methods
-                if has_teachers or forecast.num_private_rounds or not methods
+                if has_teachers or forecast.has_votes or not methods
                 else only_student(methods)
             )
         ),

@@ -17,17 +17,15 @@ from fedkd.app.tasks.classification.communication import (
 from fedkd.app.tasks.classification.privacy_units import client_policy
 from fedkd.app.tasks.classification.schedule import RoundsForecast
 from fedkd.app.tasks.classification.synthetic import statistic_bytes
-from fedkd.calibration.noisy_validation import NUM_PASSES, OCTAVES
 from fedkd.data.federation import Federation
 from fedkd.errors import Notice, PolicyError
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.releases import EVALUATION
-from fedkd.federation.releases.steps import Predictions, StepRelease, Sums
+from fedkd.federation.releases.steps import StepRelease, Sums
 from fedkd.federation.schedule import Schedule
 from fedkd.methods import needs_bias, parse_methods
 from fedkd.metrics.additive import sum_shapes
 from fedkd.models import parse_teacher
-from fedkd.pipeline.settings import query_range
 
 # Upper bounds on what accompanies the arrays, which `tests/runtime/test_limits.py` checks.
 _RECEIPT_BYTES = 1024  # per reply: its privacy cost, and the receipts and metrics before it
@@ -109,13 +107,8 @@ class Usage:
 
     def _releases(self, policy: PrivacyPolicy, index: int) -> list[StepRelease | None]:
         """List what follows the statistics and any independent teachers."""
-        plan = self.scenario.plan
         num_classes = len(self.federation.class_names)
         releases = [step.release for step in self._schedule(index)]
-        if plan.private_rounds and policy.allows("anchored_rounds", deployed=True):
-            rounds = range(1, self.forecast.num_private_rounds + 1)
-            releases += [Predictions(query_range(r, len(self.federation.transfer))) for r in rounds]
-            releases += NUM_PASSES * [Sums({"sums": (num_classes + len(OCTAVES),)}, max_norm=1)]
         if _adds_evaluation(self.scenario, policy):
             releases.append(Sums(sum_shapes(num_classes), max_norm=1))
         return releases

@@ -231,8 +231,8 @@ def describe_privacy_cost(
     if sends_only_statistics(policy):
         steps = [] if scenario.plan.has_student else ["steps together"]
         releases = " and ".join([*policy.released_statistics, *steps])
-        if scenario.plan.private_rounds:
-            releases += ", with any teachers and validation,"
+        if scenario.plan.shares_budget:
+            releases += ", with any votes,"
         yield f"{noise}; the {releases} cost {spent}"
     elif mechanism.spends_per_release:
         text = f"{noise}; the {event.count:,} predictions of a seed cost {spent}"
@@ -306,8 +306,6 @@ def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:
         optional = ()
     if scenario.plan.algorithm:
         optional = (*optional, "send", "step")
-    if scenario.plan.private_rounds and policy.allows("anchored_rounds", deployed=True):
-        optional = (*optional, "private_round", "predict_private")
     if scenario.plan.clients.evaluate_student:
         optional = (*optional, "send_student", "evaluate")
         if EVALUATION in policy.served_statistics:
@@ -344,7 +342,7 @@ def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[Re
     if needs_bias(methods):
         kinds["bias"] = "weights = 'bias'"
     for method in methods:
-        if method.requirements.follow_ups and not scenario.plan.private_rounds:
+        if method.requirements.follow_ups and not scenario.plan.shares_budget:
             kinds |= {"send_consensus": repr(method.key), "follow_up": repr(method.key)}
     return kinds
 

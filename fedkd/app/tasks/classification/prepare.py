@@ -165,8 +165,8 @@ def build_federation(scenario: Scenario, seed: int, split: Federation | None = N
         )
     num_classes = len(federation.class_names)
     quorum = scenario.clients.quorum or len(names)
-    # Teachers under DP are the student with another output layer.
-    key = "student" if scenario.plan.private_rounds else "teacher"
+    # After private votes, a first student stands in for the teachers.
+    key = "student" if scenario.plan.shares_budget else "teacher"
     table = TeacherSpec(**scenario.student.settings) if key == "student" else scenario.teacher
     with rescope_error_key("teacher", key):
         _check_last_layers(methods, table, names, student, num_classes=num_classes, quorum=quorum)

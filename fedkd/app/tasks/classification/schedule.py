@@ -15,12 +15,10 @@ from fedkd.data.federation import Federation
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
 from fedkd.federation.algorithm import Member, common_steps
-from fedkd.federation.releases.steps import Predictions
 from fedkd.federation.schedule import Admission, Schedule
 from fedkd.models import parse_model, parse_teacher
 from fedkd.models.training.anchored import has_same_architecture
 from fedkd.pipeline.rounds import check_shared_labels
-from fedkd.pipeline.settings import query_range
 
 
 @dataclass(frozen=True)
@@ -29,14 +27,12 @@ class RoundsForecast:
 
     Attributes:
         has_independent_teachers: Whether independent teachers would answer.
-        num_private_rounds: The number of rounds under DP.
         warnings: Why the run would do less than the scenario asks for.
         schedule: The steps that any client would be asked for.
         members: The steps that each one would take.
     """
 
     has_independent_teachers: bool
-    num_private_rounds: int = 0
     warnings: tuple[Notice, ...] = ()
     schedule: Schedule = field(default_factory=Schedule)
     members: Mapping[str, Member] = field(default_factory=dict)
@@ -45,11 +41,14 @@ class RoundsForecast:
     def of(cls, scenario: Scenario, federation: Federation) -> Self:
         """Decide as the server would."""
         plan = scenario.plan
-        shared = tuple(check_shared_labels(plan.methods)) if plan.has_student else ()
-        if plan.algorithm is None:
-            split = forecast_split(scenario, federation)
-            warnings = (*split.warnings(), *(shared if split.num_rounds else ()))
-            return cls(plan.has_teachers, split.num_rounds, warnings)
+        split = forecast_split(scenario, federation)
+        if plan.algorithm is None or (plan.shares_budget and not split.num_rounds):
+            return cls(plan.has_teachers)
+        shared = (
+            check_shared_labels(plan.methods, has_teachers=plan.has_teachers)
+            if plan.has_student
+            else ()
+        )
         schedule = plan.schedule(federation.class_names, federation.transfer.inputs)
         members = {
             client.name: _member(scenario, schedule, index, client.name, len(client.train))
@@ -64,27 +63,23 @@ class RoundsForecast:
             return cls(opening.asks_teachers, warnings=opening.notices)
         taken = schedule.named({name for member in members.values() for name in member.steps})
         notices = opening.notices if plan.has_student else _declined_steps(schedule, members)
-        return cls(opening.asks_teachers, 0, (*notices, *shared), taken, members)
+        return cls(opening.asks_teachers, (*notices, *split.warnings(), *shared), taken, members)
 
-    def upload_bytes(self, scenario: Scenario, num_samples: int, classes: int) -> dict[str, int]:
-        """Return the most that a client uploads in the rounds, under descriptions.
+    @property
+    def has_votes(self) -> bool:
+        """Whether private votes would share the DP budget of the statistics."""
+        return self.schedule.statistics_share < 1
 
-        Args:
-            scenario: The run.
-            num_samples: The size of its transfer set.
-            classes: The number of classes.
-        """
+    def upload_bytes(self, scenario: Scenario, classes: int) -> dict[str, int]:
+        """Return the most that a client uploads in the rounds, under descriptions."""
         counts: Counter[str] = Counter()
         for step in self.schedule:
             counts[f"for the {step.name} steps"] += step_bytes(scenario, step.release, classes)
-        for index in range(1, self.num_private_rounds + 1):
-            size = step_bytes(scenario, Predictions(query_range(index, num_samples)), classes)
-            counts[f"for up to {self.num_private_rounds} anchored rounds"] += size
         return {purpose: count for purpose, count in counts.items() if count}
 
     def source(self, stand_in: str) -> str:
-        """Name what students learn from without independent teachers: others, or ``stand_in``."""
-        return "anchored teachers with DP" if self.num_private_rounds else stand_in
+        """Name what students learn from without independent teachers: votes, or ``stand_in``."""
+        return "the soft labels from the noisy votes" if self.has_votes else stand_in
 
     def describe(self, scenario: Scenario) -> Iterator[PlanItem]:
         """Say what these releases reveal."""

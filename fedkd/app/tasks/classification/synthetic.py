@@ -33,7 +33,7 @@ from fedkd.federation.privacy.config import (
     PrivacyPolicy,
     get_mechanism,
 )
-from fedkd.federation.privacy.policy import accepts_private_rounds, calibrate_policy
+from fedkd.federation.privacy.policy import calibrate_policy
 from fedkd.federation.protocol.sampling import Template, encode_generator
 from fedkd.federation.public_facts import (
     choose_split,
@@ -44,6 +44,7 @@ from fedkd.federation.public_facts import (
 from fedkd.federation.releases import WORDS
 from fedkd.federation.releases.generators import GeneratorStatistic, Words
 from fedkd.federation.releases.statistic import PrivateData, Query
+from fedkd.federation.schedule import Admission
 from fedkd.generators import (
     GENERATORS,
     GeneratorKind,
@@ -119,27 +120,24 @@ def _forecast_clients(scenario: Scenario, data: Federation) -> tuple[Sequence[in
 
 
 def forecast_split(scenario: Scenario, data: Federation) -> BudgetSplit:
-    """Decide as the server would whether teachers share the budget. Deployed clients may decline.
+    """Decide as the server would whether votes share the budget. Deployed clients may decline.
 
     Raises:
-        PolicyError: If the scenario asks for teachers, but a simulated client declines.
+        PolicyError: If the scenario asks for votes, but a simulated client declines.
     """
     plan = scenario.plan
-    if plan.private_rounds is None:
+    if not plan.shares_budget:
         return BudgetSplit()
+    schedule = plan.schedule(data.class_names, data.transfer.inputs)
+    secure = plan.privacy.secure_aggregation
     declining = []
     for index, client in enumerate(data.clients):
         policy = plan.privacy.for_client(index, client.name)
-        teacher = (
-            plan.student
-            if scenario.run.backend == "remote"
-            else plan.teacher.for_client(index, client.name)
-        )
-        if not accepts_private_rounds(policy, teacher, deployed=False):
+        admission = Admission(policy, plan.student, deployed=False, secure=secure)
+        if schedule.admitted(admission).statistics_share == 1:
             declining.append(client.name)
     sizes, noise = _forecast_clients(scenario, data)
-    inputs = data.transfer.inputs
-    return choose_split(plan, inputs, len(data.class_names), sizes, noise, declining=declining)
+    return choose_split(plan, len(data.class_names), sizes, noise, declining=declining)
 
 
 def forecast_generator(
@@ -280,18 +278,18 @@ def describe_sampling(
     if sampling.statistic:
         kind, _ = forecast_generator(scenario, data)
         split = forecast_split(scenario, data)
-        if scenario.plan.has_teachers or split.validates or not scenario.plan.has_student:
+        if scenario.plan.has_teachers or split.num_rounds or not scenario.plan.has_student:
             blank = kind.build({name: np.zeros(s) for name, s in kind.parameter_shapes.items()})
             size = sum(len(str(field)) for field in encode_generator(blank.to_bytes()).values())
             samples = f"a pool of {len(data.pool):,} public texts" if data.pool else "no samples"
             text = f"a generator of at most {format_bytes(size)} per client, and {samples}"
-        if split.validates:
-            text += "; the student's weights in each round"
+        if split.num_rounds:
+            text += "; the queries' scores in each round"
         if split.reason:
-            yield "teachers", split.describe()
+            yield "rounds", split.describe()
         if get_mechanism(scenario.plan.privacy).unit:
             explanation = kind.explain_budget()
-            if split.validates:
+            if split.num_rounds:
                 share = f"The statistics' budget is {split.statistics_share:.0%} of the total."
                 explanation = f"{share} {explanation}"
             yield "budget", Notice(explanation, code="budget_split")

@@ -225,11 +225,6 @@ def consensus_digest(previous: str, round_index: int, start: int, probs: FloatAr
     return fingerprint([previous, str(round_index), str(start), content])
 
 
-def anchor_digest(student_hash: str, total_samples: int) -> str:
-    """Hash what an anchored teacher was given. All teachers in a secure sum must agree on it."""
-    return fingerprint([student_hash, str(total_samples)])
-
-
 def committee_size(num_members: int, tolerance: Tolerance) -> tuple[int, int]:
     """Return the size of a random committee, and a threshold that its colluders stay below.
 

@@ -1,0 +1,303 @@
+"""Private votes: rounds under differential privacy, in which each record votes on the queries.
+
+::
+
+    generator's classifier ─► [ scores ─► noisy votes ─► step ─► calibration ] ─► soft labels
+                                           (clients)
+
+A record's logits are the queries' scores, summed with its weights on them. It votes its clipped
+residual with the same weights. **The votes are thus a clipped, noisy gradient, not a teacher's
+probabilities:** this is DP gradient descent (Bassily et al., 2014) on a kernel model. They add up,
+so clients can share the noise, and the partition into clients has no effect.
+
+Every round's budget is set aside in advance. Instead of stopping early, the steps damp themselves.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import ClassVar, Literal, NamedTuple
+
+import numpy as np
+import scipy
+from pydantic import Field
+
+from fedkd._utils.arrays import Float64Array, FloatArray, softmax
+from fedkd.callbacks import RoundMetrics
+from fedkd.config import PositiveInt
+from fedkd.errors import Notice
+from fedkd.federation.algorithm import Algorithm, Federation, Record
+from fedkd.federation.protocol.client_config import Facts
+from fedkd.federation.releases.steps import ClippedSums, Values
+from fedkd.federation.schedule import Input, Step
+from fedkd.pipeline.rounds import UNANSWERED, RoundsResult
+from fedkd.pipeline.settings import DEFAULT_NUM_ROUNDS
+
+VOTES = "votes"
+NUM_QUERIES = 500
+MAX_WORDS = 2048
+MAX_WORD_VOTES = 2**16  # words × classes, which each record has to clip
+# Chosen on six of the quality suite's twelve tables, and checked on the others.
+STATISTICS_SHARE = 0.2
+RESIDUAL_NORM = 0.7  # Most residuals are far below their maximum of √2, and would drown in noise.
+MAX_STEP = 4.0
+NOISE_DAMPING = 1.5
+SIZE_DAMPING = 0.02
+MOMENTUM = 0.9
+# Statistics of words also select the vocabulary, to which votes cannot add. This share was chosen
+# on the validation splits of AG News and SNIPS.
+WORD_STATISTICS_SHARE = 0.7
+# Chosen on held-out training samples of the suite's tables and texts.
+CALIBRATION_ROUNDS = 2  # whose votes count. Earlier scores are too far from the current ones.
+INTERCEPT_STDDEV = 0.5  # of the prior on one correction
+LOG_SCALE_STDDEV = 0.3
+MAX_DEVIATIONS = 4.0  # from that prior, whatever a dishonest client votes
+QUERY_ERROR = 0.3  # relative error of the votes, if queries stand in for the records
+MAX_CALIBRATION_QUERIES = 2000
+_START_RIDGE = 0.1
+_MIN_PROBABILITY = 1e-6
+_REVEALS = (
+    "the sum of each record's clipped residual on the queries, which is a noisy gradient and not a "
+    "teacher's probabilities"
+)
+
+
+def vote(record: Record, model: Values) -> Values:
+    """Client step: return one record's votes, shape (num_queries, num_classes), of norm ≤ 1."""
+    weights = record.query_weights
+    residual = -softmax(weights @ model["scores"])
+    residual[record.label] += 1
+    residual /= max(math.sqrt(residual @ residual), RESIDUAL_NORM)
+    return {VOTES: weights[:, None] * residual}
+
+
+def clipping_bias(logits: Float64Array) -> Float64Array:
+    """Return the shift of logits, shape (..., num_classes), that undoes the residuals' clipping.
+
+    Clipped votes cancel where the true rate of each class y is proportional to
+    p_y · max(‖e_y − p‖, ``RESIDUAL_NORM``).
+
+    Example:
+        >>> logits = np.log([0.95, 0.05])
+        >>> softmax(logits + clipping_bias(logits)).round(3)
+        array([0.908, 0.092])
+    """
+    squared_norms = _squared_residuals(softmax(logits))
+    return np.asarray(np.log(squared_norms.clip(RESIDUAL_NORM**2)) / 2)
+
+
+class PrivateVotes(Algorithm):
+    """The default algorithm under DP without public data. The plan gives its settings.
+
+    Example:
+        >>> schedule = PrivateVotes(count=4).checked_schedule(Facts(3, num_queries=8000))
+        >>> len(schedule), schedule.budget_share
+        (4, 0.2)
+    """
+
+    has_student: ClassVar[bool] = True
+
+    name: Literal["votes"] = "votes"
+    count: PositiveInt = Field(DEFAULT_NUM_ROUNDS, description="Number of rounds.")
+    on_words: bool = Field(False, description="Whether each query is one word of a bag of words.")
+
+    @property
+    def statistics_share(self) -> float:
+        """The fraction of the budget that the generator's statistics keep."""
+        return WORD_STATISTICS_SHARE if self.on_words else STATISTICS_SHARE
+
+    def schedule(self, facts: Facts) -> Iterator[Step]:
+        """Ask for the votes on the current scores, once per round."""
+        size = self._size(facts)
+        shape = (size, facts.num_classes)
+        for index in range(1, self.count + 1):
+            yield Step(
+                VOTES,
+                index,
+                vote,
+                ClippedSums({VOTES: shape}, max_norm=1),
+                reveals=_REVEALS,
+                inputs={"model": Input("model", index, {"scores": shape})},
+                required=False,
+                num_query_weights=size,
+                statistics_share=self.statistics_share,
+                consent=(VOTES,),
+            )
+
+    def run(self, federation: Federation) -> RoundsResult:
+        """Start from the generator's classifier, follow the votes, and label the transfer set."""
+        from fedkd.generators.query_weights import query_weights  # noqa: PLC0415  # imports PyTorch
+
+        queries = federation.distiller.queries
+        weights = query_weights(queries, self._size(federation.facts))
+        basis = weights.basis
+        features = np.array(list(map(weights.of(queries), range(len(queries))))) @ basis
+        classifier = federation.distiller.starts["none"]
+        assert classifier.class_prior is not None, "the statistics have class sizes"
+        log_prior = np.log(classifier.class_prior.clip(_MIN_PROBABILITY))
+        probs = classifier.read(0, slice(0, len(features)))
+        start = _fit_classifier(features, probs, log_prior, math.sqrt(self.statistics_share))
+        descent = Descent(start, features[:MAX_CALIBRATION_QUERIES], log_prior, self.count)
+        for index in range(1, self.count + 1):
+            # A run may resume on a machine that rounds differently, and clients pin the scores.
+            model = {"scores": basis @ descent.coefficients}
+            federation.send("model", index, federation.once(f"model {index}", model.copy))
+            total = federation.sum(VOTES, index)
+            if not total:
+                federation.report(RoundMetrics(index, self.count, kept=False, note=UNANSWERED))
+                text = f"Too few clients voted, so only {index - 1} of {self.count} rounds count."
+                federation.report(Notice(text, code="rounds_interrupted", num_rounds=index - 1))
+                break
+            num_samples = sum(federation.members[name].num_samples for name in total.clients)
+            descent.step(basis.T @ total[VOTES], total.stddev, num_samples)
+            federation.report(RoundMetrics(index, self.count, note="noisy votes"))
+        logits = features @ descent.coefficients
+        return RoundsResult((), 0, softmax(logits + clipping_bias(logits)).astype(np.float32))
+
+    def _size(self, facts: Facts) -> int:
+        if self.on_words:
+            return max(NUM_QUERIES, min(MAX_WORDS, MAX_WORD_VOTES // facts.num_classes))
+        return min(NUM_QUERIES, facts.num_queries)
+
+
+def _fit_classifier(
+    features: Float64Array, probs: FloatArray, log_prior: Float64Array, weight: float
+) -> Float64Array:
+    """Regress the generator's logits on the queries' features, shape (rank, num_classes).
+
+    They are shrunk toward the prior by ``weight``, the statistics' signal-to-noise ratio relative
+    to that with the whole budget. A few damped steps could not unlearn all their noise.
+    """
+    logits = weight * np.log(probs.clip(_MIN_PROBABILITY)) + (1 - weight) * log_prior
+    logits -= clipping_bias(log_prior)
+    logits -= logits.mean(axis=1, keepdims=True)
+    gram = features.T @ features + _START_RIDGE * np.eye(features.shape[1])
+    return np.asarray(np.linalg.solve(gram, features.T @ logits), np.float64)
+
+
+class _Votes(NamedTuple):
+    """One round's ``coefficients`` and the noisy ``gradient`` there, each (rank, num_classes)."""
+
+    coefficients: Float64Array
+    gradient: Float64Array
+    stddev: float
+    num_samples: int
+
+
+@dataclass
+class Descent:
+    """Full-matrix AdaGrad over the features (Duchi et al., 2011), with Nesterov momentum.
+
+    A step is (λ² + Σ G Gᵀ / ``MAX_STEP``²)^(−1/2) G, summed over all rounds' votes G so far, so
+    directions that oscillate or are noisy damp themselves. A few such steps rank samples well, but
+    miss their confidence and the rates of rare classes, so each ends with a calibration.
+
+    Attributes:
+        coefficients: The current model, shape (rank, num_classes).
+        features: Those of the queries, shape (num_queries, rank). The first is nearly constant.
+        log_prior: The logarithms of the class frequencies, shape (num_classes,).
+        num_rounds: The planned number of steps.
+    """
+
+    coefficients: Float64Array
+    features: Float64Array
+    log_prior: Float64Array
+    num_rounds: int
+    _velocity: Float64Array | float = 0.0
+    _history: list[_Votes] = field(default_factory=list)
+
+    def step(self, votes: Float64Array, stddev: float, num_samples: int) -> None:
+        """Follow the summed votes of so many samples, which have this noise in each value."""
+        gradient = votes - votes.mean(axis=1, keepdims=True)  # A residual sums to zero.
+        self._history.append(_Votes(self.coefficients, gradient, stddev, num_samples))
+        damping = NOISE_DAMPING * stddev * math.sqrt(self.num_rounds)
+        damping += SIZE_DAMPING * num_samples / max(votes.shape[1] - 1, 1)
+        gradients = np.hstack([earlier.gradient for earlier in self._history])
+        directions, values, _ = np.linalg.svd(gradients, full_matrices=False)
+        step = directions / np.hypot(damping, values / MAX_STEP) @ (directions.T @ gradient)
+        self._velocity = MOMENTUM * self._velocity + step
+        if len(self._history) < self.num_rounds:  # Only look ahead if further votes can check it.
+            step = step + MOMENTUM * self._velocity
+        rate = min(1.0, math.sqrt(DEFAULT_NUM_ROUNDS / self.num_rounds))  # or many would overfit
+        self.coefficients = self.coefficients + rate * step
+        if len(self._history) >= min(CALIBRATION_ROUNDS, self.num_rounds):
+            self.coefficients = self._calibrated()
+
+    def _calibrated(self) -> Float64Array:
+        """Fit the model's scale and intercepts to the latest votes, at no cost in privacy.
+
+        If the model were calibrated, queries with labels drawn from it would have voted as the
+        records did. This is the method of simulated moments (McFadden, 1989), with a normal prior.
+        """
+        prior = np.zeros_like(self.coefficients)
+        unit = 1 / self.features[:, 0].mean()  # the coefficient that adds 1 to a logit
+        prior[0] = unit * (self.log_prior - self.log_prior.mean())
+        moments = [_Moments(votes, self.features) for votes in self._history[-CALIBRATION_ROUNDS:]]
+        prior_logits = self.features @ prior
+        evidence = self.features @ self.coefficients - prior_logits
+        constant = INTERCEPT_STDDEV * unit * self.features[:, 0]
+
+        def loss(theta: Float64Array) -> tuple[float, Float64Array]:
+            scaled = math.exp(LOG_SCALE_STDDEV * theta[-1]) * evidence
+            logits = prior_logits + scaled + np.outer(constant, theta[:-1])
+            probs = softmax(logits + clipping_bias(logits))
+            errors, slopes = zip(*(moment.error(probs) for moment in moments), strict=True)
+            slope = _logit_gradient(logits, probs, sum(slopes))
+            gradient = np.append(constant @ slope, LOG_SCALE_STDDEV * np.vdot(scaled, slope))
+            return sum(errors) + theta @ theta / 2, gradient + theta
+
+        start = np.zeros(len(self.log_prior) + 1)
+        bounds = [(-MAX_DEVIATIONS, MAX_DEVIATIONS)] * len(start)
+        theta = scipy.optimize.minimize(loss, start, jac=True, bounds=bounds, tol=1e-5).x
+        calibrated = prior + math.exp(LOG_SCALE_STDDEV * theta[-1]) * (self.coefficients - prior)
+        calibrated[0] += INTERCEPT_STDDEV * unit * theta[:-1]
+        return calibrated
+
+
+class _Moments:
+    """One round's votes along the intercepts, and along the scale of that round's logits."""
+
+    def __init__(self, votes: _Votes, features: Float64Array) -> None:
+        # Unlike later coefficients, this direction is independent of the round's noise.
+        direction = votes.coefficients[1:] / (np.linalg.norm(votes.coefficients[1:]) or 1)
+        self._observed = np.append(votes.gradient[0], np.vdot(direction, votes.gradient[1:]))
+        # Even without noise, one record could change a moment by 1.
+        self._variance = 1 + votes.stddev**2 + np.square(QUERY_ERROR * self._observed)
+        weight = votes.num_samples / len(features)
+        self._constant = weight * features[:, 0]
+        self._scores = weight * features[:, 1:] @ direction
+        logits = features @ votes.coefficients
+        self._predicted = softmax(logits)
+        self._norms = np.exp(clipping_bias(logits))
+
+    def error(self, probs: Float64Array) -> tuple[float, Float64Array]:
+        """Return χ² / 2 and its gradient, for true ``probs``, shape (num_queries, num_classes)."""
+        clipped = probs / self._norms
+        residuals = clipped - self._predicted * clipped.sum(axis=1, keepdims=True)
+        expected = np.append(self._constant @ residuals, np.vdot(self._scores, residuals))
+        weighted = (expected - self._observed) / self._variance
+        slope = np.outer(self._constant, weighted[:-1]) + weighted[-1] * self._scores
+        error = float(weighted @ (expected - self._observed)) / 2
+        return error, _centered(slope, self._predicted) / self._norms
+
+
+def _logit_gradient(logits: Float64Array, probs: Float64Array, slope: Float64Array) -> Float64Array:
+    """Backpropagate ``slope`` through ``probs = softmax(logits + clipping_bias(logits))``."""
+    direct = probs * _centered(slope, probs)
+    biased = softmax(logits)
+    squares = _squared_residuals(biased)
+    ratios = (squares > RESIDUAL_NORM**2) * direct / squares.clip(RESIDUAL_NORM**2)
+    through_bias = biased * ratios.sum(axis=1, keepdims=True) - ratios
+    return direct + biased * _centered(through_bias, biased)
+
+
+def _squared_residuals(probs: Float64Array) -> Float64Array:
+    """Return ‖e_y − p‖² for each class y, shape (..., num_classes)."""
+    return np.asarray(1 - 2 * probs + np.square(probs).sum(axis=-1, keepdims=True))
+
+
+def _centered(values: Float64Array, probs: Float64Array) -> Float64Array:
+    """Subtract each row's mean under ``probs``. Both have shape (num_queries, num_classes)."""
+    return np.asarray(values - (probs * values).sum(axis=1, keepdims=True))
