@@ -54,7 +54,7 @@ from .client import Client, load_client
 from .gate import open_gate
 from .inputs import receive_input
 from .public_sets import accept_generator
-from .refusals import check_refusals, refusal_message
+from .refusals import check_refusals, refusal_message, step_id
 from .runtime import requested_step, serve_step
 from .secure_aggregation import SecureAggregationClient
 from .statistics import release_statistic
@@ -97,12 +97,15 @@ def gated(handler: Handler) -> Callable[[Message, Context], Message]:
     @wraps(handler)
     def handle(message: Message, context: Context) -> Message:
         client: Client | None = None
+        asked = ""
         try:
             client = load_client(client_folder(context))
-            check_refusals(client)
+            asked = step_id(client, message)
+            check_refusals(client, asked)
             content = compress_reply(_reply(handler, client, message))
         except Exception as error:  # Flower would send the raw exception text to the server.
-            failure = refusal_message(client, error, has_data_dir="data-dir" in context.node_config)
+            has_data_dir = "data-dir" in context.node_config
+            failure = refusal_message(client, error, has_data_dir=has_data_dir, step=asked)
             if not isinstance(error, LedgerError):  # Leave a damaged ledger as it was found.
                 _record_refusal(context, message, failure)
             content = refusal_content(failure)

@@ -7,6 +7,7 @@ import os
 import secrets
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -289,7 +290,7 @@ class Client:
             and "num_subclasses" not in config.teacher.settings
         )
 
-    @property
+    @cached_property
     def schedule(self) -> Schedule:
         """The steps that the client takes. Without private data, there are none."""
         if self.config.algorithm is None or not (self.folder / "private.jsonl").is_file():

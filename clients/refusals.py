@@ -3,20 +3,27 @@
 Policy, ledger and protocol errors are safe to disclose. Other errors can depend on private data,
 so a server that provokes them could use them as a side channel. A deployed client logs them locally
 and replies with a fixed message. After 100 such errors, it stops until its operator intervenes.
+A step's inputs are pinned, so its retries ask nothing new, and its failures count as one.
 """
 
 from __future__ import annotations
 
 import logging
 import traceback
+from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
 
+from flwr.app import Message
+
 from fedkd._utils.disk import disk_full_error, is_disk_error
 from fedkd._utils.files import append_jsonl, read_jsonl
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import FedkdError, PolicyError
 from fedkd.federation.protocol.client_config import REFUSALS_FILE
-from fedkd.federation.protocol.messages import DISCLOSED_ERRORS, Failure
+from fedkd.federation.protocol.messages import DISCLOSED_ERRORS, ROUND, Failure, parse_request
+from fedkd.federation.protocol.request_fields import CheckedFields
+from fedkd.federation.requests import STEP
 
 from .client import Client
 
@@ -24,32 +31,50 @@ logger = logging.getLogger(__name__)
 
 ERROR_LOG_FILE = "errors.log"
 MAX_REDACTED_REFUSALS = 100
+MAX_STEP_FAILURES = 10  # The cause may be transient, such as a lack of memory.
 REDACTED_MESSAGE = f"DataError: The request failed. See {ERROR_LOG_FILE} on the client."
 
 
-def check_refusals(client: Client) -> None:
-    """Raise :class:`PolicyError` to pause a deployed client after too many failed requests.
+def check_refusals(client: Client, step: str = "") -> None:
+    """Raise :class:`PolicyError` to pause a deployed client, or one ``step``, that fails too often.
 
-    Only failures whose details were withheld from the server count toward the limit.
+    Only failures whose details were withheld from the server count toward the limits.
     """
-    if client.config.deployed:
-        count = sum(1 for _ in read_jsonl(client.root / REFUSALS_FILE))
-        if count >= MAX_REDACTED_REFUSALS:
+    if not client.config.deployed:
+        return
+    by_step = Counter(entry.get("step", "") for entry in read_jsonl(client.root / REFUSALS_FILE))
+    num_others = by_step.pop("", 0)
+    for subject, count, limit in (
+        ("client", num_others + len(by_step), MAX_REDACTED_REFUSALS),
+        ("client's step", by_step[step], MAX_STEP_FAILURES),
+    ):
+        if count >= limit:
             raise PolicyError(
-                "This client is paused after $value failed requests.",
+                f"This {subject} is paused after $value failed requests.",
                 code="too_many_refusals",
                 value=count,
                 hint=f"Its operator should read {ERROR_LOG_FILE} and run `fedkd deploy check`.",
             )
 
 
-def refusal_message(client: Client | None, error: Exception, *, has_data_dir: bool) -> Failure:
+def step_id(client: Client, message: Message) -> str:
+    """Identify the step that a request asks for, among all runs. Other requests give ""."""
+    if message.metadata.message_type != STEP:
+        return ""
+    fields = CheckedFields(parse_request(message.content))
+    return fingerprint([str(client.run_name), str(fields["step"]), str(int(fields.get(ROUND, 0)))])
+
+
+def refusal_message(
+    client: Client | None, error: Exception, *, has_data_dir: bool, step: str = ""
+) -> Failure:
     """Return the part of an error that is safe to send to the server, and log the rest locally.
 
     Args:
         client: The client, or None if loading it failed.
         error: Why the request failed.
         has_data_dir: Whether the node has its own data, and so is deployed in any case.
+        step: The request's :func:`step_id`.
     """
     deployed = has_data_dir or (client is not None and client.config.deployed)
     if deployed and is_disk_error(error):  # The server waits, and this does not pause the client.
@@ -66,7 +91,7 @@ def refusal_message(client: Client | None, error: Exception, *, has_data_dir: bo
     log_error(client, error)
     if not deployed:
         return Failure(f"{name}: See {ERROR_LOG_FILE} on the client.", name, code="withheld")
-    append_jsonl(client.root / REFUSALS_FILE, {"error": name})
+    append_jsonl(client.root / REFUSALS_FILE, {"error": name, "step": step})
     # The real type, key and code may depend on private data, so all fields are constant.
     return Failure(REDACTED_MESSAGE, "DataError", code="withheld")
 

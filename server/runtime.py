@@ -44,7 +44,7 @@ from .classification.secure_aggregation import eligible_members, store_aggregate
 from .classification.store import PredictionStore
 from .protocol import accept_metrics, collect_chunks, discover_clients, send_value
 from .requests import Request, require_quorum
-from .secure_aggregation import SecureAggregationServer
+from .secure_aggregation import SecureAggregationServer, unmasked_sums
 from .secure_protocol import checkpoint
 from .statistics import collect
 from .task import RunContext
@@ -100,7 +100,7 @@ class GridFederation:
         dispatcher = self._context.dispatcher
         dispatcher.noise_multipliers = stored["noise"] | dispatcher.noise_multipliers
         members = {name: Member(**values) for name, values in stored["members"].items()}
-        return common_steps(members) if self._is_secure else members
+        return self._secure_members(members) if self._is_secure else members
 
     @property
     def num_split_samples(self) -> int:
@@ -206,6 +206,20 @@ class GridFederation:
         sizes = discover_clients(dispatcher, context.clients, context.quorum, context.label_id)
         members = {c: asdict(self._member(c, size)) for c, size in self._eligible(sizes).items()}
         return {"members": members, "noise": dispatcher.noise_multipliers}
+
+    def _secure_members(self, members: Mapping[str, Member]) -> dict[str, Member]:
+        """Limit the members to their common steps, without any that would leave none to take."""
+        idle = [client for client, member in members.items() if not member.steps]
+        if not 0 < len(idle) < len(members):
+            return common_steps(members)
+        sums = unmasked_sums(self._context.folder).values()
+        summed = {client for s in sums if not s.get("noisy") for client in s["clients"]}
+        # A student also learns from clients that decline, and exact sums cannot lose a member.
+        must_stay = self.algorithm.has_student or not summed.isdisjoint(idle)
+        outcome = "no client can take one" if must_stay else "the others go on alone"
+        text = f"{format_truncated(idle)} declined every step, so {outcome} in secure aggregation."
+        self.report(Notice(text, code="declined_steps", clients=idle))
+        return common_steps({c: m for c, m in members.items() if must_stay or m.steps})
 
     def _eligible(self, sizes: Mapping[str, int]) -> dict[str, int]:
         """Return those that may answer, or raise ``QuorumError`` if a secure sum would lack one."""

@@ -98,11 +98,7 @@ class ClientModel:
             y_true = take_rows(labels, indices, outputs.device)
             batch = Batch(outputs[:, :num_classes], y_true, outputs[:, num_classes:])
             cross_entropy = functional.cross_entropy(batch.logits, y_true)
-            total = cross_entropy + added_loss(batch) if added_loss else cross_entropy
-            if total.numel() != 1:
-                message = "$key must return a scalar, such as a mean, but its shape is $value."
-                raise ArgumentError(message, key="added_loss", value=tuple(total.shape))
-            return total.squeeze()
+            return cross_entropy + _checked(added_loss(batch)) if added_loss else cross_entropy
 
         self._fit(classifier, self._inputs, loss, epochs)
 
@@ -157,3 +153,20 @@ class ClientModel:
         if num_steps > 0:
             settings = self.settings.with_sgd().with_steps(num_steps)
             trainer.fit(classifier, inputs, loss, settings, seed=self.seed)
+
+
+def _checked(added_loss: Tensor | float) -> Tensor:
+    """Return an added loss as a scalar, or raise ``ArgumentError`` if it cannot be minimized."""
+    loss = torch.as_tensor(added_loss)
+    if loss.numel() != 1:
+        message = "$key must return a scalar, such as a mean, but its shape is $value."
+        raise ArgumentError(message, key="added_loss", value=tuple(loss.shape))
+    if torch.is_grad_enabled() and not loss.requires_grad and loss != 0:  # Zero skips a batch.
+        raise ArgumentError(
+            "$key has no gradient, so it would have no effect.",
+            key="added_loss",
+            code="no_gradient",
+            hint="Avoid `.item()`, `.detach()` and NumPy. A loss on `batch.features` needs a model "
+            "with a hidden layer.",
+        )
+    return loss.squeeze()

@@ -7,6 +7,7 @@ import pytest
 from fedkd._utils.files import read_arrays, read_json
 from fedkd.algorithms.anchored import VALIDATION
 from fedkd.app.deploy.enrollment import admit, trust
+from fedkd.federation.topics import vocabulary
 from fedkd.pipeline.local_data import LocalData
 from tests.deploy import hospitals
 from tests.deploy.jobs import run_job, submit
@@ -68,11 +69,22 @@ def test_noisy_sums_of_grown_clients_stand_for_the_samples_in_them(tmp_path, kin
 
 
 @pytest.mark.slow
-def test_grown_topic_clients_keep_their_frequent_words(topic_deployment):
-    def vocabulary():
-        job = submit(topic_deployment)
-        return set(read_json(run_job(topic_deployment, job).topics_checkpoint(0))["vocabulary"])
+def test_word_counts_of_a_grown_topic_client_are_scaled(topic_deployment, monkeypatch):
+    received = []
+    build = vocabulary.build_vocabulary
 
-    before = vocabulary()
-    agree_on(topic_deployment, {f"client-{index}": 20 for index in range(3)})
-    assert len(before & vocabulary()) >= 0.95 * len(before)
+    def record_counts(counts, *args):
+        received.append(counts)
+        return build(counts, *args)
+
+    monkeypatch.setattr(vocabulary, "build_vocabulary", record_counts)
+    run = run_job(topic_deployment, submit(topic_deployment))
+    sizes = read_json(run.topics_checkpoint(0))["sizes"]
+    agree_on(topic_deployment, sizes | {"client-0": 20})
+    run_job(topic_deployment, submit(topic_deployment))
+
+    before, after = received
+    scaled = {word: count * 20 / sizes["client-0"] for word, count in before[0].items()}
+    assert before[0] != pytest.approx(scaled, abs=1)
+    assert after[0] == pytest.approx(scaled, abs=1)
+    assert after[1:] == before[1:]

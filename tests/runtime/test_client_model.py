@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from torch import Tensor
 
 from fedkd.algorithms import ClientModel
 from fedkd.data.types.text import Texts
@@ -69,3 +70,10 @@ def test_logits_are_refused_as_soft_labels(tmp_path):
 def test_added_loss_must_be_a_scalar(tmp_path):
     with raises(ArgumentError, key="added_loss", value=(2,)):
         make(tmp_path).train(1, lambda batch: batch.logits.mean(dim=0))
+
+
+@pytest.mark.parametrize("detach", [Tensor.item, Tensor.detach])
+def test_added_loss_needs_a_gradient_unless_it_is_zero(tmp_path, detach):
+    make(tmp_path).train(1, lambda batch: detach(0 * batch.logits.sum()))
+    with raises(ArgumentError, key="added_loss", code="no_gradient"):
+        make(tmp_path).train(1, lambda batch: detach(batch.logits.exp().mean()))

@@ -10,8 +10,10 @@ import numpy as np
 import pytest
 
 import fedkd
+from clients.client import Client, load_client
 from fedkd._utils.files import read_arrays
 from fedkd._utils.registry import load_plugins
+from fedkd.app.deploy.approval.decisions import check_client
 from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.app.deploy.demo import run_demo
 from fedkd.app.deploy.fetch import read_student_chunk
@@ -159,6 +161,59 @@ def test_interrupted_step_reveals_nothing_and_starts_from_the_same_state(root, m
     assert_refused(server.step(2), DataError, code="withheld", detail=None)
     monkeypatch.delenv("TOY_FAILS")
     assert [value(server.step(index)) for index in (2, 1)] == [3, 1]
+
+
+def test_retries_of_a_failing_step_pause_only_that_step(root, monkeypatch):
+    server = Server(root)
+    server.send(1, 1)
+    monkeypatch.setenv("TOY_FAILS", "1")
+    codes = [read_refusal(server.step(1)).code for _ in range(101)]
+    assert not read_refusal(server.send(2, 2))
+    assert codes == ["withheld"] * 10 + ["too_many_refusals"] * 91
+    monkeypatch.delenv("TOY_FAILS")
+    check_client(server.client)
+    assert value(server.step(1)) == 1
+
+
+def test_each_failing_step_counts_once_toward_a_pause(root, monkeypatch):
+    monkeypatch.setattr("clients.refusals.MAX_REDACTED_REFUSALS", 2)
+    monkeypatch.setenv("TOY_FAILS", "1")
+    server = Server(root)
+    for index in (1, 1, 1, 2):
+        server.send(index, 1)
+        assert_refused(server.step(index), DataError, code="withheld")
+    assert_refused(server.ask("query.describe"), PolicyError, code="too_many_refusals")
+
+
+def test_client_derives_its_schedule_once(root):
+    server = Server(root)
+    client = load_client(server.client / "state" / server.job.id / "0")
+    assert client.schedule is client.schedule
+
+
+@pytest.fixture
+def client_without_steps(monkeypatch):
+    honest = Client.describe
+
+    def describe(client):
+        return honest(client) | ({"steps": ""} if client.config.name == "d" else {})
+
+    monkeypatch.setattr(Client, "describe", describe)
+
+
+@pytest.mark.usefixtures("client_without_steps")
+def test_client_that_describes_no_steps_is_left_out_of_secure_sums(root):
+    run = run_job(root, submit(root, SECURE))
+    assert read_arrays(run.arrays)["totals"].tolist() == [3, 9]
+    assert events(run, code="declined_steps", clients=["d"])
+
+
+@pytest.mark.usefixtures("client_without_steps")
+def test_client_in_an_earlier_exact_sum_is_named_but_never_left_out(root):
+    job = submit(root, SECURE, "algorithm.name=codistill-once", "data.transfer.max_samples=60")
+    with raises(QuorumError):
+        run_job(root, job)
+    assert events(server_run(root, job), code="declined_steps", clients=["d"])
 
 
 def test_client_with_another_history_than_the_signed_one_does_not_mask(root, monkeypatch):

@@ -448,6 +448,12 @@ class JobPlan:
             message = "Job $value was approved for another data version or teacher."
             hint = "Ask the coordinator to submit the scenario again."
             raise DeployError(message, value=self.job.id, code="outdated_job", hint=hint)
+        history = open_budget(self.state, "").ledger.history
+        if self.job.id in history.answered and not earlier.is_file():
+            # Its pins are lost, so the server could unmask the same values for other survivors.
+            message = "This client has answered job $value, whose directory was since deleted."
+            hint = "Ask the coordinator to submit the scenario again."
+            raise DeployError(message, value=self.job.id, code="deleted_job", hint=hint)
         if not self.scenario.plan.has_student:
             self._check_steps(config)
         return SeedPlan(run_dir, replace(config, teacher_dir=teacher_dir), setup)
