@@ -49,7 +49,6 @@ from fedkd.models.training.checkpoints import checkpointing
 from .classification.client import ClassifierClient
 from .classification.follow_up import store_consensus
 from .classification.secure_aggregation import release_masked
-from .classification.student import store_student_chunk
 from .client import Client, load_client
 from .gate import open_gate
 from .inputs import receive_input
@@ -57,7 +56,6 @@ from .public_sets import accept_generator
 from .refusals import check_refusals, refusal_message, step_id
 from .runtime import requested_step, serve_step
 from .secure_aggregation import SecureAggregationClient
-from .statistics import release_statistic
 
 if TYPE_CHECKING:
     from .topics.client import TopicClient
@@ -221,13 +219,6 @@ def predict(client: Client, fields: Fields) -> Release:
     )
 
 
-@app.query("statistic")
-@gated
-def send_statistic(client: Client, fields: Fields) -> Release:
-    """Release an additive statistic, with noise if the policy requires it."""
-    return release_statistic(client, fields)
-
-
 @app.query("bias")
 @gated
 def release_bias(client: Client, fields: Fields) -> Release:
@@ -248,13 +239,6 @@ def follow_up(client: Client, fields: Fields) -> Release:
     """Send LELP pseudo-subclass probabilities or embeddings for a chunk of the transfer set."""
     row_range = (int(fields["start"]), int(fields["stop"]))
     return ClassifierClient(client).release_follow_up(fields, row_range, str(fields["transfer_id"]))
-
-
-@app.query("send_student")
-@gated
-def receive_student(client: Client, fields: Fields) -> RecordDict:
-    """Store a chunk of the student's weights, and evaluate the student after the last chunk."""
-    return metrics_content(store_student_chunk(client, fields))
 
 
 @app.evaluate("teacher")
@@ -308,7 +292,7 @@ def confirm_members(client: Client, fields: Fields) -> RecordDict:
 @app.query("secagg_masked")
 @gated
 def predict_masked(client: Client, fields: Fields) -> Release:
-    """Release weighted class probabilities or a statistic, masked for secure aggregation."""
+    """Release weighted class probabilities, masked for secure aggregation."""
     return release_masked(client, fields)
 
 

@@ -23,7 +23,7 @@ from fedkd._utils.files import (
     write_arrays,
 )
 from fedkd._utils.seeds import derive_seed, seed_material, teacher_seed
-from fedkd.algorithms import client_schedule
+from fedkd.algorithms import client_schedule, full_job_schedule
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import StoredDataset, fingerprint, load_dataset
 from fedkd.errors import DataError, ReleaseError
@@ -291,8 +291,13 @@ class Client:
         )
 
     @cached_property
+    def full_schedule(self) -> Schedule:
+        """All that the job may ask for, including any steps that the client declines."""
+        return full_job_schedule(self.config, self.policy)
+
+    @cached_property
     def schedule(self) -> Schedule:
-        """The steps that the client takes. Without private data, there are none."""
+        """The algorithm's steps that the client takes. Without private data, there are none."""
         if self.config.algorithm is None or not (self.folder / "private.jsonl").is_file():
             return Schedule()
         return client_schedule(self.config, self.policy)

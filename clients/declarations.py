@@ -18,6 +18,7 @@ from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases import ARRAY_RELEASES
 from fedkd.federation.releases.base import ArrayRelease, ArraySpec, Declaration, Protections
 from fedkd.federation.releases.predictions import Masked
+from fedkd.federation.releases.steps import StatisticSums
 from fedkd.federation.requests import RequestSpec
 from fedkd.federation.schedule import Schedule
 
@@ -84,17 +85,15 @@ def check_layout(declared: ArrayRelease, release: Release) -> None:
         raise _undeclared(release.kind, error.key) from error
 
 
-def find_declaration(kind: str, policy: PrivacyPolicy, schedule: Schedule) -> type[Declaration]:
+def find_declaration(kind: str, schedule: Schedule) -> type[Declaration]:
     """Return the declaration of a kind of release, or raise ``ReleaseError`` if it has none."""
     if kind in ARRAY_RELEASES:
         return ARRAY_RELEASES[kind]
     step = schedule.kinds.get(kind)
-    if step and step.release:
-        return type(step.release)
-    statistics = policy.served_statistics
-    if kind not in statistics:
+    if not (step and step.release):
         raise _undeclared(kind, "kind")
-    return type(statistics[kind])
+    release = step.release
+    return type(release.statistic if isinstance(release, StatisticSums) else release)
 
 
 def _check_protection(subject: str, allowed: Protections, mechanism: Mechanism) -> None:

@@ -14,7 +14,6 @@ from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.people import shuffle_records
-from fedkd.federation.privacy.policy import check_accepts
 from fedkd.federation.releases.statistic import PrivateData
 
 from .client import Client
@@ -24,16 +23,8 @@ STUDENT_METRICS_FILE = "student.json"
 PREDICTIONS_FILE = "student.npz"
 
 
-def check_receives_student(client: Client) -> None:
-    """Raise an error unless the scenario sends the student and the policy accepts it."""
-    if client.config.student is None:
-        raise ReleaseError("This scenario does not evaluate the student on clients.", key="request")
-    check_accepts(client.policy, "student_evaluation", deployed=client.config.deployed)
-
-
 def check_evaluation(client: Client, sha256: object) -> None:
     """Refuse to release the evaluation unless it is allowed and of the student that arrived."""
-    check_receives_student(client)
     policy = client.policy
     if not get_mechanism(policy).unit and "evaluate" not in policy.effective_requests:
         message = "The client's policy does not allow $value requests."

@@ -237,7 +237,7 @@ class Gate:
         return self.client.release_once(purpose, mechanism.name, draw_within_budget)
 
     def _declaration(self, release: Release) -> type[Declaration]:
-        return find_declaration(release.kind, self.policy or PrivacyPolicy(), self.client.schedule)
+        return find_declaration(release.kind, self.client.full_schedule)
 
     def _encode(self, release: Release) -> Release:
         if release.kind != Probabilities.kind or "masked" in release.arrays:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from fedkd._utils.files import atomic_open, read_json_or_none
-from fedkd.algorithms import job_schedule
+from fedkd.algorithms import client_admission
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.algorithm import ReceivedStudent
 from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields
@@ -11,9 +11,13 @@ from fedkd.federation.protocol.inputs import unpack_arrays
 from fedkd.federation.protocol.messages import Metrics
 from fedkd.federation.releases.steps import Values
 from fedkd.federation.schedule import Input
+from fedkd.federation.statistic_steps import (
+    FINAL_STUDENT,
+    LOCAL_EVALUATION,
+)
 from fedkd.models import TrainableModel, parse_model
 
-from .classification.student import STUDENT_DIR, receive_student
+from .classification.student import STUDENT_DIR, receive_student, store_student_chunk
 from .client import Client
 from .downloads import Download
 
@@ -32,7 +36,10 @@ def receive_input(client: Client, fields: Fields) -> Metrics:
     name = str(fields["input"])
     if name == GENERATOR_FIELD:  # Any request can carry the generator, so it is already stored.
         return {"bytes": 0}
-    slot = job_schedule(client.config).input(name, int(fields["input_round"]))
+    slot = client.full_schedule.input(name, int(fields["input_round"]))
+    if slot == FINAL_STUDENT:
+        client_admission(client.config, client.policy).check(LOCAL_EVALUATION)
+        return store_student_chunk(client, fields)
     if (slot.name, slot.round) not in client.schedule.inputs:
         raise PolicyError(
             "This client declines all steps that read $value.", key="input", value=name

@@ -7,18 +7,16 @@ schedule that this client derives itself, and everything is checked before priva
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 from flwr.app import RecordDict
 
 from fedkd._utils.arrays import GenericArray, Int64Array
-from fedkd._utils.files import write_json
 from fedkd.algorithms import job_schedule
 from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.accountant import PrivacyEvent
-from fedkd.federation.privacy.budget_split import share_noise
 from fedkd.federation.privacy.config import get_mechanism
-from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.people import sum_over_people
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting, quantize
@@ -26,10 +24,17 @@ from fedkd.federation.privacy.secure_aggregation.terms import session_name
 from fedkd.federation.protocol.encoding import probability_dtype
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import ROUND, metrics_content
-from fedkd.federation.protocol.release import PrivacyCost, Release, check_field
+from fedkd.federation.protocol.release import Release, check_field
 from fedkd.federation.releases.predictions import MaskedPredictions, Probabilities
 from fedkd.federation.releases.statistic import STATISTIC_ROWS, PrivateData, Query
-from fedkd.federation.releases.steps import ClippedSums, IntegerSums, Predictions, Sums
+from fedkd.federation.releases.steps import (
+    ClippedSums,
+    Delivery,
+    IntegerSums,
+    Predictions,
+    StatisticSums,
+    Sums,
+)
 from fedkd.federation.schedule import Step
 
 from .budget_split import check_share_is_left
@@ -37,12 +42,13 @@ from .client import Client
 from .gate import get_gate
 from .secure_aggregation import SecureAggregationClient
 from .site import LocalSite
-from .statistics import add_noise_share, agreed_noise
+from .statistics import StatisticRequest
+from .sums import Draw, Drawn, Term
 
 
 def requested_step(client: Client, fields: Fields) -> Step:
     """Return the step that a request names, or raise ``ReleaseError`` if it is not scheduled."""
-    return job_schedule(client.config).step(str(fields["step"]), int(fields.get(ROUND, 0)))
+    return client.full_schedule.step(str(fields["step"]), int(fields.get(ROUND, 0)))
 
 
 def serve_step(
@@ -62,6 +68,13 @@ def serve_step(
     """
     step = requested_step(client, fields)
     check_share_is_left(client, step)
+    if isinstance(step.release, Delivery):
+        raise ReleaseError(
+            "The step $value runs as its input arrives.", key="step", value=step.name
+        )
+    if isinstance(step.release, StatisticSums):
+        session = _join_session(client, step, fields)
+        return StatisticRequest.parse(client, step.release.statistic, fields).release(session)
     total = int(fields["total_samples"]) if step.weighted else 0
     if step.weighted and total < 1:
         raise ReleaseError("$key must be positive, not $value.", key="total_samples", value=total)
@@ -79,18 +92,25 @@ def serve_step(
     return metrics_content({"round": step.round})
 
 
-def _open_session(site: LocalSite, fields: Fields) -> SecureAggregationClient | None:
-    """Return the secure sum of a step, if all its members sign what this client was given."""
-    client = site.client
-    step = site.step
+def _join_session(client: Client, step: Step, fields: Fields) -> SecureAggregationClient | None:
+    """Return the secure sum of a step, or None if the job has no masks."""
     if "terms" not in fields:
         if client.config.secure_aggregation:
             message = "This client requires secure aggregation, and refuses to send $value alone."
             raise ReleaseError(message, key="query", value=step.name)
         return None
     session = SecureAggregationClient.from_request(client, fields)
-    if session.terms.session != session_name(step.name, site.queries_id, step.round):
+    if session.terms.session != session_name(step.name, str(fields["transfer_id"]), step.round):
         raise ReleaseError("This secure aggregation is for another step or round.", key="session")
+    return session
+
+
+def _open_session(site: LocalSite, fields: Fields) -> SecureAggregationClient | None:
+    """Return the secure sum of a step, if all its members sign what this client was given."""
+    step = site.step
+    session = _join_session(site.client, step, fields)
+    if session is None:
+        return None
     settings = session.terms.settings
     for key, own in (("inputs", site.digest), ("history", site.history)):
         if settings.get(key) != own:
@@ -154,37 +174,25 @@ def _release_sums(site: LocalSite, sums: Sums, session: SecureAggregationClient 
     client = site.client
     integers = IntegerSums(name=site.step.name, sums=sums)
     query = Query(site.facts.num_classes, ())
-    mechanism = get_mechanism(client.policy)
+    compute = partial(exact_integers, site, integers, query)
     budget_share = job_schedule(client.config).budget_share
-    noise = share_noise(mechanism.scale, budget_share) if mechanism.unit else 0.0
-    share = NoiseShare(noise, integers.sent_sensitivity(query))
-    header = _header(site)
+    term = Term(client, _header(site), integers, query, budget_share, compute)
+    if not (session or isinstance(sums, ClippedSums)):  # They have no noise, and the site has them.
+        return replace(term.header, arrays=integers.unflatten(compute(), query))
 
-    def compute() -> Int64Array:
-        if mechanism.unit:  # A new approval sees this file, and keeps the noise level.
-            write_json(client.teacher_dir / "teacher.json", {})
-        return exact_integers(site, integers, query)
+    def draw_once(header: Release, draw: Draw) -> Drawn:
+        def draw_within_budget(stream: NoiseStream) -> dict[str, GenericArray]:
+            event = header.privacy_cost.event
+            if event and client.config.deployed:  # Do not store what can never be sent.
+                get_gate(client).accountant.check_budget(PrivacyEvent.from_dict(event))
+            return draw(stream)
 
-    if session is not None:
-        share = agreed_noise(session, share)
-        return session.mask(*add_noise_share(session, header, site.digest, share, compute))
-    if not isinstance(sums, ClippedSums):  # They have no noise, and the site stores them.
-        return replace(header, arrays=integers.unflatten(compute(), query))
-    purpose = repr((client.run_name, site.digest, share))
-    if not noise:  # Each retry would otherwise pass over all records again.
-        exact, _ = client.release_once(purpose, mechanism.name, lambda _: {"values": compute()})
-        return replace(header, arrays=integers.unflatten(exact["values"], query))
-    event = PrivacyEvent("gaussian", noise)
+        purpose = repr((client.run_name, site.digest, term.noise))
+        return client.release_once(purpose, get_mechanism(client.policy).name, draw_within_budget)
 
-    def draw(stream: NoiseStream) -> dict[str, GenericArray]:
-        if client.config.deployed:  # Do not store what can never be sent.
-            get_gate(client).accountant.check_budget(event)
-        return {"values": share.add_to(compute(), stream)}
-
-    noisy, origin = client.release_once(purpose, mechanism.name, draw)
-    arrays = integers.unflatten(noisy["values"], query)
-    cost = PrivacyCost(event=event.to_dict())
-    return replace(header, arrays=arrays, origin=origin or site.digest, privacy_cost=cost)
+    if session is None:
+        return term.plain(draw_once)
+    return term.masked(session, term.agreed_noise(session), site.digest)
 
 
 def exact_integers(site: LocalSite, integers: IntegerSums, query: Query) -> Int64Array:

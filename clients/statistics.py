@@ -1,27 +1,21 @@
-"""Release any additive statistic: plain or masked, and exact or with local or distributed noise."""
+"""Serve the step of a declared statistic, whose parameters the server chooses once."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.arrays import GenericArray, Int64Array
+from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import read_json, write_json
 from fedkd.errors import DataError, PolicyError, ReleaseError
-from fedkd.federation.privacy.accountant import PrivacyEvent
-from fedkd.federation.privacy.budget_split import share_noise
 from fedkd.federation.privacy.config import get_mechanism
-from fedkd.federation.privacy.discrete_gaussian import NoiseShare
-from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.people import sum_over_people
-from fedkd.federation.privacy.policy import check_statistics
 from fedkd.federation.protocol.client_config import TOPIC_CONFIG_FILE
 from fedkd.federation.protocol.fields import Fields
-from fedkd.federation.protocol.release import PrivacyCost, Release, check_field
+from fedkd.federation.protocol.release import Release, check_field
 from fedkd.federation.releases import EVALUATION
 from fedkd.federation.releases.generators import GeneratorStatistic, Words
 from fedkd.federation.releases.statistic import (
@@ -39,6 +33,7 @@ from .evaluation import bind_test_set, check_evaluation, load_test_data
 from .gate import get_gate
 from .public_sets import read_template
 from .secure_aggregation import SecureAggregationClient
+from .sums import Draw, Drawn, Term
 
 QUERIES_DIR = "queries"
 
@@ -54,15 +49,9 @@ class StatisticRequest:
     budget_share: float = 1.0
 
     @classmethod
-    def parse(cls, client: Client, fields: Fields) -> StatisticRequest:
-        """Read a request, raising ``PolicyError`` unless the policy lists and covers it."""
-        name = str(fields["statistic"])
-        policy = client.policy
-        statistic = policy.served_statistics.get(name)
-        if statistic is None:
-            message = "This client has not agreed to release the statistic $value."
-            raise PolicyError(message, key="statistic", value=name[:100])
-        check_statistics(policy, deployed=client.config.deployed)
+    def parse(cls, client: Client, statistic: Statistic, fields: Fields) -> StatisticRequest:
+        """Read an authorized request, raising a ``FedkdError`` if it does not fit the job."""
+        name = statistic.name
         parameters = {key: fields[key] for key in statistic.parameter_names if key in fields}
         if name == EVALUATION:
             check_evaluation(client, parameters.get("sha256"))
@@ -76,23 +65,46 @@ class StatisticRequest:
         else:
             query = Query(num_classes, client.check_public_set("transfer", public_id), parameters)
         share = claim_share(client, name, float(fields.get("budget_share", 1)))
-        # No statistic depends on the round, so naming another must not draw new noise.
-        return cls(client.at_round(0), statistic, query, public_id, share)
+        return cls(client, statistic, query, public_id, share)
 
-    @property
-    def header(self) -> Release:
-        """The release, still without arrays."""
-        return Release(
-            self.statistic.name, {}, self.public_id, self.client.label_id, STATISTIC_ROWS
+    def release(self, session: SecureAggregationClient | None) -> Release:
+        """Release the statistic, with masks if there is a ``session``.
+
+        Raises:
+            ReleaseError: If the query differs from the one that the peers agreed on.
+        """
+        client = self.client
+        statistic = self.statistic
+        header = Release(
+            statistic.name,
+            {},
+            self.public_id,
+            client.label_id,
+            STATISTIC_ROWS,
+            applied_mechanism=get_mechanism(client.policy).name,
         )
+        term = Term(client, header, statistic, self.query, self.budget_share, self.compute)
+        if session is None:
+            self._admit()
+            return term.plain(self._draw_once)
+        share = term.agreed_noise(session)
+        for name, digest in statistic.parameter_digests(self.query).items():
+            if digest != session.terms.settings.get(name):
+                raise ReleaseError("$key differs from the one that the peers agreed on.", key=name)
+        self._admit()
+        return term.masked(session, share, statistic.name)
 
-    @property
-    def noise_multiplier(self) -> float:
-        """The noise that the client's policy requires, or 0."""
-        mechanism = get_mechanism(self.client.policy)
-        return share_noise(mechanism.scale, self.budget_share) if mechanism.unit else 0.0
+    def _draw_once(self, header: Release, draw: Draw) -> Drawn:
+        """Replay noisy values to later jobs too, and exact ones only within the run."""
+        client = self.client
+        key = self.statistic.replay_key(self.query)
+        job = None if client.policy.protected_unit else client.run_name
+        subject: tuple[object, ...] = (self.statistic.model_dump(), key, job)
+        if self.budget_share < 1:
+            subject += (self.budget_share,)
+        return get_gate(client).draw_once(header, subject, draw)
 
-    def admit(self) -> None:
+    def _admit(self) -> None:
         """Raise a ``FedkdError`` for a query that the job does not allow, before computing it."""
         client = self.client
         mechanism = get_mechanism(client.policy)
@@ -117,12 +129,8 @@ class StatisticRequest:
         data = self._read_data()
         encode = partial(self._encode, client_level=unit == "client")
         if unit == "person":
-            values = sum_over_people(encode, data, self.statistic.sent_sensitivity(self.query))
-        else:
-            values = encode(data)
-        if unit:  # There is no teacher. Later jobs see this file and plan for a replay.
-            write_json(client.teacher_dir / "teacher.json", {})
-        return values
+            return sum_over_people(encode, data, self.statistic.sent_sensitivity(self.query))
+        return encode(data)
 
     def _encode(self, data: PrivateData, *, client_level: bool) -> Int64Array:
         declared = self.statistic.declare(self.query)
@@ -131,7 +139,7 @@ class StatisticRequest:
             for name, array in self.statistic.compute(data, self.query).items()
         }
         try:
-            check_layout(declared, replace(self.header, arrays=arrays))
+            check_layout(declared, Release(declared.kind, arrays, "", "", STATISTIC_ROWS))
         except ReleaseError as error:
             # A plugin's shapes may depend on the data. Deployed clients redact and count this type.
             raise DataError(
@@ -181,105 +189,3 @@ def _topic_teacher(client: Client) -> TopicTeacher | None:
 
     topic_client = load_topic_client(client)
     return topic_client if topic_client.config.queries_words else None
-
-
-def release_statistic(client: Client, fields: Fields) -> Release:
-    """Release a statistic without masks, with all the noise that the client's policy requires."""
-    request = StatisticRequest.parse(client, fields)
-    client = request.client
-    statistic = request.statistic
-    query = request.query
-    mechanism = get_mechanism(client.policy)
-    request.admit()
-    share = NoiseShare(request.noise_multiplier, statistic.sent_sensitivity(query))
-
-    def draw(stream: NoiseStream) -> dict[str, GenericArray]:
-        exact = request.compute()
-        # One draw covers all arrays, because each call would restart the stream.
-        values = share.add_to(exact, stream) if share.noise_multiplier else exact
-        return statistic.unflatten(values, query)
-
-    # Noisy values are replayed to later jobs. Exact ones only limit a job to one release per query.
-    job = None if mechanism.unit else client.run_name
-    subject: tuple[object, ...] = (statistic.model_dump(), statistic.replay_key(query), job)
-    header = request.header
-    if request.budget_share < 1:
-        subject += (request.budget_share,)
-        cost = PrivacyCost(event=PrivacyEvent("gaussian", share.noise_multiplier).to_dict())
-        header = replace(header, privacy_cost=cost)
-    arrays, origin = get_gate(client).draw_once(header, subject, draw)
-    return replace(header, arrays=arrays, origin=origin, applied_mechanism=mechanism.name)
-
-
-def contribute_statistic(
-    session: SecureAggregationClient, fields: Fields
-) -> tuple[Release, GenericArray]:
-    """Return a statistic's header and the values to mask, shape (1, num_values).
-
-    They include this client's share of the noise, which is new for every sum.
-
-    Raises:
-        ReleaseError: If the query differs from the one that the peers agreed on.
-    """
-    request = StatisticRequest.parse(session.client, fields)
-    terms = session.terms
-    sensitivity = request.statistic.sent_sensitivity(request.query)
-    share = agreed_noise(session, NoiseShare(request.noise_multiplier, sensitivity))
-    for name, digest in request.statistic.parameter_digests(request.query).items():
-        if digest != terms.settings.get(name):
-            raise ReleaseError("$key differs from the one that the peers agreed on.", key=name)
-    request.admit()
-    return add_noise_share(session, request.header, request.statistic.name, share, request.compute)
-
-
-def add_noise_share(
-    session: SecureAggregationClient,
-    header: Release,
-    subject: str,
-    share: NoiseShare,
-    compute: Callable[[], Int64Array],
-) -> tuple[Release, GenericArray]:
-    """Compute a client's term of a secure sum once, with its share of any noise.
-
-    Args:
-        session: The sum.
-        header: The release, without arrays.
-        subject: Tells the release from the others of the run.
-        share: The result of :func:`agreed_noise`.
-        compute: Returns the exact integers, shape (num_values,).
-
-    Returns:
-        The header with its privacy cost, and the values to mask, shape (1, num_values).
-    """
-    client = session.client.at_round(0)
-    terms = session.terms
-
-    def draw(stream: NoiseStream) -> dict[str, GenericArray]:
-        exact = compute()
-        return {"values": share.add_to(exact, stream) if share.noise_multiplier else exact}
-
-    purpose = (subject, client.run_name, terms.members, terms.tolerance, share)
-    arrays, origin = client.release_once(repr(purpose), "noise share", draw)
-    session.pin("noise", origin)  # New noise under the same masks would reveal the difference.
-    name = get_mechanism(client.policy).name
-    header = replace(
-        header, mechanism="exact", origin=origin or header.origin, applied_mechanism=name
-    )
-    if share.noise_multiplier:
-        trust = asdict(terms.tolerance) | {"num_honest": share.num_honest}
-        cost = PrivacyCost(parameters=trust, event=share.event.to_dict())
-        header = replace(header, mechanism="noise share", privacy_cost=cost)
-    return header, arrays["values"][None]
-
-
-def agreed_noise(session: SecureAggregationClient, own: NoiseShare) -> NoiseShare:
-    """Return the noise in the signed terms. Peers rely on it, even if this client needs less."""
-    terms = session.terms
-    required = own.noise_multiplier
-    noise = float(terms.settings.get("noise_multiplier", 0))
-    if not noise >= required:
-        message = "The sum's $key is below the $value that this client's budget requires."
-        raise PolicyError(message, key="noise_multiplier", value=required)
-    share = NoiseShare(noise, own.sensitivity, terms.tolerance.num_honest)
-    share.check_range(own.sensitivity, len(terms.members))
-    return share

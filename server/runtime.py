@@ -32,7 +32,7 @@ from fedkd.federation.protocol.encoding import probability_dtype, round_trip
 from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields, Scalar
 from fedkd.federation.protocol.inputs import flatten_arrays, unpack_arrays
 from fedkd.federation.releases.base import Arrays
-from fedkd.federation.releases.statistic import Query
+from fedkd.federation.releases.statistic import Query, Statistic
 from fedkd.federation.releases.steps import IntegerSums, Predictions, Sums, Values
 from fedkd.federation.requests import SEND, STEP
 from fedkd.federation.run_directory import ROUNDS_DIR
@@ -46,7 +46,7 @@ from .protocol import accept_metrics, collect_chunks, discover_clients, send_val
 from .requests import Request, require_quorum
 from .secure_aggregation import SecureAggregationServer, unmasked_sums
 from .secure_protocol import checkpoint
-from .statistics import collect
+from .statistics import collect, discover_contributors, sum_statistic
 from .task import RunContext
 
 _SUMS_FILE = "sums.npz"
@@ -153,8 +153,22 @@ class GridFederation:
             raise ReleaseError(message, value=name, code="second_input", hint=hint)
         self._sent[name, index] = (file, hashlib.sha256(data).hexdigest())
 
-    def sum(self, name: str, index: int, among: Collection[str] | None = None) -> Total:
+    def sum(
+        self,
+        name: str,
+        index: int,
+        among: Collection[str] | None = None,
+        *,
+        parameters: Fields | None = None,
+    ) -> Total:
         """Take a step unless the journal has it, and return its total from there."""
+        statistic = self._context.plan.privacy.released_statistics.get(name)
+        if statistic is not None and index == 0:
+            return self._sum_statistic(statistic, parameters or {}, among)
+        if parameters:
+            raise ReleaseError(
+                "The step $value takes inputs, not $key.", key="parameters", value=name
+            )
         step = self._schedule.step(name, index)
         sizes = {
             client: member.num_samples
@@ -311,6 +325,23 @@ class GridFederation:
         stddev = np.array(total.stddev / sums.scale)
         write_arrays(self._folder(step) / _SUMS_FILE, {**stacked, "_stddev": stddev})
         return total.clients
+
+    def _sum_statistic(
+        self, statistic: Statistic, parameters: Fields, among: Collection[str] | None
+    ) -> Total:
+        """Collect a statistic unless the run has stored it, and return its total from there."""
+        context = self._context
+        file = context.folder.statistic(statistic.name)
+        if not file.is_file():
+            sizes = discover_contributors(context)
+            sizes = self._eligible({c: n for c, n in sizes.items() if among is None or c in among})
+            total = sum_statistic(context, statistic, parameters, sizes)
+            metadata = {"_clients": np.array(total.clients), "_stddev": np.array(total.stddev)}
+            write_arrays(file, {**total.arrays, **metadata}, compress=True)
+        stored = read_arrays(file)
+        clients = tuple(stored["_clients"].tolist())
+        arrays = {k: np.asarray(v, np.float64) for k, v in stored.items() if not k.startswith("_")}
+        return Total(clients, [Part(clients, arrays)], float(stored["_stddev"]))
 
     def _deliver_inputs(self, step: Step, sizes: Mapping[str, int], quorum: int) -> dict[str, int]:
         """Send each client what it lacks for a step; return the sizes of those that have it all."""

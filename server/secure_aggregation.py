@@ -84,6 +84,7 @@ class SecureAggregationServer:
         is_noisy: Whether the clients require distributed noise. Such a sum may have other clients
             than the job's other sums, since subtracting them exposes nobody.
         allows_absentees: Whether it may also, because every teacher has its own new DP noise.
+        message_type: That of the upload request.
     """
 
     dispatcher: RequestDispatcher
@@ -97,6 +98,7 @@ class SecureAggregationServer:
     num_spare: int = 0
     is_noisy: bool = False
     allows_absentees: bool = False
+    message_type: str = STEP
 
     @property
     def terms(self) -> Terms:
@@ -208,7 +210,7 @@ class SecureAggregationServer:
             requests = [
                 Request(
                     client,
-                    STEP if "step" in self.fields else "query.secagg_masked",
+                    self.message_type,
                     f"masked/{protocol.terms.session}/{client}/{start}-{stop}",
                     {**self.fields, **fields, "start": start, "stop": stop},
                 )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
+from copy import copy
 from dataclasses import dataclass, field, replace
 from itertools import compress
 from statistics import median, median_low
@@ -21,14 +22,16 @@ from fedkd.federation.privacy.secure_aggregation.terms import max_spare_clients
 from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.protocol.messages import parse_release
 from fedkd.federation.protocol.release import Release
+from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.releases import EVALUATION
-from fedkd.federation.releases.statistic import STATISTIC_ROWS, AdditiveRelease, Query
+from fedkd.federation.releases.statistic import STATISTIC_ROWS, AdditiveRelease, Query, Statistic
 from fedkd.federation.requests import STEP
 from fedkd.generators.perturbation import COUNT_NOISE
 
 from .protocol import discover_clients
 from .requests import Request, require_quorum
 from .secure_aggregation import SecureAggregationServer, pin_clients
+from .store import PublicSet
 from .task import AnyContext
 
 _MAX_NOISE_MULTIPLIER = 1e15  # A client cannot even sample this much noise.
@@ -82,6 +85,40 @@ def discover_contributors(context: AnyContext) -> dict[str, int]:
     return pin_clients(context.dispatcher, sizes) if privacy.secure_aggregation else sizes
 
 
+def sum_statistic(
+    context: AnyContext,
+    statistic: Statistic,
+    parameters: Fields,
+    sizes: Mapping[str, int],
+    *,
+    budget_share: float = 1.0,
+    with_parts: bool = False,
+) -> Total:
+    """Take the step of one of the job's statistics. See :func:`collect` for the arguments."""
+    context = copy(context)
+    plan = context.plan
+    query = Query(len(context.manifest.class_names), context.transfer.inputs, parameters)
+    if plan.sampling and plan.sampling.statistic:  # Statistics come before the transfer set.
+        template = Template.read(context.folder.public)
+        context.transfer = PublicSet("transfer", template.inputs, 1, None, template.id)
+        query = template.query(query.num_classes, parameters)
+    secure = plan.privacy.secure_aggregation
+    current = context.dispatcher.folder
+    context.dispatcher.folder = context.folder  # The step is in round 0, whenever it is taken.
+    try:
+        return collect(
+            context,
+            statistic,
+            query,
+            sizes,
+            secure=secure,
+            budget_share=budget_share,
+            with_parts=with_parts,
+        )
+    finally:
+        context.dispatcher.folder = current
+
+
 def collect(
     context: AnyContext,
     statistic: AdditiveRelease,
@@ -117,16 +154,14 @@ def collect(
         PolicyError: If a masked sum could overflow.
         QuorumError: If too few clients deliver valid values.
     """
-    fields = {**query.parameters, "statistic": statistic.name, "transfer_id": context.transfer.id}
+    fields = {**query.parameters, "step": statistic.name, "transfer_id": context.transfer.id}
     if budget_share < 1:
         fields["budget_share"] = budget_share
     if secure:
         return _collect_masked(context, statistic, query, sizes, fields, given=given or {})
     limit = statistic.max_reply_bytes(query)
-    message_type = STEP if "step" in fields else "query.statistic"
     requests = [
-        Request(client, message_type, f"{statistic.name}/{client}", fields, limit)
-        for client in sizes
+        Request(client, STEP, f"{statistic.name}/{client}", fields, limit) for client in sizes
     ]
     with TemporaryFile(dir=context.folder.root) as file:
         replies = _Replies(context, statistic, query, sizes, budget_share, VectorSpool(file))

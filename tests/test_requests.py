@@ -25,7 +25,7 @@ def test_prediction_request_kind_depends_on_the_split():
     assert request_kind("query.topics") == "predict_transfer"
 
 
-@pytest.mark.parametrize("kind", ["send_student", "follow_up", "bias"])
+@pytest.mark.parametrize("kind", ["follow_up", "bias"])
 def test_kind_of_a_non_prediction_request_does_not_depend_on_the_dataset_split(kind):
     assert request_kind(f"query.{kind}", "test") == kind
 

@@ -35,7 +35,6 @@ from ..client import Client
 from ..gate import get_gate
 from ..public_sets import PUBLIC_SETS, public_fingerprint
 from ..secure_aggregation import SecureAggregationClient
-from ..statistics import contribute_statistic
 from .client import ClassifierClient
 from .codistillation import consensus_history
 from .open_set import fit_class_scales, has_open_set, weigh_locally
@@ -50,7 +49,7 @@ def release_masked(
 
     Args:
         client: The client.
-        fields: The request, which names a statistic or a chunk of a public set.
+        fields: The request, which names a chunk of a public set.
         teacher_type: The class that provides the client's predictions.
 
     Raises:
@@ -59,14 +58,10 @@ def release_masked(
     """
     session = SecureAggregationClient.from_request(client, fields)
     public_id = str(fields["transfer_id"])
-    subject = str(fields["statistic"] if "statistic" in fields else fields["set"])
     # A client that has not co-distilled is still at an earlier round, and must not stand in.
-    index = 0 if "statistic" in fields else client.round
-    if session.terms.session != session_name(subject, public_id, index):
+    if session.terms.session != session_name(str(fields["set"]), public_id, client.round):
         message = "This secure aggregation is for another dataset or round."
         raise ReleaseError(message, key="session")
-    if "statistic" in fields:
-        return session.mask(*contribute_statistic(session, fields))
     policy = client.policy
     has_no_teacher = policy.generator_statistic and "train" not in policy.effective_requests
     if has_no_teacher or sends_only_statistics(policy):

@@ -36,7 +36,7 @@ from fedkd.models.training import trainer
 
 from ..client import Client, load_client
 from ..downloads import Download, check_size
-from ..evaluation import STUDENT_METRICS_FILE, check_receives_student, save_predictions
+from ..evaluation import STUDENT_METRICS_FILE, save_predictions
 from ..public_sets import accept_generator
 from ..refusals import ERROR_LOG_FILE, log_error
 from .client import ClassifierClient, merge_classes, score_predictions
@@ -53,10 +53,11 @@ def store_student_chunk(client: Client, fields: Fields) -> Metrics:
     in ``student.json``. The reply reports only the number of bytes received.
 
     Raises:
-        PolicyError: If the policy forbids evaluation or another student was already received.
+        PolicyError: If another student was already received.
         ReleaseError: If the data are not valid weights for the student in the accepted scenario.
     """
-    model = _student_config(client)
+    assert client.config.student is not None, "or else the input is not scheduled"
+    model = parse_model(client.config.student, "student")
     return receive_student(client, fields, client.folder, model, partial(_evaluate, client))
 
 
@@ -127,13 +128,6 @@ def receive_student(
             return evaluate()
 
     return Download(folder, STUDENT_DIR).receive(fields, max_student_bytes(model), accept)
-
-
-def _student_config(client: Client) -> TrainableModel:
-    """Check that student evaluation is allowed, and return the student's model configuration."""
-    check_receives_student(client)
-    assert client.config.student is not None
-    return parse_model(client.config.student, "student")
 
 
 def max_student_bytes(model: TrainableModel) -> int:

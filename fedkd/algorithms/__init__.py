@@ -16,6 +16,7 @@ from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.protocol.client_config import ClientConfig, Facts
 from fedkd.federation.releases.steps import ClippedSums, Predictions, Sums
 from fedkd.federation.schedule import Admission, Input, Schedule, Step
+from fedkd.federation.statistic_steps import full_schedule
 
 if TYPE_CHECKING:
     from fedkd.pipeline.client_model import Batch, ClientModel
@@ -64,6 +65,16 @@ def job_schedule(config: ClientConfig) -> Schedule:
         return Schedule()
     kind = ALGORITHMS.require(job.settings["name"], "algorithm.name")
     return _build_schedule(kind, json.dumps(job.settings), job.facts)
+
+
+def full_job_schedule(config: ClientConfig, policy: PrivacyPolicy) -> Schedule:
+    """Add the client's statistics and the student's evaluation to :func:`job_schedule`."""
+    return full_schedule(
+        job_schedule(config),
+        policy,
+        secure=config.secure_aggregation,
+        evaluates_student=config.student is not None,
+    )
 
 
 def client_admission(config: ClientConfig, policy: PrivacyPolicy) -> Admission:

@@ -23,6 +23,7 @@ from fedkd.config import BaseConfig
 from fedkd.data.types.base import Inputs
 from fedkd.errors import Notice, QuorumError, ScenarioError
 from fedkd.federation.protocol.client_config import Facts
+from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.releases.base import Arrays
 from fedkd.federation.releases.steps import Values
 from fedkd.federation.schedule import Schedule, Step
@@ -241,13 +242,22 @@ class Federation(Protocol):
             ReleaseError: If the input is not scheduled, has other shapes or had another value.
         """
 
-    def sum(self, name: str, index: int, among: Collection[str] | None = None) -> Total:
+    def sum(
+        self,
+        name: str,
+        index: int,
+        among: Collection[str] | None = None,
+        *,
+        parameters: Fields | None = None,
+    ) -> Total:
         """Have the clients take a step, and add their releases with any masks and noise.
 
         Args:
             name: The step. If it has no release, the total only lists the clients that took it.
             index: Its round.
             among: The clients to ask, of those that accept it. By default, all of them.
+            parameters: Those of a statistic. Each in ``privacy.statistics`` is a step of round 0,
+                which is summed once per run, into a single part.
 
         Raises:
             ReleaseError: If the step is not scheduled, or one of its inputs was not sent.

@@ -17,7 +17,7 @@ from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.server_config import ServerConfig
 from fedkd.errors import Notice
 from fedkd.federation.algorithm import Algorithm
-from fedkd.federation.privacy.config import PrivacyConfig, sends_only_statistics
+from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy, sends_only_statistics
 from fedkd.federation.privacy.secure_aggregation.plan import (
     SecureAggregationPlan,
     adapt_to_secure_aggregation,
@@ -27,6 +27,9 @@ from fedkd.federation.protocol.client_config import Facts, Sampling
 from fedkd.federation.protocol.config import ReleaseConfig
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.federation.schedule import Schedule
+from fedkd.federation.statistic_steps import (
+    full_schedule,
+)
 from fedkd.generators.base import GeneratorKind
 from fedkd.methods import Method, parse_methods
 from fedkd.methods.spec import MethodSpec
@@ -243,6 +246,17 @@ class Plan(BasePlan):
         if self.algorithm is None:
             return Schedule()
         return self.algorithm.checked_schedule(self.facts(class_names, transfer))
+
+    def full_schedule(
+        self, policy: PrivacyPolicy, class_names: Sequence[str], transfer: Sized
+    ) -> Schedule:
+        """Add the statistics and the evaluation of a client with ``policy`` to :meth:`schedule`."""
+        return full_schedule(
+            self.schedule(class_names, transfer),
+            policy,
+            secure=self.privacy.secure_aggregation,
+            evaluates_student=self.clients.evaluate_student,
+        )
 
     def pipeline(self, spaces: Mapping[str, LabelSpace], positive: int | None) -> PipelineSettings:
         """Return the settings of :func:`fedkd.pipeline.run.run_pipeline`.

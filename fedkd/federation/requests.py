@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal
 
-from fedkd.federation.releases import Statistic, replies
+from fedkd.federation.releases import replies
 from fedkd.federation.releases.base import ANY_PROTECTION, Declaration, Protections
 from fedkd.federation.releases.predictions import (
     Bias,
@@ -19,7 +19,7 @@ from fedkd.federation.releases.predictions import (
     Probabilities,
     Subclasses,
 )
-from fedkd.federation.releases.steps import Sums
+from fedkd.federation.releases.steps import StatisticSums, Sums
 from fedkd.federation.releases.topics import TopicOutputs, TopicSummary, WordCounts
 
 SEND = "train.send"
@@ -111,13 +111,7 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         is_individual=True,
     ),
     # Statistics use private data directly, so no mechanism for teachers covers them.
-    "statistic": RequestSpec(
-        ("query.statistic",),
-        releases=(Statistic,),
-        protected_by=frozenset({None, "noisy-sums"}),
-        public_set="transfer",
-        is_individual=True,
-    ),
+    "statistic": RequestSpec((), protected_by=StatisticSums.protected_by),
     # Only baselines use test predictions, so adding noise to them would waste privacy budget.
     "predict_test": RequestSpec(
         ("query.predict", "query.secagg_masked"),
@@ -147,7 +141,7 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         is_individual=True,
     ),
     "send_student": RequestSpec(
-        ("query.send_student",),
+        (),
         releases=(replies.StudentReceipt,),
         protected_by=replies.StudentReceipt.protected_by,
     ),
@@ -170,7 +164,7 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
     ),
     "secagg_masked": RequestSpec(
         ("query.secagg_masked",),
-        releases=(MaskedPredictions, Statistic),
+        releases=(MaskedPredictions,),
         protected_by=ANY_PROTECTION,
         public_set="transfer",
     ),

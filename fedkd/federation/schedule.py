@@ -25,7 +25,7 @@ from fedkd.federation.privacy.config import (
     PrivacyPolicy,
     get_mechanism,
 )
-from fedkd.federation.privacy.policy import check_accepts, check_requests
+from fedkd.federation.privacy.policy import check_accepts, check_requests, check_statistics
 from fedkd.federation.protocol.client_config import Facts
 from fedkd.federation.protocol.fields import GENERATOR_FIELD
 from fedkd.federation.releases import STATISTICS
@@ -34,9 +34,11 @@ from fedkd.federation.releases.replies import StepReceipt
 from fedkd.federation.releases.statistic import Shapes
 from fedkd.federation.releases.steps import (
     ClippedSums,
+    Delivery,
     Outputs,
     Predictions,
     Scalars,
+    StatisticSums,
     StepRelease,
     Sums,
     Values,
@@ -46,7 +48,13 @@ from fedkd.models import is_trainable
 from fedkd.models.spec import ModelSpec
 
 MAX_STEPS = 10_000  # A few bytes of an untrusted job can ask for any number of rounds.
+_RUNTIME_NAMES = (GENERATOR_FIELD, "masked", "origin", "final_student", "local_evaluation")
 _NAME = re.compile("[a-z][a-z0-9_]{0,39}")  # Names become directories and fields of messages.
+
+
+def built_in(site: object, **inputs: object) -> None:
+    """Stand in for the function of a step that the runtime computes itself."""
+    raise NotImplementedError
 
 
 @dataclass(frozen=True)
@@ -215,6 +223,8 @@ class Admission:
         if step.request == "step":
             check_requests(self.policy, {"send": subject})
         check_accepts(self.policy, *self.needed_entries(step), deployed=self.deployed)
+        if isinstance(step.release, StatisticSums):
+            check_statistics(self.policy, deployed=self.deployed)
         if step.individual and self.secure:
             message = f"$key hides each client's own reply, which {subject} needs."
             hint = "Turn it off, or use an algorithm that only needs sums."
@@ -377,7 +387,7 @@ class Schedule:
         slots = step.inputs.values()
         arrays = release.shapes if isinstance(release, Sums) else ()
         for name in (step.name, *(slot.name for slot in slots), *arrays):
-            if not _NAME.fullmatch(name) or name in (GENERATOR_FIELD, "masked"):
+            if not _NAME.fullmatch(name) or name in _RUNTIME_NAMES:
                 yield f"uses the name {name!r}, which is reserved or not a lowercase identifier"
         first = self.kinds[step.name]
         is_ledger_kind = step is first and not isinstance(release, Outputs | Scalars)
@@ -403,6 +413,8 @@ def _release_problems(step: Step, facts: Facts) -> Iterator[str]:
     release = step.release
     if release and not step.reveals:
         yield "does not say what its release `reveals`"
+    if isinstance(release, StatisticSums | Delivery):
+        yield "has a release that only the runtime schedules (see `privacy.statistics`)"
     if isinstance(release, Outputs) and not step.individual:
         yield "releases arrays that cannot be summed, so it must be `individual`"
     if isinstance(release, ClippedSums) and (step.keeps_state or step.holds_out):

@@ -14,16 +14,17 @@ from fedkd.errors import Notice, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.privacy.metric_noise import could_be_honest, scores_with_noise
 from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.protocol.inputs import iter_chunks
-from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.releases import EVALUATION
 from fedkd.federation.releases.evaluation import StudentEvaluation
-from fedkd.federation.releases.statistic import Query
+from fedkd.federation.requests import SEND
+from fedkd.federation.statistic_steps import (
+    FINAL_STUDENT,
+)
 from fedkd.models.safe_load import architecture_hash, pack_weights, weights_hash
 
 from ..protocol import discover_clients, send_value
 from ..requests import Request, RequestDispatcher
-from ..statistics import Total, collect
-from ..store import PublicSet
+from ..statistics import Total, sum_statistic
 from ..task import RunContext
 from .secure_aggregation import eligible_members
 
@@ -80,7 +81,7 @@ def evaluate_on_clients(
             message = f"No client is available to evaluate the student. {error}"
             dispatcher.folder.warn(Notice(message, code="client_evaluation_skipped"))
     connected = [client for client in context.clients if client in dispatcher.nodes]
-    received = send_student(dispatcher, student, connected, generator or {}, "query.send_student")
+    received = _send_student(dispatcher, student, connected, generator or {})
     absent = tuple(client for client in context.clients if client not in received)
     total = _collect_sums(context, student, _covered_clients(context, received))
     if total is None:
@@ -116,26 +117,15 @@ def _covered_clients(context: RunContext, clients: Sequence[str]) -> list[str]:
     return [name for name in clients if name not in uncovered]
 
 
-def optional_statistic_context(context: RunContext) -> RunContext:
-    """Return a copy for collecting a statistic about a student from whichever clients reply."""
-    context = copy(context)
-    context.quorum = 1  # Secure aggregation has its own minimum.
-    sampling = context.plan.sampling
-    if sampling and sampling.statistic:  # as for the generator's statistics
-        template = Template.read(context.folder.public)
-        context.transfer = PublicSet("transfer", template.inputs, 1, None, template.id)
-    return context
-
-
 def _collect_sums(context: RunContext, student: Path, clients: Sequence[str]) -> Total | None:
     """Sum the evaluation statistic over some clients, or warn and return None if that fails."""
     if not clients:
         return None
     plan = context.plan
     secure = plan.privacy.secure_aggregation
-    context = optional_statistic_context(context)
+    context = copy(context)
+    context.quorum = 1  # Secure aggregation has its own minimum.
     parameters = {"sha256": weights_hash(student)}
-    query = Query(len(context.manifest.class_names), (), parameters)
     sizes = dict.fromkeys(clients, MAX_TEST_SAMPLES)
     try:
         if secure:
@@ -143,7 +133,7 @@ def _collect_sums(context: RunContext, student: Path, clients: Sequence[str]) ->
             sizes = eligible_members(
                 context.folder, {c: declared[c] for c in clients if c in declared}
             )
-        total = collect(context, StudentEvaluation(), query, sizes, secure=secure, with_parts=True)
+        total = sum_statistic(context, StudentEvaluation(), parameters, sizes, with_parts=True)
     except (PolicyError, QuorumError, ReleaseError) as error:
         text = f"The student has no federated test metrics. {error}"
         context.folder.warn(Notice(text, code="client_evaluation_skipped"))
@@ -169,24 +159,15 @@ def iter_student_chunks(student: Path, size: int) -> Iterator[dict[str, Scalar]]
         yield fields | {"structure": structure}
 
 
-def send_student(
-    dispatcher: RequestDispatcher,
-    student: Path,
-    clients: Sequence[str],
-    first_fields: Fields,
-    message_type: str,
+def _send_student(
+    dispatcher: RequestDispatcher, student: Path, clients: Sequence[str], first_fields: Fields
 ) -> list[str]:
-    """Send the student's weights in chunks; return the clients that received all of them.
-
-    Args:
-        dispatcher: Sends the requests.
-        student: Directory of the saved student.
-        clients: Names of the recipients.
-        first_fields: Further fields of the first request.
-        message_type: Selects the clients' handler.
-    """
-    name = message_type.partition(".")[2].replace("_", "-")
-    fields: dict[str, Scalar] = {"structure": architecture_hash(student)}
-    requests = [Request(client, message_type, f"{name}/{client}", fields) for client in clients]
+    """Send the student's weights in chunks; return the clients that received all of them."""
+    fields: dict[str, Scalar] = {
+        "input": FINAL_STUDENT.name,
+        "input_round": FINAL_STUDENT.round,
+        "structure": architecture_hash(student),
+    }
+    requests = [Request(client, SEND, f"send-student/{client}", fields) for client in clients]
     title = "sending the student to clients"
     return send_value(dispatcher, requests, pack_weights(student), title, first_fields)

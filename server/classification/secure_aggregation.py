@@ -100,6 +100,7 @@ def run_secure_protocol(
             plan.policy,
             settings.quorum,
             allows_absentees=weighting.allows_absentees and store.public.name == "transfer",
+            message_type="query.secagg_masked",
         )
         total, survivors = server.run(store.label_id, store.num_classes + 1)
         # Undo the clients' smoothing, since it is applied again when predictions are read.

@@ -24,11 +24,10 @@ from fedkd.federation.protocol.sampling import Template, no_statistics_error
 from fedkd.federation.public_facts import Census, public_facts, take_census
 from fedkd.federation.releases import EVALUATION, WORDS
 from fedkd.federation.releases.generators import GeneratorStatistic, Words
-from fedkd.federation.releases.statistic import Query
 from fedkd.generators import Generator, GeneratorKind, PublicFacts, WordSketch, load_generator
 from fedkd.pipeline.queries import StatisticsCollector, SummedStatistics
 
-from ..statistics import collect, discover_contributors, planned_noise
+from ..statistics import discover_contributors, planned_noise, sum_statistic
 from ..task import RunContext
 from .budget_split import divide_budget
 from .secure_aggregation import eligible_members
@@ -175,15 +174,12 @@ class StatisticStore(StatisticsCollector):
         census = self._census(name)
         secure = plan.privacy.secure_aggregation
         sizes = eligible_members(context.folder, self._sizes) if secure else self._sizes
-        query = Query(self._num_classes, context.transfer.inputs, parameters)
-        if plan.sampling and plan.sampling.statistic:  # Statistics come before the transfer set.
-            query = Template.read(context.folder.public).query(self._num_classes, parameters)
         statistic = self._statistics[name]
         share = self._budget_share(name)
         # Clients refuse a second plan, whoever has come or gone. A secure sum pins its clients.
         if context.is_deployed and not secure:
             write_json(self._census_file(name), census)
-        total = collect(context, statistic, query, sizes, secure=secure, budget_share=share)
+        total = sum_statistic(context, statistic, parameters, sizes, budget_share=share)
         absent = [client for client in context.clients if client not in total.clients]
         if absent:
             text = f"The summed statistics lack those of {', '.join(absent)}."

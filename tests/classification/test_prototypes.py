@@ -15,7 +15,7 @@ from fedkd.app.audit.run import audit_seed
 from fedkd.app.tasks.classification.dry_run import dry_run
 from fedkd.app.tasks.task_type import get_task
 from fedkd.data.types.storage import fingerprint
-from fedkd.errors import ModelError, PolicyError, ScenarioError
+from fedkd.errors import ModelError, PolicyError, ReleaseError, ScenarioError
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.ledger import read_ledger
@@ -30,6 +30,7 @@ from tests.deploy.federation import set_policy
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import configure, deploy_reviews, reviews, write_csv
 from tests.errors import assert_refused, codes, raises
+from tests.runtime.requests import STEP
 
 PRIVATE = {"privacy": {"epsilon": 8, "mechanism": {"name": "gaussian"}}}
 JOB = "teacher.num_features=64", "privacy={epsilon=3, mechanism.name='gaussian'}"
@@ -90,12 +91,12 @@ class Coordinator:
         self.run, self.public = job.runs[0], job.public[0].transfer
         self.references = frozen_features(ModelSpec(num_features=64), self.public, self.public[:4])
 
-    def ask(self, scale=1.0, dim=30, message_type="query.statistic"):
+    def ask(self, scale=1.0, dim=30, message_type=STEP):
         width = self.references.shape[1]
         matrix = scale * np.random.default_rng(0).normal(size=(1 + dim, width))
         data = base64.b64encode(np.vstack([self.references, matrix], dtype="<f4")).decode()
         fields = {"transfer_id": fingerprint(self.public), "num_features": width}
-        fields["statistic"] = "class_sums"
+        fields["step"] = "class_sums"
         return ask(self.client, self.run, message_type, projection=data, **fields)
 
     @property
@@ -118,7 +119,7 @@ def test_hostile_requests_are_refused_or_replayed(tmp_path):
     server = Coordinator(tmp_path / "d")
     for hostile in ({"scale": np.nan}, {"scale": np.inf}, {"dim": 0}, {"dim": 999}):
         assert_refused(server.ask(**hostile), PolicyError, key="projection")
-    for kind in REQUESTS.keys() - {"describe", "statistic", "send_student"}:
+    for kind in REQUESTS.keys() - {"describe", "step", "statistic", "send_student"}:
         assert read_refusal(server.ask(message_type=REQUESTS[kind].message_types[0]))
     references = server.references
     for server.references in (references[::-1], references[:, 1:]):
@@ -129,7 +130,7 @@ def test_hostile_requests_are_refused_or_replayed(tmp_path):
 
 
 def test_sums_are_not_released_to_a_job_that_does_not_declare_them(tmp_path):
-    assert_refused(Coordinator(tmp_path / "d", overrides=()).ask(), PolicyError, key="statistic")
+    assert_refused(Coordinator(tmp_path / "d", overrides=()).ask(), ReleaseError, key="step")
 
 
 def test_second_student_spends_no_budget(tmp_path):
@@ -196,14 +197,14 @@ def test_exact_sums_cannot_be_aimed_with_a_projection(tmp_path):
 
 
 def test_client_with_negated_sums_does_not_steer_the_classifier(tmp_path, monkeypatch):
-    honest = app.release_statistic
+    honest = app.serve_step
 
     def release(client, fields):
         reply = honest(client, fields)
         forged = {"sums": -100 * reply.arrays["sums"]}
         return reply if int(client.folder.name) else replace(reply, arrays=forged)
 
-    monkeypatch.setattr(app, "release_statistic", release)
+    monkeypatch.setattr(app, "serve_step", release)
     run = complete(tiny(tmp_path, PRIVATE, public=True))
     assert outcome(run)["baselines"]["generator-classifier"]["accuracy"] > 0.7
     assert "clipped_statistic" in codes(run.warnings())

@@ -96,7 +96,9 @@ def check_sum(root: Path, inputs: dict[str, Int64Array], dropped: set[str]) -> N
     dispatcher = RequestDispatcher(grid, RunDirectory(root / "server" / RUN), 0, 3600, nodes=nodes)
     keys = {name: root / "peers" / f"{name}.pub" for name in names}
     dispatcher.registry = ClientRegistry(keys, root / "server")
-    server = SecureAggregationServer(dispatcher, public, names, {}, PrivacyPolicy(), 1)
+    server = SecureAggregationServer(
+        dispatcher, public, names, {}, PrivacyPolicy(), 1, message_type="query.secagg_masked"
+    )
     with patch("clients.app.release_masked", contribute):
         total, survivors = server.run("", width)
     assert set(survivors) == set(names) - dropped

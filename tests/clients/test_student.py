@@ -31,6 +31,7 @@ from fedkd.models.spec import ModelSpec
 from fedkd.models.training import trainer
 from server.classification.client_evaluation import iter_student_chunks
 from tests.errors import assert_refused
+from tests.runtime.requests import FINAL_STUDENT, SEND, STEP
 
 SETTINGS = {"model": "bow", "epochs": 2, "hidden_size": 4, "num_features": 4096}
 
@@ -57,7 +58,7 @@ def student(tmp_path, run_dir) -> Path:
 
 def evaluate(send_request, student: Path) -> RecordDict:
     sha256 = hash_file(student / WEIGHTS_FILE)
-    return send_request("query.statistic", "evaluate", statistic="evaluation", sha256=sha256)
+    return send_request(STEP, "evaluate", step="evaluation", sha256=sha256)
 
 
 def parse_scores(reply: RecordDict) -> dict[str, float]:
@@ -68,7 +69,7 @@ def send_student(
     send_request, student: Path, chunk_size: int = 2**30, **changes: Any
 ) -> RecordDict:
     for fields in iter_student_chunks(student, chunk_size):
-        reply = send_request("query.send_student", f"send/{fields['start']}", **fields | changes)
+        reply = send_request(SEND, f"send/{fields['start']}", **FINAL_STUDENT | fields | changes)
     return reply
 
 
@@ -94,7 +95,7 @@ def test_client_evaluates_student_and_keeps_the_exact_metrics_to_itself(
         probs,
     )
     again = [
-        send_request("query.send_student", **fields)
+        send_request(SEND, **FINAL_STUDENT, **fields)
         for fields in iter_student_chunks(student, 5000)
     ]
     assert [parse_metrics(reply)["bytes"] for reply in again] == [*range(5000, size, 5000), size]
@@ -208,7 +209,7 @@ def test_client_killed_during_student_evaluation_resumes_from_last_chunk(
     shutil.rmtree(directory)
     snapshot.rename(directory)
     *_, last = iter_student_chunks(student, 5000)
-    assert read_refusal(send_request("query.send_student", **last)) is None
+    assert read_refusal(send_request(SEND, **FINAL_STUDENT, **last)) is None
     assert read_json(directory / "student.json") == metrics
 
 
@@ -267,24 +268,24 @@ def test_student_metrics_are_withheld_under_differential_privacy(student, send_r
     policy = PrivacyPolicy(mechanism={"name": "dp-sgd", "noise_multiplier": 4.0, "steps": 1})
     write_policy(run_dir.client(0), policy)
     assert read_refusal(send_student(send_request, student)) is None
-    assert_refused(evaluate(send_request, student), PolicyError, key="request")
+    assert_refused(evaluate(send_request, student), ReleaseError, key="step")
     assert read_json(run_dir.client(0) / "student.json")["student"]["num_samples"] > 0
     (entry,) = read_ledger(run_dir.client(0) / "ledger.jsonl")
-    assert (entry["kind"], entry["metric_names"]) == ("send_student", ["bytes"])
+    assert (entry["kind"], entry["metric_names"]) == ("send", ["bytes"])
 
 
 def test_deployed_client_requires_opt_in_for_student_evaluation(deployed, run_dir, tmp_path):
     run, student = "aaaaaaaaaaaa/0", make_student(tmp_path / "student", run_dir)
     (fields,) = iter_student_chunks(student, 2**30)
     assert_refused(
-        deployed.request(run, "query.send_student", **fields), ReleaseError, key="request"
+        deployed.request(run, SEND, **FINAL_STUDENT, **fields), ReleaseError, key="round"
     )
     file = deployed.directory(run) / "client.json"
     write_json(file, read_json(file) | {"student": SETTINGS})
-    reply = deployed.request(run, "query.send_student", **fields)
+    reply = deployed.request(run, SEND, **FINAL_STUDENT, **fields)
     assert_refused(reply, PolicyError, key="allow.student_evaluation")
     deployed.set_policy(run, allow=["defaults", "student_evaluation"])
-    assert read_refusal(deployed.request(run, "query.send_student", **fields)) is None
+    assert read_refusal(deployed.request(run, SEND, **FINAL_STUDENT, **fields)) is None
     assert parse_scores(evaluate(partial(deployed.request, run), student))["num_samples"] > 0
     assert read_metadata(deployed.directory(run) / "student").kind == "bow"
     deployed.set_policy(run, allow=["defaults", "-student_evaluation"])
@@ -299,7 +300,7 @@ def test_evaluation_is_only_of_the_received_student_and_needs_evaluate_requests(
     student, send_request, run_dir
 ):
     assert read_refusal(send_student(send_request, student)) is None
-    other = send_request("query.statistic", statistic="evaluation", sha256="0" * 64)
+    other = send_request(STEP, step="evaluation", sha256="0" * 64)
     assert_refused(other, ReleaseError, key="student")
     write_policy(run_dir.client(0), PrivacyPolicy(allowed_requests=("send_student", "statistic")))
     assert_refused(evaluate(send_request, student), PolicyError, key="request")
@@ -314,5 +315,5 @@ def test_noisy_evaluation_needs_a_listed_share_and_remaining_budget(
     policy = PrivacyPolicy(mechanism=mechanism, epsilon=1.0, statistics=statistics)
     write_policy(run_dir.client(0), policy)
     assert read_refusal(send_student(send_request, student)) is None
-    error, key = (BudgetError, "epsilon") if is_listed else (PolicyError, "statistic")
+    error, key = (BudgetError, "epsilon") if is_listed else (ReleaseError, "step")
     assert_refused(evaluate(send_request, student), error, key=key)

@@ -40,12 +40,12 @@ def deliver(root: Path, job: Job, names: Sequence[str] = hospitals.NAMES) -> str
 def statistic_fields(job: Job) -> dict:
     transfer_id = Template.of(job.public[0].transfer).id
     plan = {"num_bins": 12, "moments": 2}
-    return {"statistic": "table_statistics", "transfer_id": transfer_id, **plan}
+    return {"step": "table_statistics", "transfer_id": transfer_id, **plan}
 
 
 def ask_statistic(root: Path, job: Job, name: str):
     """Request a hospital's statistics without masks."""
-    return ask(root / "clients" / name, job.runs[0], "query.statistic", **statistic_fields(job))
+    return ask(root / "clients" / name, job.runs[0], STEP, **statistic_fields(job))
 
 
 def upload_statistic(root: Path, job: Job, members: Sequence[str], noise: float = 0) -> Session:

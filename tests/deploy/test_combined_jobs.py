@@ -15,7 +15,7 @@ from fedkd.app.deploy.approval.decisions import (
     review_job,
     start_new_budget,
 )
-from fedkd.errors import PolicyError
+from fedkd.errors import DeployError, PolicyError
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.protocol.client_config import AGREEMENT_FILE
 from fedkd.federation.protocol.messages import ARRAYS, read_refusal
@@ -147,8 +147,9 @@ def test_release_is_not_forgotten(root, client, change):
     change(client)
     assert_needs_operator(root)
     if change is keep_only_the_ledger:  # The same job could now ask anew.
-        assert_needs_operator(root, first)
-        assert details(review_job(client, first.id, attack=False), "combinable_job", "job")
+        assert not deliver(root, first, "a")
+        with raises(DeployError, code="deleted_job"):
+            approve_job(client, first.id)
 
 
 def test_review_warns_that_a_refresh_exposes_the_changed_records(root, client):

@@ -7,7 +7,7 @@ import pytest
 from dp_accounting import get_epsilon_gaussian, get_sigma_gaussian
 
 from clients.app import app
-from clients.classification.secure_aggregation import release_masked
+from clients.runtime import serve_step
 from clients.simulation.faults import ClientCrashError
 from fedkd.app.deploy.demo import run_demo
 from fedkd.app.report.results import read_result
@@ -25,6 +25,7 @@ from tests.deploy.distributed_dp import JOB, PRIVACY, TRUSTING, charges, deploy
 from tests.deploy.federation import set_policy
 from tests.deploy.jobs import approve, details, run_job, submit
 from tests.errors import assert_refused, events, raises
+from tests.runtime.requests import STEP
 from tests.system.small import run as run_simulation
 from tests.system.small import write_scenario
 
@@ -35,7 +36,7 @@ def total(run):
 
 def simulate(folder, num_dropped):
     def client_app(message, context):
-        is_upload = message.metadata.message_type == "query.secagg_masked"
+        is_upload = message.metadata.message_type == STEP
         if is_upload and context.node_config["partition-id"] < num_dropped:
             raise ClientCrashError
         return app(message, context)
@@ -71,12 +72,12 @@ def test_all_clients_add_the_strictest_noise_and_every_job_is_charged(tmp_path, 
     client, requests = deploy(root := tmp_path / "d", TRUSTING), []
     strict = "mechanism = { name = 'gaussian', noise_multiplier = 2.0 }"
     set_policy(client.with_name("b"), strict)
-    record = lambda c, fields: requests.append(fields) or release_masked(c, fields)  # noqa: E731
-    monkeypatch.setattr("clients.app.release_masked", record)
+    record = lambda c, fields: requests.append(fields) or serve_step(c, fields)  # noqa: E731
+    monkeypatch.setattr("clients.app.serve_step", record)
     runs = [run_job(root, job := submit(root, *JOB))]
-    retries = [ask(client, job.runs[0], "query.secagg_masked", **requests[0]) for _ in range(2)]
+    retries = [ask(client, job.runs[0], STEP, **requests[0]) for _ in range(2)]
     assert len({reply["release.arrays"]["masked"].data for reply in retries}) == 1
-    reply = ask(client, job.runs[0], "query.secagg_masked", **requests[0] | {"projection": ""})
+    reply = ask(client, job.runs[0], STEP, **requests[0] | {"projection": ""})
     assert_refused(reply, ReleaseError, key="projection")
     runs.append(run_job(root, submit(root, *JOB)))
     assert (total(runs[0]) != total(runs[1])).mean() > 0.9
@@ -99,12 +100,13 @@ def test_all_clients_add_the_strictest_noise_and_every_job_is_charged(tmp_path, 
 def test_client_refuses_noise_that_it_cannot_vouch_for(tmp_path, mechanism, noise, error):
     client = deploy(root := tmp_path / "d", TRUSTING)
     approve(client, job := submit(root, *JOB, f"privacy.mechanism.name='{mechanism}'"))
-    fields = {"statistic": "class_sums"} if mechanism == "gaussian" else {}
+    fields = {"step": "class_sums"} if mechanism == "gaussian" else {}
     transfer_id = fingerprint(job.public[0].transfer)
-    session = f"{fields.get('statistic', 'transfer')}-{transfer_id[:12]}"
+    session = f"{fields.get('step', 'transfer')}-{transfer_id[:12]}"
     terms = make_terms("abc", session=session, settings={"noise_multiplier": noise})
     fields |= {"terms": terms.model_dump_json(), "transfer_id": transfer_id}
-    reply = ask(client, job.runs[0], "query.secagg_masked", **fields)
+    message_type = STEP if mechanism == "gaussian" else "query.secagg_masked"
+    reply = ask(client, job.runs[0], message_type, **fields)
     assert_refused(reply, ReleaseError if noise == "nan" else PolicyError, **error)
     assert not charges(client)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from fedkd._utils.files import read_arrays, read_json
+from fedkd._utils.files import count_rows, read_arrays, read_json
 from fedkd.algorithms.anchored import VALIDATION
 from fedkd.app.deploy.enrollment import admit, trust
 from fedkd.federation.topics import vocabulary
@@ -78,13 +78,13 @@ def test_word_counts_of_a_grown_topic_client_are_scaled(topic_deployment, monkey
         return build(counts, *args)
 
     monkeypatch.setattr(vocabulary, "build_vocabulary", record_counts)
-    run = run_job(topic_deployment, submit(topic_deployment))
-    sizes = read_json(run.topics_checkpoint(0))["sizes"]
-    agree_on(topic_deployment, sizes | {"client-0": 20})
+    run_job(topic_deployment, submit(topic_deployment))
+    agree_on(topic_deployment, {"client-0": 20, "client-1": 5000, "client-2": 5000})
     run_job(topic_deployment, submit(topic_deployment))
 
+    size = count_rows(next(topic_deployment.glob("clients/client-0/state/*/0/private.jsonl")))
     before, after = received
-    scaled = {word: count * 20 / sizes["client-0"] for word, count in before[0].items()}
+    scaled = {word: count * 20 / size for word, count in before[0].items()}
     assert before[0] != pytest.approx(scaled, abs=1)
     assert after[0] == pytest.approx(scaled, abs=1)
     assert after[1:] == before[1:]

@@ -26,6 +26,7 @@ from tests.deploy.jobs import submit
 from tests.deploy.reviews import WORDS, configure, deploy_reviews
 from tests.errors import raises
 from tests.models.tiny_backbone import save_checkpoint
+from tests.runtime.requests import FINAL_STUDENT, SEND
 
 AUTOMATIC = "approval.automatic = true\n"
 
@@ -75,7 +76,7 @@ def test_only_weights_of_the_approved_student_are_accepted(client, student, fine
     honest = request_fields(tmp_path / "honest", student)
 
     def refusal(fields):
-        return read_refusal(ask(client, job.runs[0], "query.send_student", **honest | fields))
+        return read_refusal(ask(client, job.runs[0], SEND, **FINAL_STUDENT, **honest | fields))
 
     changes = {"image_size": 8, "hidden_size": 3, "dtype": "bfloat16", "eval_batch_size": 99}
     for key, value in (changes | {"fine_tune": not fine_tune}).items():

@@ -31,7 +31,7 @@ from tests.deploy.jobs import approve, submit
 from tests.deploy.reviews import configure
 from tests.deploy.sequences import SECURE, Session
 from tests.patients import patients
-from tests.runtime.requests import SEND, STEP, StepRequest, array_fields
+from tests.runtime.requests import FINAL_STUDENT, SEND, STEP, StepRequest, array_fields
 
 POLICY = "epsilon = 20\nallow = ['defaults', 'votes', 'validation', 'student_evaluation']\n"
 # Rows of an odd width differ in their alignment, and thus in how BLAS rounds their products.
@@ -81,13 +81,13 @@ class Coordinator:
         return reply
 
     def collect(self, statistic, parameters, share, index=0, **settings):
-        fields = parameters | {"statistic": statistic, "budget_share": share}
+        fields = parameters | {"step": statistic, "budget_share": share}
         if self.client("a").config.secure_aggregation:
             settings |= {key: fingerprint([json.dumps(value)]) for key, value in parameters.items()}
             settings["noise_multiplier"] = 100
             return self.upload(statistic, self.template.id, index, settings, **fields)
         for name in self.names:
-            self.ask(name, "query.statistic", index, transfer_id=self.template.id, **fields)
+            self.ask(name, STEP, index, transfer_id=self.template.id, **fields)
         return {}
 
     def upload(self, subject, public_id, index, settings, **fields):
@@ -123,7 +123,7 @@ class Coordinator:
         amplify_rounding(student.module, seed)
         student.save(folder := self.root / "student", client.config.class_names)
         (chunk,) = iter_student_chunks(folder, 2**24)
-        self.ask(name, "query.send_student", 0, **chunk)
+        self.ask(name, SEND, 0, **FINAL_STUDENT, **chunk)
         return chunk["sha256"]
 
 

@@ -40,9 +40,9 @@ def spent(client):
 
 
 def ask_statistics(client, job, **fields):
-    request = {"statistic": "table_statistics", "moments": 0, "num_bins": 4}
+    request = {"step": "table_statistics", "moments": 0, "num_bins": 4}
     request["transfer_id"] = Template.of(job.public[0].transfer).id
-    return ask(client, job.runs[0], "query.statistic", **request | fields)
+    return ask(client, job.runs[0], STEP, **request | fields)
 
 
 @pytest.fixture(scope="module", params=[False, pytest.param(True, marks=pytest.mark.slow)])

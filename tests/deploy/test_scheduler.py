@@ -19,6 +19,7 @@ from fedkd.errors import DataError, DeployError, QuorumError
 from fedkd.federation.progress import RoundReporter
 from fedkd.federation.run_directory import RunDirectory
 from tests.errors import raises
+from tests.runtime.requests import STEP
 
 FIRST, SECOND = "1" * 16, "2" * 16
 READY = Heartbeat(jobs={FIRST: APPROVED, SECOND: APPROVED})
@@ -123,7 +124,7 @@ def test_crashing_job_that_released_nothing_is_given_up(queue, task, run, sleep)
 
 @pytest.mark.parametrize("error", [DeployError(code="process_died"), QuorumError(), DataError()])
 def test_job_with_releases_is_retried_forever_with_growing_pauses(queue, task, run, sleep, error):
-    log_request(run, "query.statistic")
+    log_request(run, STEP)
     fail(task, error)
     states = [sleep(2) or step(queue, ALL)[0] for _ in range(700)]
     starts = [2 * index for index, state in enumerate(states) if state == "running"]

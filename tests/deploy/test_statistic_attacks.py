@@ -8,12 +8,12 @@ import pytest
 from dp_accounting import GaussianDpEvent
 from dp_accounting.pld import PLDAccountant
 
-from clients.classification.secure_aggregation import release_masked
 from clients.client import Client
+from clients.runtime import serve_step
 from fedkd._utils.files import read_jsonl
 from fedkd._utils.registry import load_plugins
 from fedkd.data.types.storage import fingerprint
-from fedkd.errors import DataError, PolicyError, QuorumError
+from fedkd.errors import DataError, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.protocol.client_config import REFUSALS_FILE
 from fedkd.federation.protocol.messages import ARRAYS, ROUND
@@ -22,6 +22,7 @@ from tests.deploy.distributed_dp import TRUSTING, charges, deploy
 from tests.deploy.jobs import approve, run_job, server_run, submit
 from tests.deploy.reviews import configure, deploy_reviews
 from tests.errors import assert_refused, events, raises
+from tests.runtime.requests import STEP
 
 EXACT, NOISY = "allow = ['defaults', 'exact_statistics']", "epsilon = 3"
 SECURE = "privacy.secure_aggregation=true"
@@ -44,8 +45,8 @@ def approved_client(root, policy):
     configure(client, teacher={"num_features": 64})
     job = statistics_job(root, ["mentions"], *["privacy.epsilon=8"] * (policy == NOISY))
     approve(client, job)
-    request = {"statistic": "mentions", "transfer_id": fingerprint(job.public[0].transfer)}
-    return client, lambda **fields: ask(client, job.runs[0], "query.statistic", **request | fields)
+    request = {"step": "mentions", "transfer_id": fingerprint(job.public[0].transfer)}
+    return client, lambda **fields: ask(client, job.runs[0], STEP, **request | fields)
 
 
 @pytest.mark.parametrize("policy", [EXACT, NOISY])
@@ -70,8 +71,8 @@ def test_all_seeds_of_a_job_get_the_same_exact_query(tmp_path):
     approve(client, job := statistics_job(root, ["mentions"], "seeds=[0, 1]"))
 
     def query(seed, word):
-        fields = {"statistic": "mentions", "transfer_id": fingerprint(job.public[seed].transfer)}
-        return ask(client, job.runs[seed], "query.statistic", word=word, **fields)
+        fields = {"step": "mentions", "transfer_id": fingerprint(job.public[seed].transfer)}
+        return ask(client, job.runs[seed], STEP, word=word, **fields)
 
     first = query(0, "lamp")[ARRAYS]["counts"].data
     assert_refused(query(1, "sofa"), PolicyError, code="second_query")
@@ -87,9 +88,10 @@ def test_shape_that_depends_on_the_data_is_a_counted_and_generic_refusal(tmp_pat
 
 def test_repeated_requests_get_the_same_noise_and_one_charge(tmp_path):
     client, query = approved_client(tmp_path / "d", NOISY)
-    variants = {}, {"request_id": "new"}, {ROUND: 3}, {"set": "test"}, {"noise_multiplier": 0}
+    variants = {}, {"request_id": "new"}, {"set": "test"}, {"noise_multiplier": 0}
     assert len({query(**fields)[ARRAYS]["counts"].data for fields in variants}) == 1
-    assert_refused(query(statistic="label_counts"), PolicyError, key="statistic")
+    assert_refused(query(**{ROUND: 3}), ReleaseError, key="round")
+    assert_refused(query(step="label_counts"), ReleaseError, key="step")
     assert len(charges(client)) == 1
 
 
@@ -112,11 +114,11 @@ def test_masked_clients_cannot_be_given_different_parameters(tmp_path, monkeypat
 
     def contribute(client, fields):
         extra = {} if client.config.name == "a" else {"word": "None"}
-        return release_masked(client, fields | extra)
+        return serve_step(client, fields | extra)
 
     deploy(root := tmp_path / "d", EXACT)
     job = statistics_job(root, ["mentions"], SECURE, "run.max_retries=0")
-    monkeypatch.setattr("clients.app.release_masked", contribute)
+    monkeypatch.setattr("clients.app.serve_step", contribute)
     with raises(QuorumError):
         run_job(root, job)
     assert [event["client"] for event in events(server_run(root, job), key="word")] == ["b", "c"]

@@ -20,7 +20,7 @@ from fedkd.app.scenario.load import read_scenario
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.table import TableRows
-from fedkd.errors import DeployError, PolicyError
+from fedkd.errors import DeployError, PolicyError, ReleaseError
 from fedkd.federation.protocol.messages import read_refusal
 from fedkd.federation.protocol.sampling import Template, encode_generator
 from fedkd.generators import TableGenerator, schema_generator
@@ -30,6 +30,7 @@ from tests.deploy.hospitals import NAMES, deploy
 from tests.deploy.jobs import approve, run_job, submit
 from tests.errors import assert_refused, raises
 from tests.patients import PATIENT_SCHEMA, patients
+from tests.runtime.requests import STEP
 
 INPUTS = DataSchema.from_dict({"fields": PATIENT_SCHEMA["fields"][:-1]})
 
@@ -66,8 +67,8 @@ def test_job_has_no_rows_and_a_hospital_may_keep_its_statistics(tmp_path):
     assert releases(run, "d") == {"probabilities"}
     assert accuracy(run) > 0.85
     assert read_result(run).clients["a"]["student"]["accuracy"] > 0.75
-    reply = ask(root / "clients/d", job.runs[0], "query.statistic", statistic="table_statistics")
-    assert read_refusal(reply).error == "PolicyError"
+    reply = ask(root / "clients/d", job.runs[0], STEP, step="table_statistics")
+    assert_refused(reply, ReleaseError, key="step")  # It is not in this client's schedule.
 
 
 @pytest.mark.slow
@@ -123,10 +124,10 @@ def test_no_seed_gets_exact_histograms_with_other_bins(tmp_path):
     root = deploy(tmp_path)
     client = root / "clients/a"
     approve(client, job := submit(root, "seeds=[0, 1]"))
-    request = {"statistic": "table_statistics", "moments": 2}
+    request = {"step": "table_statistics", "moments": 2}
     request["transfer_id"] = Template.of(job.public[0].transfer).id
-    assert not read_refusal(ask(client, job.runs[0], "query.statistic", num_bins=12, **request))
-    reply = ask(client, job.runs[1], "query.statistic", num_bins=11, **request)
+    assert not read_refusal(ask(client, job.runs[0], STEP, num_bins=12, **request))
+    reply = ask(client, job.runs[1], STEP, num_bins=11, **request)
     assert_refused(reply, PolicyError, key="num_bins", code="unplanned_query")
 
 

@@ -27,6 +27,7 @@ from tests.cache.tiny import TOPICS, complete, tiny
 from tests.deploy.distributed_dp import charges, deploy
 from tests.deploy.jobs import run_job, submit
 from tests.errors import codes, events, raises
+from tests.runtime.requests import STEP
 from tests.system.dropouts import DropoutClients
 from tests.system.small import run as run_scenario
 
@@ -115,7 +116,7 @@ def test_undeclared_array_is_neither_sent_nor_charged(
 
 
 def test_server_rejects_a_malformed_statistic(tmp_path, monkeypatch):
-    honest = app.release_statistic
+    honest = app.serve_step
 
     def release(client, fields):
         reply = honest(client, fields)
@@ -123,21 +124,21 @@ def test_server_rejects_a_malformed_statistic(tmp_path, monkeypatch):
             return reply
         return replace(reply, arrays={**reply.arrays, "classes": np.ones(9, np.int64)})
 
-    monkeypatch.setattr(app, "release_statistic", release)
+    monkeypatch.setattr(app, "serve_step", release)
     run = simulate(tmp_path, {"clients.quorum": 2})
     (event,) = events(run, error="ReleaseError", key="classes.shape")
     assert total(run)["classes"].tolist() == true_counts(run, [event["client"]]).tolist()
 
 
 def inflate_first_client(monkeypatch):
-    honest = app.release_statistic
+    honest = app.serve_step
 
     def release(client, fields):
         reply = honest(client, fields)
         huge = {name: np.full_like(array, 2**62) for name, array in reply.arrays.items()}
         return reply if int(client.folder.name) else replace(reply, arrays=huge)
 
-    monkeypatch.setattr(app, "release_statistic", release)
+    monkeypatch.setattr(app, "serve_step", release)
 
 
 def test_claiming_noise_does_not_lift_the_norm_limit(tmp_path, monkeypatch):
@@ -165,7 +166,7 @@ def test_dropout_between_two_masked_statistics_does_not_waste_the_budget(tmp_pat
     privacy = {"statistics": LISTED, "epsilon": 4, "secure_aggregation": True}
     changes = {"clients.count": 5, "clients.quorum": 3, "run.max_retries": 0, "privacy": privacy}
     scenario = tiny(tmp_path, changes, {"plugins": [PLUGIN], "run.baselines": False}, public=True)
-    run = run_scenario(scenario, client_app=DropoutClients({(0, "query.secagg_masked"): 1}))
+    run = run_scenario(scenario, client_app=DropoutClients({(0, STEP): 1}))
     left_out = [event["left_out"] for event in events(run, event="secure aggregation")]
     assert left_out == [[], ["client-0"]]
     assert sum(bool(entry["event"]) for entry in read_ledger(run.client(1) / "ledger.jsonl")) == 2

@@ -17,6 +17,7 @@ from server.classification.client_evaluation import iter_student_chunks
 
 SEND = "train.send"
 STEP = "train.step"
+FINAL_STUDENT = {"input": "final_student", "input_round": 0}
 
 
 def student_fields(student: Path, index: int) -> dict[str, Any]:

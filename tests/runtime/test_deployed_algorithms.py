@@ -37,10 +37,12 @@ from fedkd.federation.run_directory import RunDirectory
 from server.runtime import GridFederation
 from tests.deploy.coordinator import ask, forge
 from tests.deploy.federation import set_policy
-from tests.deploy.hospitals import deploy
+from tests.deploy.hospitals import NAMES, deploy
 from tests.deploy.jobs import approve, details, review, run_job, server_run, submit
+from tests.deploy.sequences import Session
 from tests.errors import assert_refused, events, raises
 from tests.patients import patients
+from tests.runtime.requests import FINAL_STUDENT, SEND, StepRequest
 from tests.runtime.toy import EXAMPLES, toy
 
 SCENARIO = """
@@ -110,13 +112,15 @@ def test_requests_outside_the_schedule_are_refused_and_charge_nothing(root, over
     assert_refused(server.step(1, "other"), ReleaseError, key="step")
     assert_refused(server.step(4, name), ReleaseError, key="round")
     assert_refused(server.send(3, 1), ReleaseError, key="round")
-    old = ["train.teacher", "query.secagg_masked", "query.send_student"]
+    assert_refused(server.step(0, "class_sums"), ReleaseError, key="step")
+    assert_refused(server.ask(SEND, **FINAL_STUDENT), ReleaseError, key="round")
+    old = ["train.teacher", "query.secagg_masked"]
     if SECURE in overrides:
         assert_refused(server.step(1, name), ReleaseError, key="query")
     else:
-        old += ["query.predict", "query.statistic", "evaluate.teacher"]
+        old += ["query.predict", "evaluate.teacher"]
     for message_type in old:
-        assert_refused(server.ask(message_type, statistic="class_sums"), PolicyError, key="request")
+        assert_refused(server.ask(message_type), PolicyError, key="request")
     assert (server.spent, server.ledger.samples_released) == (0, 0)
 
 
@@ -230,6 +234,67 @@ def test_client_with_another_history_than_the_signed_one_does_not_mask(root, mon
     run = server_run(root, job)
     assert len(events(run, key="history")) == 4
     assert sum(entry["kind"] == "add" for entry in run.records("ledger")) == 4  # the first round
+
+
+def approved_job(root, with_dp):
+    for name in with_dp:
+        set_policy(root / "clients" / name, "epsilon = 8\nmax_unmasked_epsilon = 40")
+    job = submit(root, COUNT[0], SECURE)
+    for name in NAMES:
+        approve(root / "clients" / name, job)
+    return job
+
+
+def upload(root, job, index, noise):
+    step = StepRequest("count", index, Template.of(job.public[0].transfer).id)
+    settings = step.settings | {"noise_multiplier": noise}
+    session = Session(root, job, NAMES, session=step.session, settings=settings)
+    session.set_up().upload(**step.fields)
+    return session
+
+
+@pytest.mark.parametrize("with_dp", ["", "abcd"])
+def test_job_whose_directory_was_deleted_cannot_start_over(root, with_dp):
+    """Its sums could be unmasked for other survivors, and the stored noise would cancel."""
+    job = approved_job(root, with_dp)
+    noise = 9.0 * bool(with_dp)
+    assert upload(root, job, 1, noise).unmask("abcd") == [*"abcd"]
+    for name in "abc":
+        client = root / "clients" / name
+        shutil.rmtree(client / "state" / job.id)
+        with raises(DeployError, code="deleted_job"):
+            approve(client, job)
+    assert not upload(root, job, 1, noise).active
+
+
+def test_client_with_dp_cannot_help_to_unmask_a_second_group_of_exact_clients(root):
+    job = approved_job(root, "d")
+    first = upload(root, job, 1, 0.0)
+    assert first.refusals["d"].key == "noise_multiplier"
+    assert first.unmask("abc") == [*"abc"]
+    for index, noise in ((2, 0.0), (3, 9.0)):
+        second = upload(root, job, index, noise)
+        second.active = [*NAMES]
+        assert not second.unmask("abd")
+        assert [second.refusals[name].key for name in "ab"] == ["members"] * 2
+
+
+def test_exact_clients_add_their_share_of_the_noise_that_a_peer_relies_on(root):
+    arrays = read_arrays(run_job(root, approved_job(root, "d")).arrays)
+    assert arrays["stddev"] > 1
+    assert arrays["x"][:, 1:].std() == pytest.approx(arrays["stddev"], rel=0.05)
+
+
+def test_statistics_are_steps_of_the_same_schedule_on_both_sides(root):
+    overrides = ["algorithm.name=read-statistic", "data.transfer.max_samples=60"]
+    job = submit(root, *overrides)
+    run = run_job(root, job)
+    stored = read_arrays(run.statistic("table_statistics"))
+    assert np.array_equal(read_arrays(run.arrays)["sums"], stored["sums"])
+    client = load_client(root / "clients/a/state" / job.id / "0")
+    plan = JobPlan(root / "clients/a", job).scenario.plan
+    planned = plan.full_schedule(client.policy, client.config.class_names, job.public[0].transfer)
+    assert list(planned.kinds) == list(client.full_schedule.kinds) == ["table_statistics", "add"]
 
 
 def test_review_and_check_list_the_steps_and_the_audit_admits_its_gap(root):

@@ -123,6 +123,16 @@ class Codistill(Algorithm):
         return {"probs": total["probs"], "learners": len(federation.sum("learn", 0).clients)}
 
 
+class ReadStatistic(Add):
+    """The server reads the statistic behind the queries."""
+
+    needs_queries = True
+    name: Literal["read-statistic"] = "read-statistic"
+
+    def run(self, federation):
+        return federation.sum("table_statistics", 0).arrays
+
+
 class WithStudent(Add):
     has_student = True
     name: Literal["with-student"] = "with-student"

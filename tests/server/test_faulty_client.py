@@ -96,7 +96,9 @@ class Federation:
         keys = {name: self.root / "peers" / f"{name}.pub" for name in self.names}
         dispatcher.registry = ClientRegistry(keys, self.root / "server")
         arguments = dispatcher, public, self.names, {"noise_multiplier": 1}, PrivacyPolicy(), 3
-        server = SecureAggregationServer(*arguments, num_spare=1, is_noisy=True)
+        server = SecureAggregationServer(
+            *arguments, num_spare=1, is_noisy=True, message_type="query.secagg_masked"
+        )
         methods = {method: faulty(method) for method in METHODS.values()}
         with (
             patch("clients.app.release_masked", upload),

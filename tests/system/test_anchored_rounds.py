@@ -14,6 +14,7 @@ from fedkd.app.report.results import read_result
 from fedkd.app.scenario.load import load_scenario
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.federation._flower.serde import decode_content
+from fedkd.federation.releases import STATISTICS
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.kd import KD
 from tests.errors import codes, events
@@ -40,7 +41,7 @@ from tests.system.small import PowerCutError, run, same_result
 
 NAMES = [f"client-{index}" for index in range(4)]
 GAIN = 0.05  # in accuracy over student 0, about half of what two rounds give
-RELEASES = ("query.statistic", "query.secagg_masked", VALIDATION, TEACHING)
+RELEASES = (*STATISTICS.built_in(), "query.secagg_masked", VALIDATION, TEACHING)
 STAGES = (SEND, *RELEASES)
 
 

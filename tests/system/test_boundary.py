@@ -77,19 +77,17 @@ MASKED_REPLIES = {
     "query.secagg_shares": {"dealings", "messages"},
     "query.secagg_verify": {"complaints"},
     "query.secagg_confirm": {"signature"},
-    "query.secagg_masked": {"masked"},
     "train.step": {"masked"},
     "query.secagg_unmask": {"messages"},
 }
 EXPECTED_REPLIES = {
-    "text": PLAIN_REPLIES | {"query.statistic": {"sketch", "counts"}},
-    "table": PLAIN_REPLIES | {"query.statistic": {"histograms", "sums", "moments"}},
-    "secure text": TRAINING_REPLIES | MASKED_REPLIES,
-    "secure table": TRAINING_REPLIES | MASKED_REPLIES,
+    "text": PLAIN_REPLIES | {"train.step": {*VALIDATION_FIELDS, "sketch", "counts"}},
+    "table": PLAIN_REPLIES | {"train.step": {*VALIDATION_FIELDS, "histograms", "sums", "moments"}},
+    "secure text": TRAINING_REPLIES | MASKED_REPLIES | {"query.secagg_masked": {"masked"}},
+    "secure table": TRAINING_REPLIES | MASKED_REPLIES | {"query.secagg_masked": {"masked"}},
     "anchored text": ANCHORED_REPLIES
     | {
-        "query.statistic": {"sketch", "counts"},
-        "train.step": {"probs", *VALIDATION_FIELDS},
+        "train.step": {"sketch", "counts", "probs", *VALIDATION_FIELDS},
     },
     "anchored secure table": ANCHORED_REPLIES | MASKED_REPLIES,
 }

@@ -97,8 +97,8 @@ def test_evaluation_survives_client_errors_invalid_metrics_and_server_crash(tmp_
         return str(parse_request(message.content)["request_id"]).startswith("evaluation/")
 
     def faulty_app(message: Message, context: Context) -> Message:
-        request = message.metadata.message_type, context.node_config["partition-id"]
-        if request == ("query.send_student", 3):
+        request = parse_request(message.content).get("input"), context.node_config["partition-id"]
+        if request == ("final_student", 3):
             raise RuntimeError("the disk is full")
         if is_evaluation(message) and context.node_config["partition-id"] == 2:
             return Message(metrics_content({"accuracy": 7.0}), reply_to=message)

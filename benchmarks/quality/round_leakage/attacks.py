@@ -29,7 +29,7 @@ from sklearn.preprocessing import QuantileTransformer, normalize
 from clients.classification.client import ClassifierClient
 from clients.client import load_client
 from clients.public_sets import accept_generator, public_fingerprint
-from clients.statistics import StatisticRequest, release_statistic
+from clients.statistics import StatisticRequest
 from fedkd._utils.files import read_arrays, read_json
 from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE
 from fedkd.algorithms.anchored import TEACHING
@@ -201,10 +201,12 @@ def _received_sums(game: Game, index: int) -> Array:
     if game.is_secure:
         return read_arrays(game.run.statistic(kind.statistic))[kind.class_array]
     template = Template.read(game.run.public)
-    fields = {"statistic": kind.statistic, "transfer_id": template.id, **kind.to_request()}
+    fields = {"transfer_id": template.id, **kind.to_request()}
     client = load_client(game.run.client(index))
-    request = StatisticRequest.parse(client, fields)
-    values = release_statistic(client, fields).arrays[kind.class_array]
+    request = StatisticRequest.parse(
+        client, client.policy.served_statistics[kind.statistic], fields
+    )
+    values = request.release(None).arrays[kind.class_array]
     return values / request.statistic.resolution(request.query)
 
 

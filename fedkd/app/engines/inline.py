@@ -94,7 +94,7 @@ class InlineGrid(Grid):
 
         Args:
             content: Records to send.
-            message_type: Selects the ClientApp's handler, such as ``query.send_student``.
+            message_type: Selects the ClientApp's handler, such as ``train.send``.
             dst_node_id: ID of the receiving node.
             group_id: Flower's label for related messages, such as those of one round.
             ttl: Time to live in seconds, or None for Flower's default.

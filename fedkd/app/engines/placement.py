@@ -167,9 +167,11 @@ def _runs_student(scenario: Scenario, client_dir: Path, message: Message) -> boo
     if message_type == SEND:
         return "structure" in message.content.config_records[REQUEST]
     if message_type != STEP:
-        return message_type == "query.send_student"
+        return False
     config = read_client_config(client_dir)
-    step = job_schedule(config).kinds[str(parse_request(message.content)["step"])]
+    step = job_schedule(config).kinds.get(str(parse_request(message.content)["step"]))
+    if step is None:  # A statistic runs no student.
+        return False
     is_small_teacher = is_deep(scenario.student) and frozen_encoder(config.teacher) is not None
     return step.uses_student and (is_small_teacher or not step.trains)
 

@@ -48,7 +48,6 @@ REQUEST_FIELDS: Mapping[str, RequestField] = {
     "stop": RequestField(int, "selector", "as for start"),
     "generator": RequestField(str, "pinned", "one per run; it cannot choose its own draws"),
     # Statistics. Their parameters are pinned too; see `Statistic.parameter_names`.
-    "statistic": RequestField(str, "selector", "a statistic in the client's policy for the job"),
     "budget_share": RequestField(float, "pinned", "one split per run; all cost the same"),
     # Co-distillation.
     "first": RequestField(int, "derived", "the first sample of the previous round"),

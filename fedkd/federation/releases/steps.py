@@ -17,6 +17,7 @@ from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.fixed_point import FIXED_POINT_NORM
 from fedkd.errors import ArgumentError
 from fedkd.federation.releases.base import (
+    ANY_PROTECTION,
     WITHOUT_MECHANISM,
     ArrayRelease,
     Arrays,
@@ -30,6 +31,7 @@ from fedkd.federation.releases.statistic import (
     AdditiveRelease,
     Query,
     Shapes,
+    Statistic,
 )
 
 Values = Mapping[str, Float64Array]
@@ -212,6 +214,35 @@ class ClippedSums(Sums):
         if np.linalg.norm(rounded) > self.scale * self.max_norm:
             rounded = np.trunc(_CLIPPING_MARGIN * scaled)
         return np.asarray(rounded, np.int64)
+
+
+@dataclass(frozen=True)
+class StatisticSums(StepRelease):
+    """One of the job's statistics, which the runtime computes for the server's parameters."""
+
+    protected_by = frozenset({None, "noisy-sums"})  # No mechanism for teachers covers the data.
+    additive = True
+    rows = range(*STATISTIC_ROWS)
+
+    statistic: Statistic
+
+    @property
+    def replies(self) -> tuple[type[Declaration], ...]:
+        """The statistic."""
+        return (type(self.statistic),)
+
+    @property
+    def protections(self) -> Protections:
+        """Those that the statistic allows."""
+        return self.protected_by & self.statistic.protected_by
+
+
+@dataclass(frozen=True)
+class Delivery(StepRelease):
+    """Nothing but the receipts of an input. The step runs as that arrives, and hides any error."""
+
+    protected_by = ANY_PROTECTION
+    rows = range(0)
 
 
 class IntegerSums(AdditiveRelease):

@@ -10,7 +10,7 @@ from fedkd.errors import Notice
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.guarantee import UNPROTECTED
 from fedkd.federation.privacy.history import JobRecord, JobScope, refuse_combination
-from fedkd.federation.protocol.client_config import CLIENT_CONFIG_FILE, approved_runs
+from fedkd.federation.protocol.client_config import approved_runs
 
 
 def job_scope(plan: JobPlan, *, automatic: bool) -> JobScope:
@@ -67,9 +67,6 @@ def _combinable_jobs(plan: JobPlan) -> list[str]:
     history = open_budget(plan.state, "").ledger.history
     approved = {run.partition("/")[0] for run in approved_runs(plan.state, plan.policy_text)}
     others = (history.answered | approved) - {plan.job.id}
-    is_deleted = not all((seed.run_dir / CLIENT_CONFIG_FILE).is_file() for seed in plan.seeds)
-    if is_deleted and plan.job.id in history.answered:  # It would start over with new queries.
-        others.add(plan.job.id)
     return history.combinable(others, has_dp=_has_dp(plan))
 
 

@@ -1,0 +1,62 @@
+"""The steps around any algorithm: the job's statistics before it, and the student's evaluation."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.releases import EVALUATION, Statistic
+from fedkd.federation.releases.steps import Delivery, StatisticSums
+from fedkd.federation.schedule import Input, Schedule, Step, built_in
+
+FINAL_STUDENT = Input("final_student", 0)
+# A client gets the student and its own test metrics even if it may not release them.
+LOCAL_EVALUATION = Step(
+    "local_evaluation",
+    0,
+    built_in,
+    Delivery(),
+    inputs={"student": FINAL_STUDENT},
+    required=False,
+    consent=("student_evaluation",),
+    request="send_student",
+)
+
+
+def statistic_step(statistic: Statistic, *, secure: bool, uses_dp: bool) -> Step:
+    """Return the step that releases a statistic, which has its name and is in round 0."""
+    step = Step(
+        statistic.name,
+        0,
+        built_in,
+        StatisticSums(statistic),
+        reveals=statistic.describe_content(uses_dp=uses_dp),
+        consent=("noisy_statistics" if uses_dp else "exact_statistics",),
+        request="secagg_masked" if secure else "statistic",
+    )
+    if statistic.name != EVALUATION:
+        return step
+    local = LOCAL_EVALUATION
+    return replace(step, inputs=local.inputs, required=False, consent=local.consent)
+
+
+def full_schedule(
+    algorithm: Schedule, policy: PrivacyPolicy, *, secure: bool, evaluates_student: bool
+) -> Schedule:
+    """Return all that a job may ask of a client, which can still decline some of it.
+
+    Args:
+        algorithm: The algorithm's own steps.
+        policy: The client's policy for the job, which lists its statistics.
+        secure: Whether the job has secure aggregation.
+        evaluates_student: Whether clients evaluate the final student.
+    """
+    uses_dp = policy.protected_unit is not None
+    statistics = [
+        statistic_step(statistic, secure=secure, uses_dp=uses_dp)
+        for statistic in policy.served_statistics.values()
+    ]
+    steps = [*(step for step in statistics if not step.uses_student), *algorithm]
+    if evaluates_student:
+        steps += [LOCAL_EVALUATION, *(step for step in statistics if step.uses_student)]
+    return Schedule(tuple(steps))
