@@ -23,7 +23,6 @@ from fedkd._utils.runtime import use_runtime
 from fedkd.app.deploy.approval.ledger_entries import record_request_refusal
 from fedkd.app.scenario.load import run_dir_from_run_config
 from fedkd.errors import LedgerError, PolicyError, ReleaseError, rescope_error_key
-from fedkd.federation.privacy.policy import check_requests
 from fedkd.federation.protocol.client_config import check_agreement
 from fedkd.federation.protocol.compression import compress_reply
 from fedkd.federation.protocol.fields import (
@@ -44,11 +43,9 @@ from fedkd.federation.protocol.messages import (
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.protocol.request_fields import CheckedFields
 from fedkd.federation.requests import REQUESTS, request_kind
+from fedkd.federation.schedule import Step
 from fedkd.models.training.checkpoints import checkpointing
 
-from .classification.client import ClassifierClient
-from .classification.follow_up import store_consensus
-from .classification.secure_aggregation import release_masked
 from .client import Client, load_client
 from .gate import open_gate
 from .inputs import receive_input
@@ -131,10 +128,11 @@ def _reply(handler: Handler, client: Client, message: Message) -> RecordDict:
             key="query",
             value=message_type,
         )
-    kind = request_kind(message_type, fields.get("set"))
+    kind = request_kind(message_type)
     index = int(fields.get(ROUND, 0))
-    client = replace(client, round=index) if kind == "codistill" else client.at_round(index)
     asked = requested_step(client, fields) if kind == "step" else kind
+    has_new_teacher = asked == "codistill" or (isinstance(asked, Step) and asked.changes_teacher)
+    client = replace(client, round=index) if has_new_teacher else client.at_round(index)
     activity = ACTIVITY.busy() if message_type.startswith("train.") else nullcontext()
     with activity, open_gate(client, fields) as gate:
         gate.authorize(asked, fields)
@@ -181,13 +179,6 @@ def step(client: Client, fields: Fields) -> Release | RecordDict:
     return serve_step(client, fields)
 
 
-@app.train("teacher")
-@gated
-def train(client: Client, fields: Fields) -> RecordDict:
-    """Train the teacher on the client's private data."""
-    return metrics_content(ClassifierClient(client).train())
-
-
 @app.train("codistill")
 @gated
 def learn_from_consensus(client: Client, fields: Fields) -> RecordDict:
@@ -196,7 +187,7 @@ def learn_from_consensus(client: Client, fields: Fields) -> RecordDict:
     Declining is not a failure: the client reports why and continues with its previous teacher.
     """
     try:
-        teacher = _topic_client(client) if "beta" in fields else ClassifierClient(client)
+        teacher = _topic_client(client)
         return metrics_content(teacher.learn_from_consensus(fields))
     except (PolicyError, ReleaseError) as error:
         refusal = {
@@ -207,47 +198,6 @@ def learn_from_consensus(client: Client, fields: Fields) -> RecordDict:
         return description_content(
             {name: " ".join(text.split()) for name, text in refusal.items() if text}
         )
-
-
-@app.query("predict")
-@gated
-def predict(client: Client, fields: Fields) -> Release:
-    """Release class probabilities for a chunk of a public set."""
-    row_range = (int(fields["start"]), int(fields["stop"]))
-    return ClassifierClient(client).release_predictions(
-        str(fields["set"]), row_range, str(fields["transfer_id"])
-    )
-
-
-@app.query("bias")
-@gated
-def release_bias(client: Client, fields: Fields) -> Release:
-    """Release the teacher's class-bias estimate, computed from predictions on random inputs."""
-    return ClassifierClient(client).release_bias(str(fields["transfer_id"]))
-
-
-@app.query("send_consensus")
-@gated
-def receive_consensus(client: Client, fields: Fields) -> RecordDict:
-    """Store a chunk of soft labels for a later LELP pseudo-subclass or embedding request."""
-    return metrics_content({"num_samples": store_consensus(client, fields)})
-
-
-@app.query("follow_up")
-@gated
-def follow_up(client: Client, fields: Fields) -> Release:
-    """Send LELP pseudo-subclass probabilities or embeddings for a chunk of the transfer set."""
-    row_range = (int(fields["start"]), int(fields["stop"]))
-    return ClassifierClient(client).release_follow_up(fields, row_range, str(fields["transfer_id"]))
-
-
-@app.evaluate("teacher")
-@gated
-def evaluate(client: Client, fields: Fields) -> RecordDict:
-    """Evaluate the teacher on the local test set."""
-    # Evaluating a teacher would train it, even in a job that has none.
-    check_requests(client.policy, {"train": "evaluating a teacher"})
-    return metrics_content(ClassifierClient(client).evaluate())
 
 
 @app.query("secagg_keys")
@@ -287,13 +237,6 @@ def open_shares(client: Client, fields: Fields) -> RecordDict:
 def confirm_members(client: Client, fields: Fields) -> RecordDict:
     """Confirm the participants or the survivors of a secure aggregation to its committee."""
     return description_content(SecureAggregationClient.from_request(client, fields).confirm(fields))
-
-
-@app.query("secagg_masked")
-@gated
-def predict_masked(client: Client, fields: Fields) -> Release:
-    """Release weighted class probabilities, masked for secure aggregation."""
-    return release_masked(client, fields)
 
 
 @app.query("secagg_unmask")

@@ -182,7 +182,7 @@ class Client:
         if not is_pretrained(self.config.teacher.model):
             return self.num_samples
         size: int | None = self.config.teacher.settings.get("num_train_samples")
-        if size is None and (self._sends_generator_statistic or self.schedule):
+        if size is None and (self._sends_generator_statistic or self.schedule.on_samples):
             return self.num_samples if (self.folder / "private.jsonl").is_file() else None
         return size
 
@@ -297,10 +297,11 @@ class Client:
 
     @cached_property
     def schedule(self) -> Schedule:
-        """The algorithm's steps that the client takes. Without private data, there are none."""
-        if self.config.algorithm is None or not (self.folder / "private.jsonl").is_file():
-            return Schedule()
-        return client_schedule(self.config, self.policy)
+        """The steps that the client takes. Without private data, only its teacher can answer."""
+        steps = client_schedule(self.config, self.policy)
+        if (self.folder / "private.jsonl").is_file():
+            return steps
+        return Schedule(tuple(step for step in steps if step.on_teacher))
 
     def describe(self) -> dict[str, Scalar]:
         """Return the client's metadata for the server. An unknown sample count is sent as 0."""

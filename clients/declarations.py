@@ -89,7 +89,7 @@ def find_declaration(kind: str, schedule: Schedule) -> type[Declaration]:
     """Return the declaration of a kind of release, or raise ``ReleaseError`` if it has none."""
     if kind in ARRAY_RELEASES:
         return ARRAY_RELEASES[kind]
-    step = schedule.kinds.get(kind)
+    step = schedule.on_samples.kinds.get(kind)
     if not (step and step.release):
         raise _undeclared(kind, "kind")
     release = step.release

@@ -47,6 +47,7 @@ from fedkd.federation.protocol.receipts import attach_receipt
 from fedkd.federation.protocol.release import PrivacyCost, Release, RowRange
 from fedkd.federation.releases.base import Declaration
 from fedkd.federation.releases.predictions import Probabilities
+from fedkd.federation.releases.steps import Outputs
 from fedkd.federation.requests import REQUESTS, RequestKind, RequestSpec
 from fedkd.federation.schedule import Step
 
@@ -102,8 +103,11 @@ class Gate:
             if event is not None:
                 self.accountant.check_budget(event)
         # Whether a follow-up fails depends on the teacher's weights, and a refusal is not charged.
-        is_follow_up = kind == "follow_up" and self.client.config.deployed
-        if is_follow_up and self.accountant.unaccounted_training(get_mechanism(policy)):
+        is_follow_up = (
+            isinstance(asked, Step) and isinstance(asked.release, Outputs) and asked.inputs
+        )
+        is_watched = is_follow_up and self.client.config.deployed
+        if is_watched and self.accountant.unaccounted_training(get_mechanism(policy)):
             raise PolicyError("Request the teacher's predictions first.", code="unpaid_teacher")
         if spec.spends_budget:
             row_range = int(fields.get("start", 0)), int(fields.get("stop", 0))

@@ -1,20 +1,16 @@
-"""Read or regenerate the public datasets of an approved run, and store values from the server."""
+"""Read or regenerate the public datasets of an approved run."""
 
 from __future__ import annotations
 
 from functools import lru_cache
 from pathlib import Path
 
-import numpy as np
-
-from fedkd._utils.arrays import GenericArray
-from fedkd._utils.files import atomic_open, write_array
+from fedkd._utils.files import atomic_open
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import fingerprint, load_dataset
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.protocol.client_config import ClientConfig
 from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields
-from fedkd.federation.protocol.release import RowRange
 from fedkd.federation.protocol.sampling import Template, decode_generator
 from fedkd.federation.run_directory import GENERATOR_FILE, TEMPLATE_FILE
 from fedkd.generators import load_generator
@@ -91,40 +87,6 @@ def _regenerate(
     template = Template.read(template_key[0].parent, with_pool=True)
     generator = template.uniform_generator(num_classes) if data is None else load_generator(data)
     return template.draw(generator, size, seed)
-
-
-def store_array_chunk(
-    folder: Path, values: GenericArray, start: int, row_range: RowRange
-) -> dict[int, GenericArray]:
-    """Store a chunk of per-sample values from the server, and return all chunks by start index.
-
-    Args:
-        folder: Directory of the chunks.
-        values: The chunk, shape (num_rows, ...).
-        start: Index of its first sample.
-        row_range: Half-open range of the samples that chunks may cover.
-
-    Raises:
-        ReleaseError: If the chunk is outside ``row_range`` or partially overlaps a stored chunk.
-            Overlapping chunks would let the server fill the disk.
-    """
-    stop = start + len(values)
-    (first, last) = row_range
-    if not first <= start < stop <= last:
-        raise ReleaseError(
-            f"The chunk at $value is outside samples {first}–{last}.", key="start", value=start
-        )
-    stored = {int(file.stem): np.load(file, mmap_mode="r") for file in folder.glob("*.npy")}
-    for begin, other in stored.items():
-        same = (begin, len(other)) == (start, len(values))
-        if begin < stop and start < begin + len(other) and not same:
-            raise ReleaseError(
-                "Samples $value overlap with an earlier chunk.",
-                key="row_range",
-                value=(start, stop),
-            )
-    write_array(folder / f"{start:012d}.npy", values)
-    return dict(sorted((stored | {start: values}).items()))
 
 
 @lru_cache(maxsize=8)

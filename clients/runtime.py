@@ -38,6 +38,8 @@ from fedkd.federation.releases.steps import (
 from fedkd.federation.schedule import Step
 
 from .budget_split import check_share_is_left
+from .classification.client import ClassifierClient
+from .classification.steps import is_masked, requested_rows, serve_teacher_step
 from .client import Client
 from .gate import get_gate
 from .secure_aggregation import SecureAggregationClient
@@ -52,7 +54,10 @@ def requested_step(client: Client, fields: Fields) -> Step:
 
 
 def serve_step(
-    client: Client, fields: Fields, site_type: type[LocalSite] = LocalSite
+    client: Client,
+    fields: Fields,
+    site_type: type[LocalSite] = LocalSite,
+    teacher_type: type[ClassifierClient] = ClassifierClient,
 ) -> Release | RecordDict:
     """Take the step that a request names, and return its release or a chunk of it.
 
@@ -60,6 +65,7 @@ def serve_step(
         client: The client.
         fields: The untrusted request, which the gate has authorized.
         site_type: The class that runs the step's function.
+        teacher_type: The class that provides the teacher's outputs.
 
     Raises:
         PolicyError: If the client has taken the step with other inputs.
@@ -75,6 +81,8 @@ def serve_step(
     if isinstance(step.release, StatisticSums):
         session = _join_session(client, step, fields)
         return StatisticRequest.parse(client, step.release.statistic, fields).release(session)
+    if step.on_teacher:
+        return serve_teacher_step(teacher_type(client), step, fields)
     total = int(fields["total_samples"]) if step.weighted else 0
     if step.weighted and total < 1:
         raise ReleaseError("$key must be positive, not $value.", key="total_samples", value=total)
@@ -94,10 +102,7 @@ def serve_step(
 
 def _join_session(client: Client, step: Step, fields: Fields) -> SecureAggregationClient | None:
     """Return the secure sum of a step, or None if the job has no masks."""
-    if "terms" not in fields:
-        if client.config.secure_aggregation:
-            message = "This client requires secure aggregation, and refuses to send $value alone."
-            raise ReleaseError(message, key="query", value=step.name)
+    if not is_masked(client.config.secure_aggregation, step, fields):
         return None
     session = SecureAggregationClient.from_request(client, fields)
     if session.terms.session != session_name(step.name, str(fields["transfer_id"]), step.round):
@@ -156,11 +161,7 @@ def _header(site: LocalSite) -> Release:
 def _release_predictions(
     site: LocalSite, rows: range, fields: Fields, session: SecureAggregationClient | None
 ) -> Release:
-    start = int(fields["start"])
-    stop = int(fields["stop"])
-    if not rows.start <= start < stop <= rows.stop:
-        message = f"This step's queries are samples {rows.start}–{rows.stop}, not $value."
-        raise ReleaseError(message, key="row_range", value=(start, stop))
+    start, stop = requested_rows(fields, rows)
     chunk = site.values().reshape(len(rows), -1)[start - rows.start : stop - rows.start]
     probs = chunk.astype(np.float32).astype(probability_dtype(site.client.config.encoding))
     header = replace(_header(site), row_range=(start, stop))

@@ -58,7 +58,7 @@ class SecureAggregationClient:
         if not client.config.secure_aggregation:
             raise ReleaseError("$key is not enabled on this client.", key="secure_aggregation")
         terms = Terms.parse(str(fields["terms"]))
-        names = [*client.policy.served_statistics, *client.schedule.kinds]
+        names = [*client.policy.served_statistics, *client.schedule.on_samples.kinds]
         subjects = "|".join(["transfer", "test", *names])
         if not re.fullmatch(rf"({subjects})-[0-9a-f]{{12}}(-round-\d{{1,4}})?", terms.session):
             raise ReleaseError("Invalid session ID $value.", key="session", value=terms.session)

@@ -79,7 +79,7 @@ def check_algorithm(
 
     Raises:
         AssertionError: If a check fails. The message starts with its name.
-        ValueError: If the scenario has no algorithm, or a check is unknown.
+        ValueError: If the scenario is not for classification, or a check is unknown.
     """
     if unknown := sorted(set(checks) - set(CHECKS)):
         raise ArgumentError(f"$key must be among {CHECKS}: $value.", key="checks", value=unknown)
@@ -88,8 +88,8 @@ def check_algorithm(
         open_scenario(scenario, overrides) as resolved,
         TemporaryDirectory() as folder,
     ):
-        if not isinstance(resolved, Scenario) or resolved.plan.algorithm is None:
-            raise ArgumentError("$key needs an [algorithm], or anchored rounds.", key="scenario")
+        if not isinstance(resolved, Scenario):
+            raise ArgumentError("$key must be a classification scenario.", key="scenario")
         get_task(resolved).check(resolved)
         contract = _Contract(resolved, Path(folder), _simulate(resolved, Path(folder)), atol)
         outcomes = {}
@@ -132,7 +132,7 @@ class _Contract:
         plain, masked = (self.scenario.model_copy(update={"privacy": table}) for table in tables)
         if type(plain.plan.algorithm) is not type(self.scenario.plan.algorithm):
             return "skipped: the algorithm does not run without noise"
-        is_individual = any(step.individual for c in self._clients for step in c.schedule)
+        is_individual = any(s.individual for c in self._clients for s in c.schedule.on_samples)
         if is_individual or find_conflicts(masked):
             return "skipped: the steps or settings rule out secure aggregation"
         # A run with the settings of the reference is already in `root`.

@@ -16,12 +16,12 @@ from fedkd.federation.protocol.fields import REFUSED, REFUSED_CODE, REFUSED_KEY,
 from fedkd.federation.protocol.inputs import chunk_bytes, iter_chunks
 from fedkd.federation.protocol.messages import Failure, Metrics, parse_description, parse_metrics
 from fedkd.federation.protocol.release import check_field
+from fedkd.federation.releases.replies import MAX_SAMPLES
 from fedkd.federation.run_directory import RunDirectory
 
 from .requests import Request, RequestDispatcher, require_quorum, wait_for_nodes
 from .store import ReleaseStore
 
-MAX_SAMPLES = 10**12
 _MAX_REASON_LENGTH = 300
 Parsed = TypeVar("Parsed")
 
@@ -83,6 +83,7 @@ def discover_clients(
     filled = {name: count or median for name, count in sorted(sizes.items())}
     capped = cap_sample_counts(dispatcher.folder, filled)
     dispatcher.outgrown |= {name: count for name, count in sizes.items() if count > capped[name]}
+    dispatcher.sizes |= capped
     return capped
 
 

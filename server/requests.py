@@ -117,6 +117,7 @@ class RequestDispatcher:
         timeout: Time limit of each attempt in seconds.
         backoff: Delay before the first retry in seconds; it doubles with each retry.
         nodes: Flower node IDs by client name.
+        sizes: The capped size of each client, as it last described itself.
         noise_multipliers: The DP noise that each client requires of a masked sum.
         outgrown: The reported size of each client that exceeds its agreed size. Its replies are
             checked against the former, and weighted by the latter.
@@ -136,6 +137,7 @@ class RequestDispatcher:
     timeout: float
     backoff: float = 0.0
     nodes: dict[str, int] = field(default_factory=dict)
+    sizes: dict[str, int] = field(default_factory=dict, init=False)
     noise_multipliers: dict[str, float] = field(default_factory=dict, init=False)
     outgrown: dict[str, int] = field(default_factory=dict, init=False)
     registry: ClientRegistry | None = field(init=False)

@@ -36,22 +36,23 @@ def run_seed(grid: Grid, plan: Plan | TopicPlan, seed: int, folder: RunDirectory
         context = Context(grid, plan, seed, folder)
         write_result(run_algorithm(context), context)
     else:
-        task = _create_task(grid, plan, seed, folder)
-        result = task.evaluate(_run_rounds(task, task.context))
-        write_result(result, task.context)
+        if isinstance(plan, Plan):
+            from .classification.run import ClassificationServer  # noqa: PLC0415
+
+            context = Context(grid, plan, seed, folder)
+            result = ClassificationServer(context).run()
+            write_result(result, context)
+        else:
+            task = _create_task(grid, plan, seed, folder)
+            result = task.evaluate(_run_rounds(task, task.context))
+            write_result(result, task.context)
         link_main_student(folder, next(iter(result.methods)))
         result.folder.link_round()
     write_text(folder.root / "DONE", "")
 
 
-def _create_task(
-    grid: Grid, plan: Plan | TopicPlan, seed: int, folder: RunDirectory
-) -> ServerTask[Any]:
+def _create_task(grid: Grid, plan: TopicPlan, seed: int, folder: RunDirectory) -> ServerTask[Any]:
     """Create the scenario's task without importing the other task's models."""
-    if isinstance(plan, Plan):
-        from .classification.run import ClassificationServer  # noqa: PLC0415
-
-        return ClassificationServer(Context(grid, plan, seed, folder))
     if plan.queries_transfer_set:
         from .topics.run import TopicServer  # noqa: PLC0415
 

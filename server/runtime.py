@@ -7,10 +7,10 @@ A resumed run calls the server function again, and so asks for nothing twice.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from copy import copy
 from dataclasses import asdict, replace
-from functools import cached_property, partial
+from functools import cached_property, partial, reduce
 from pathlib import Path
 from typing import Any
 
@@ -27,21 +27,31 @@ from fedkd.federation.algorithm import Algorithm, Member, Part, Total, common_st
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting, fixed_point_scale
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.privacy.secure_aggregation.sizes import size_settings
-from fedkd.federation.privacy.secure_aggregation.terms import session_name
+from fedkd.federation.privacy.secure_aggregation.terms import extend_history, session_name
 from fedkd.federation.protocol.encoding import probability_dtype, round_trip
 from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields, Scalar
 from fedkd.federation.protocol.inputs import flatten_arrays, unpack_arrays
 from fedkd.federation.releases.base import Arrays
 from fedkd.federation.releases.statistic import Query, Statistic
-from fedkd.federation.releases.steps import IntegerSums, Predictions, Sums, Values
+from fedkd.federation.releases.steps import (
+    IntegerSums,
+    Outputs,
+    Predictions,
+    Scalars,
+    Sums,
+    TeacherProbabilities,
+    Values,
+)
 from fedkd.federation.requests import SEND, STEP
 from fedkd.federation.run_directory import ROUNDS_DIR
 from fedkd.federation.schedule import Input, Step
+from fedkd.federation.teachers import Students
 from fedkd.models.safe_load import architecture_hash, pack_weights, weights_hash
 from fedkd.pipeline.rounds import Distiller, RoundsResult, RoundStudent
 
-from .classification.secure_aggregation import eligible_members, store_aggregate
+from .classification.secure_aggregation import eligible_members, eligible_teachers, store_aggregate
 from .classification.store import PredictionStore
+from .classification.teachers import TeacherStep
 from .protocol import accept_metrics, collect_chunks, discover_clients, send_value
 from .requests import Request, require_quorum
 from .secure_aggregation import SecureAggregationServer, unmasked_sums
@@ -59,19 +69,32 @@ class GridFederation:
         context: The run, after any queries have been drawn.
         algorithm: The algorithm.
         generator: Request fields with the generator of the queries, if clients need one.
+        students: Trains the global students, if the algorithm has any.
     """
 
-    def __init__(self, context: RunContext, algorithm: Algorithm, generator: Fields) -> None:
+    def __init__(
+        self,
+        context: RunContext,
+        algorithm: Algorithm,
+        generator: Fields,
+        students: Students | None = None,
+    ) -> None:
         self.algorithm = algorithm
         self.seed = context.seed
         self.clients = context.clients
         self.quorum = context.quorum
         self.folder = context.folder  # that of the current round
         self._sampled = frozenset(context.clients)
-        self.facts = context.plan.facts(context.manifest.class_names, context.transfer.inputs)
+        self.facts = context.plan.facts(
+            context.manifest.class_names,
+            context.transfer.inputs,
+            num_augmented=context.manifest.num_augmented,
+            num_test=0 if context.is_deployed else len(context.test),
+        )
         self._context = context
         self._schedule = algorithm.checked_schedule(self.facts)
         self._generator = generator
+        self._students = students
         self._distiller: Distiller | None = None
         self._is_secure = context.plan.privacy.secure_aggregation
         self._journal = context.folder.root / ROUNDS_DIR
@@ -79,12 +102,17 @@ class GridFederation:
         self._recipients: dict[tuple[str, int], set[str]] = {}
         self._history: list[str] = []  # the digests of the steps that changed the sites' state
 
-    def run(self, distiller: Distiller) -> RoundsResult:
-        """Call the server function of an algorithm that has a global student."""
+    def run_rounds(self, rounds: Callable[[], RoundsResult], distiller: Distiller) -> RoundsResult:
+        """Call an algorithm's rounds, now that their first targets are known."""
         self._distiller = distiller
-        result = self.algorithm.run(self)
-        assert isinstance(result, RoundsResult)
-        return result
+        return rounds()
+
+    @property
+    def students(self) -> Students:
+        """Trains the global students."""
+        if self._students is None:
+            raise ReleaseError("This run has no global student.", key="students")
+        return self._students
 
     @property
     def distiller(self) -> Distiller:
@@ -102,12 +130,6 @@ class GridFederation:
         members = {name: Member(**values) for name, values in stored["members"].items()}
         return self._secure_members(members) if self._is_secure else members
 
-    @property
-    def num_split_samples(self) -> int:
-        """The total size of the members that hold out some of their samples."""
-        members = self.members.values()
-        return sum(m.num_samples for m in members if self._schedule.named(m.steps).holds_out)
-
     def begin_round(self, index: int, among: Collection[str]) -> None:
         """Give a round its own clients, quorum and directory."""
         context = self._context
@@ -122,6 +144,8 @@ class GridFederation:
         """Ask who is there now."""
         context = self._context
         sizes = discover_clients(context.dispatcher, self.clients, self.quorum, context.label_id)
+        if self._is_secure and any(step.on_teacher for step in self._schedule):
+            sizes = eligible_teachers(context, sizes)
         return {c: self._member(c, size) for c, size in sizes.items() if c in self._sampled}
 
     def lacks_budget(self, error: QuorumError) -> bool:
@@ -170,6 +194,8 @@ class GridFederation:
                 "The step $value takes inputs, not $key.", key="parameters", value=name
             )
         step = self._schedule.step(name, index)
+        if step.on_teacher:
+            return self._ask_teachers(step, among)
         sizes = {
             client: member.num_samples
             for client, member in self.members.items()
@@ -187,13 +213,16 @@ class GridFederation:
         return self._read_total(step, clients)
 
     def gather(
-        self, name: str, index: int, among: Collection[str] | None = None
-    ) -> dict[str, Values]:
+        self, name: str, index: int, among: Collection[str] | None = None, *, save_as: str = ""
+    ) -> Mapping[str, Values]:
         """Take an individual step, and return each client's arrays."""
-        if not self._schedule.step(name, index).individual:
+        step = self._schedule.step(name, index)
+        if not step.individual:
             message = "To be gathered, the step $value must be declared with `$key=True`."
             raise ReleaseError(message, key="individual", value=name)
-        return {part.clients[0]: part.arrays for part in self.sum(name, index, among).parts}
+        if step.on_teacher:
+            return _ByClient(self._ask_teachers(step, among, save_as))
+        return _ByClient(self.sum(name, index, among))
 
     def once(self, key: str, compute: Callable[[], Arrays]) -> Arrays:
         """Compute arrays unless the journal has them, and return them from there."""
@@ -251,6 +280,30 @@ class GridFederation:
 
     def _folder(self, step: Step) -> Path:
         return self._journal / str(step.round) / "steps" / step.name
+
+    def _ask_teachers(self, step: Step, among: Collection[str] | None, save_as: str = "") -> Total:
+        """Take a step that sees only the teachers. Its releases go to the current round."""
+        context = self._context
+        if step.round != (self.folder.round or 0):
+            message = "Call `begin_round` before the teachers' steps of round $value."
+            raise ReleaseError(message, key="round", value=step.round)
+        clients = list(self.present() if among is None else among)
+        known = context.dispatcher.sizes  # It lacks those that have left since a stored sum.
+        asked = TeacherStep(
+            context, step, {c: known[c] for c in clients if c in known}, self.quorum
+        )
+        if isinstance(step.release, TeacherProbabilities):
+            lessons = (s for s in self._schedule if s.changes_teacher and s.round <= step.round)
+            digests = (lesson.digest(self._hash_of, context.transfer.id, 0) for lesson in lessons)
+            return asked.probabilities(step.release, reduce(extend_history, digests, ""))
+        for slot in step.inputs.values():
+            self._hash_of(slot)
+            clients = self._deliver(slot.name, slot.round, clients)
+        if isinstance(step.release, Outputs):
+            return asked.outputs(step.release, clients, save_as)
+        assert isinstance(step.release, Scalars), "the schedule allows no other release"
+        is_first = step.trains and not step.changes_teacher
+        return asked.scalars(step.release, clients, self._generator if is_first else {})
 
     def _take(self, step: Step, sizes: Mapping[str, int], fields: Fields) -> list[str]:
         """Store the clients' releases for a step, and return who completed it."""
@@ -408,6 +461,23 @@ class GridFederation:
 
         encode = partial(as_received, self._context)
         return Total(clients, LazySequence(read, range(len(groups))), encode=encode)
+
+
+class _ByClient(Mapping[str, Values]):
+    """The parts of a total that has one per client. Each is read on access."""
+
+    def __init__(self, total: Total) -> None:
+        self._parts = total.parts
+        self._positions = {client: index for index, client in enumerate(total.clients)}
+
+    def __getitem__(self, client: str) -> Values:
+        return self._parts[self._positions[client]].arrays if self._parts else {}
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._positions)
+
+    def __len__(self) -> int:
+        return len(self._positions)
 
 
 def as_received(context: RunContext, probs: Float64Array) -> FloatArray:

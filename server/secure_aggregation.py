@@ -84,7 +84,6 @@ class SecureAggregationServer:
         is_noisy: Whether the clients require distributed noise. Such a sum may have other clients
             than the job's other sums, since subtracting them exposes nobody.
         allows_absentees: Whether it may also, because every teacher has its own new DP noise.
-        message_type: That of the upload request.
     """
 
     dispatcher: RequestDispatcher
@@ -98,7 +97,6 @@ class SecureAggregationServer:
     num_spare: int = 0
     is_noisy: bool = False
     allows_absentees: bool = False
-    message_type: str = STEP
 
     @property
     def terms(self) -> Terms:
@@ -210,7 +208,7 @@ class SecureAggregationServer:
             requests = [
                 Request(
                     client,
-                    self.message_type,
+                    STEP,
                     f"masked/{protocol.terms.session}/{client}/{start}-{stop}",
                     {**self.fields, **fields, "start": start, "stop": stop},
                 )

@@ -9,25 +9,13 @@ import pytest
 from clients.simulation.faults import FAULT_STAGES
 from fedkd.federation.faults import FaultsConfig, FaultStage
 from fedkd.federation.privacy.config import PrivacyPolicy
-from fedkd.federation.requests import REQUESTS, RequestKind, request_kind
+from fedkd.federation.requests import REQUESTS, RequestKind
 
 
 def test_request_specs_cover_all_request_kinds_and_fault_injection_stages():
     assert tuple(REQUESTS) == get_args(RequestKind)
-    assert set(REQUESTS) - set(FAULT_STAGES) == {"send_student"}
+    assert set(REQUESTS) - set(FAULT_STAGES) == {"send_student", "predict_test", "follow_up"}
     assert set(FAULT_STAGES.values()) == {*get_args(FaultStage)}
-
-
-def test_prediction_request_kind_depends_on_the_split():
-    assert request_kind("query.predict", "transfer") == "predict_transfer"
-    assert request_kind("query.predict", "test") == "predict_test"
-    assert request_kind("query.secagg_masked", "test") == "predict_test"
-    assert request_kind("query.topics") == "predict_transfer"
-
-
-@pytest.mark.parametrize("kind", ["follow_up", "bias"])
-def test_kind_of_a_non_prediction_request_does_not_depend_on_the_dataset_split(kind):
-    assert request_kind(f"query.{kind}", "test") == kind
 
 
 @pytest.mark.parametrize(
@@ -36,18 +24,17 @@ def test_kind_of_a_non_prediction_request_does_not_depend_on_the_dataset_split(k
         ({"name": "none"}, set()),
         (
             {"name": "hard-labels"},
-            {"statistic", "send", "step", "send_consensus", "follow_up"},
+            {"statistic", "send", "step", "follow_up"},
         ),
         ({"name": "dp-sgd"}, {"statistic", "send", "step", "evaluate"}),
         (
             {"name": "pate"},
-            {"statistic", "send", "step", "predict_test", "bias"}
-            | {"send_consensus", "follow_up", "evaluate"},
+            {"statistic", "send", "step", "predict_test", "bias"} | {"follow_up", "evaluate"},
         ),
         (
             {"name": "gaussian"},
             {"train", "codistill", "predict_transfer", "predict_test", "bias"}
-            | {"send_consensus", "follow_up", "evaluate"},
+            | {"follow_up", "evaluate"},
         ),
     ],
 )

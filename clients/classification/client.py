@@ -16,27 +16,19 @@ from fedkd._utils.arrays import Float32Array, Float64Array, GenericArray
 from fedkd._utils.files import read_json, write_json
 from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.ensemble import smooth_probs
+from fedkd.aggregation.label_sets import merge_groups
 from fedkd.aggregation.priors import prior_correction_factors
 from fedkd.aggregation.weights import bias_vector
 from fedkd.data.label_sets import LabelSet
-from fedkd.errors import PolicyError, ReleaseError
+from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.metric_noise import noisy_sums
-from fedkd.federation.protocol.client_config import TOPIC_CONFIG_FILE, read_allowed_queries
 from fedkd.federation.protocol.encoding import prediction_mask, probability_dtype, value_dtype
-from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import Metrics
 from fedkd.federation.protocol.release import Release, RowRange
 from fedkd.federation.releases.predictions import Bias, Probabilities
 from fedkd.federation.releases.replies import SCORES
 from fedkd.federation.run_directory import ROUNDS_DIR
-from fedkd.losses.subclass.assignment import SubclassConfig
-from fedkd.methods.subclass.query import (
-    FOLLOW_UP_KINDS,
-    FollowUpQuery,
-    describe_query,
-    query_name,
-)
 from fedkd.metrics.additive import scores_from_sums
 from fedkd.metrics.scores import compute_scores
 from fedkd.models import Classifier, classifier, parse_teacher
@@ -53,17 +45,6 @@ from fedkd.models.training.subclass_distillation import subclass_training_loss
 from ..client import RELEASES_DIR, Client
 from ..gate import charge_training
 from ..public_sets import public_fingerprint
-from .codistillation import (
-    PERSONALIZED_LINK,
-    check_consensus_request,
-    get_personalized_round,
-    must_change_teacher,
-    record_consensus,
-    select_personalized_model,
-    store_consensus_chunk,
-    train_on_consensus,
-)
-from .follow_up import admit_query, compute_follow_up, read_consensus
 from .open_set import class_prior, has_open_set, open_set_odds, train_open_set
 from .pretrained import (
     get_pretrained_teacher,
@@ -72,21 +53,25 @@ from .pretrained import (
     teacher_context,
 )
 from .pretraining import load_with_extended_vocab, pretrain
+from .retraining import (
+    PERSONALIZED_LINK,
+    get_personalized_round,
+    must_change_teacher,
+    record_history,
+    select_personalized_model,
+    train_on_soft_labels,
+)
 from .stages import cached_outputs, cached_teacher
 
 
 @dataclass(frozen=True)
 class ClassifierClient:
-    """Request handlers for a client whose teacher is a text classifier.
+    """A client's classifier, which is trained under its policy's mechanism.
 
     Predictions are computed once per public set and cached, so retries return identical bytes.
     """
 
     client: Client
-
-    def __post_init__(self) -> None:
-        if (self.client.folder / TOPIC_CONFIG_FILE).is_file():  # The tasks share request kinds.
-            raise PolicyError("A topic job does not allow classifier requests.", key="request")
 
     def train(self) -> Metrics:
         """Train the teacher if it is not already saved, and return the training metrics."""
@@ -132,37 +117,62 @@ class ClassifierClient:
             votes = mechanism.predict_ensemble(setup, inputs)
             return trainer.predict_proba(self.teacher(), inputs) if votes is None else votes
 
-    def learn_from_consensus(self, fields: Fields) -> Metrics:
-        """Store a chunk of consensus soft labels, and co-distill the teacher after the last chunk.
+    def learn(self, inputs: Sequence[Any], soft_labels: Float32Array, digest: str) -> None:
+        """Train this round's teacher from the last one, unless it is already saved.
 
-        The reply reports the number of soft labels trained on, or 0 while chunks are missing.
+        Args:
+            inputs: Public samples.
+            soft_labels: Their targets, shape (len(inputs), num_classes).
+            digest: The hash of all that the server chose for this training.
+
+        Raises:
+            ReleaseError: If there is no earlier teacher.
         """
         client = self.client
-        file = self.client.round_dir / "teacher.json"
-        # Validate first, or a request for round 0 would return the private training metrics.
-        inputs = check_consensus_request(client, fields)
-        if not file.is_file():
-            received = store_consensus_chunk(
-                client.round_dir, len(client.config.class_names), fields
-            )
-            if received is None:
-                return {"num_samples": 0}
-            record_consensus(client, int(fields["first"]), received)
-            targets = received / received.sum(axis=1, keepdims=True)
+        file = client.round_dir / "teacher.json"
+        previous = client.at_round(client.round - 1).round_dir
+        if not (previous / "teacher.json").is_file():
+            raise ReleaseError("The teacher must be trained before co-distillation.", key="teacher")
+        if file.is_file():
+            return
+        record_history(client, digest)
+        if own := client.config.label_set:
+            soft_labels = merge_groups(soft_labels, np.array(own.groups)).astype(np.float32)
+        targets = soft_labels / soft_labels.sum(axis=1, keepdims=True)
 
-            def fit() -> Metrics:
-                with single_thread():
-                    teacher = train_on_consensus(client, inputs, targets)
-                if teacher is not None:
-                    teacher.save(client.round_dir / "teacher", client.config.class_names)
-                return {"num_samples": len(targets)}
+        def fit() -> Metrics:
+            with single_thread():
+                teacher = train_on_soft_labels(client, inputs, targets)
+            if teacher is not None:
+                teacher.save(client.round_dir / "teacher", client.config.class_names)
+            return {"num_samples": len(targets)}
 
-            previous = client.at_round(client.round - 1).round_dir / "teacher"
-            must_change = must_change_teacher(client)
-            metrics = cached_teacher(client, fit, previous, inputs, targets, must_change)
-            select_personalized_model(client)
-            write_json(file, metrics)
-        return dict(read_json(file))
+        must_change = must_change_teacher(client)
+        metrics = cached_teacher(client, fit, previous / "teacher", inputs, targets, must_change)
+        select_personalized_model(client)
+        write_json(file, metrics)
+
+    def transfer_probabilities(self) -> GenericArray:
+        """Return the predictions for the whole transfer set, shape (num_samples, num_classes)."""
+        inputs = self.client.public_inputs("transfer")
+        public_id = public_fingerprint(self.client.folder, self.client.config, "transfer")
+        return self._probabilities(f"transfer-{public_id[:16]}", inputs)
+
+    def outputs(self, key: str, compute: Callable[[Classifier], Float64Array]) -> GenericArray:
+        """Apply a function to the teacher's network once per key, in the job's encoding."""
+        dtype = value_dtype(self.client.config.encoding)
+
+        def encode() -> GenericArray:
+            with single_thread():
+                values = compute(self.teacher())
+            with np.errstate(over="ignore"):
+                encoded = values.astype(dtype)
+            if not np.isfinite(encoded).all():
+                message = f"The teacher's outputs overflow {dtype}. Set $key to 'float32'."
+                raise ReleaseError(message, key="release.encoding")
+            return encoded
+
+        return self._cached(f"{key}-{dtype}", encode)
 
     def release_predictions(self, set_name: str, row_range: RowRange, public_id: str) -> Release:
         """Release the teacher's class probabilities for a range of the transfer or test set."""
@@ -220,56 +230,9 @@ class ClassifierClient:
 
         The prior is always estimated as the mean prediction on the transfer set.
         """
-        inputs = self.client.public_inputs("transfer")
-        public_id = public_fingerprint(self.client.folder, self.client.config, "transfer")
-        probs = self._probabilities(f"transfer-{public_id[:16]}", inputs)
+        probs = self.transfer_probabilities()
         smoothed = smooth_probs(probs[prediction_mask(probs)])
         return prior_correction_factors(smoothed.mean(axis=0), strength, len(smoothed))
-
-    def release_follow_up(self, fields: Fields, row_range: RowRange, public_id: str) -> Release:
-        """Send teacher embeddings or LELP pseudo-subclass probabilities for a transfer set chunk.
-
-        ``fields`` has the query's ``kind``, ``name`` and :class:`SubclassConfig` settings. The
-        teacher's output layer weights are used but never sent. All fitting uses public samples, so
-        the result is post-processing of the teacher.
-
-        Raises:
-            ReleaseError: If the query is unknown or not approved, or its soft labels are
-                incomplete.
-        """
-        inputs = self.client.check_public_set("transfer", public_id, row_range)
-        kind = str(fields["kind"])
-        name = str(fields["name"])
-        split = SubclassConfig.from_fields(fields)
-        if kind not in FOLLOW_UP_KINDS:
-            raise ReleaseError("Unknown kind of teacher output $value.", key="kind", value=kind)
-        if self.client.config.deployed:
-            allowed = read_allowed_queries(self.client.folder)
-            if {"kind": kind, **split.to_fields()} not in allowed:
-                raise ReleaseError(f"The client never approved this {kind} request.", key="query")
-        membership = read_consensus(self.client.folder, name)
-        if len(membership) != len(inputs) or query_name(kind, split, membership) != name:
-            raise ReleaseError(
-                f"Received incomplete or corrupt soft labels ($value of {len(inputs)} samples).",
-                key="consensus",
-                value=len(membership),
-            )
-        query = FollowUpQuery(kind, split, membership)
-        if self.client.config.deployed:
-            admit_query(self.client, query)
-        values = self._follow_up_values(query, inputs)
-        arrays: dict[str, GenericArray] = {kind: np.ascontiguousarray(values[slice(*row_range)])}
-        if kind == "embeddings":
-            probs = self._probabilities(f"transfer-{public_id[:16]}", inputs)
-            arrays["probs"] = np.ascontiguousarray(probs[slice(*row_range)])
-        return Release(
-            kind,
-            arrays,
-            transfer_id=public_id,
-            label_id=self.client.label_id,
-            row_range=row_range,
-            mechanism=describe_query(kind, split, len(inputs)),
-        )
 
     def evaluate(self) -> Metrics:
         """Release test metrics of the teacher and, after round 0, of the personalized model."""
@@ -396,24 +359,6 @@ class ClassifierClient:
     def _class_prior(self, probs: GenericArray) -> Float32Array:
         """Return the class frequencies to send along with ``probs``, shape (num_classes,)."""
         return class_prior(self.client, num_classes=probs.shape[1])
-
-    def _follow_up_values(self, query: FollowUpQuery, inputs: Sequence[Any]) -> GenericArray:
-        """Compute and cache transfer set embeddings or LELP pseudo-subclass probabilities."""
-        dtype = value_dtype(self.client.config.encoding)
-
-        def compute() -> GenericArray:
-            with single_thread():
-                values = compute_follow_up(self.teacher(), inputs, query, self.client.config)
-            with np.errstate(over="ignore"):
-                encoded = values.astype(dtype)
-            if not np.isfinite(encoded).all():
-                raise ReleaseError(
-                    f"The {query.kind} overflow {dtype}. Set $key to 'float32'.",
-                    key="release.encoding",
-                )
-            return encoded
-
-        return self._cached(f"{query.name}-{dtype}", compute)
 
     def _describe_usage(self, inputs: Sequence[Any]) -> str:
         """Describe a pretrained teacher's API usage for these inputs, or return "" if none."""

@@ -24,11 +24,11 @@ from fedkd.models.determinism import single_thread
 from fedkd.models.training.anchored import AnchoredTask
 from fedkd.models.training.embeddings import embed, head_weights
 from fedkd.models.training.trainer import predict_proba
+from fedkd.pipeline.follow_up import compute_follow_up
 from fedkd.pipeline.local_data import finite_logits
 
 from ..client import load_latest_client
 from .client import ClassifierClient
-from .follow_up import compute_follow_up
 from .open_set import has_open_set, open_set_odds
 from .pretrained import few_shot_examples, get_pretrained_teacher
 
@@ -153,5 +153,6 @@ def probe_follow_up(
     """
     client = ClassifierClient(load_latest_client(folder))
     query = FollowUpQuery(kind, split, client.predict(inputs).astype(np.float16))
+    config = client.client.config
     with single_thread():
-        return compute_follow_up(client.teacher(), inputs, query, client.client.config)
+        return compute_follow_up(client.teacher(), inputs, query, config.name, config.seed)

@@ -18,7 +18,7 @@ from fedkd._utils.arrays import AnyArray
 from fedkd.aggregation.open_set import MAX_WEIGHT
 from fedkd.aggregation.weights import WeightingScheme
 from fedkd.errors import PolicyError, ReleaseError
-from fedkd.federation.privacy.config import get_mechanism, sends_only_statistics
+from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.secure_aggregation.fixed_point import (
     MIN_SIZE_WEIGHT,
     quantize,
@@ -27,7 +27,7 @@ from fedkd.federation.privacy.secure_aggregation.fixed_point import (
 from fedkd.federation.privacy.secure_aggregation.terms import session_name
 from fedkd.federation.protocol.encoding import decode
 from fedkd.federation.protocol.fields import Fields
-from fedkd.federation.protocol.release import Release
+from fedkd.federation.protocol.release import Release, RowRange
 from fedkd.federation.protocol.request_fields import TERM_SETTINGS, CheckedFields
 from fedkd.federation.releases.predictions import MaskedPredictions
 
@@ -36,47 +36,43 @@ from ..gate import get_gate
 from ..public_sets import PUBLIC_SETS, public_fingerprint
 from ..secure_aggregation import SecureAggregationClient
 from .client import ClassifierClient
-from .codistillation import consensus_history
 from .open_set import fit_class_scales, has_open_set, weigh_locally
+from .retraining import teacher_history
 
 
-def release_masked(
-    client: Client,
-    fields: Fields,
-    teacher_type: type[ClassifierClient] = ClassifierClient,
+def mask_probabilities(
+    teacher: ClassifierClient, set_name: str, rows: RowRange, fields: Fields
 ) -> Release:
-    """Release the client's masked contribution to a chunk of a masked sum.
+    """Release a chunk of the teacher's weighted probabilities, masked for a secure sum.
 
     Args:
-        client: The client.
-        fields: The request, which names a chunk of a public set.
-        teacher_type: The class that provides the client's predictions.
+        teacher: The client's teacher.
+        set_name: The public set that it predicts.
+        rows: The chunk.
+        fields: The request, with the terms of the sum.
 
     Raises:
-        PolicyError: If the client has no teacher.
-        ReleaseError: If the session is for another dataset or round.
+        ReleaseError: If the session is for another dataset or round, or has other terms.
     """
-    session = SecureAggregationClient.from_request(client, fields)
+    session = SecureAggregationClient.from_request(teacher.client, fields)
     public_id = str(fields["transfer_id"])
-    # A client that has not co-distilled is still at an earlier round, and must not stand in.
-    if session.terms.session != session_name(str(fields["set"]), public_id, client.round):
+    # A teacher that has not trained in this round is still at an earlier one, and cannot stand in.
+    if session.terms.session != session_name(set_name, public_id, teacher.client.round):
         message = "This secure aggregation is for another dataset or round."
         raise ReleaseError(message, key="session")
-    policy = client.policy
-    has_no_teacher = policy.generator_statistic and "train" not in policy.effective_requests
-    if has_no_teacher or sends_only_statistics(policy):
-        raise PolicyError("This client releases statistics and no predictions.", key="request")
-    chunk, values = _weighted_predictions(session, teacher_type(session.client), fields)
+    chunk, values = _weighted_predictions(session, teacher, set_name, rows, public_id)
     return session.mask(replace(chunk, kind=MaskedPredictions.kind), values)
 
 
 def _weighted_predictions(
-    session: SecureAggregationClient, teacher: ClassifierClient, fields: Fields
+    session: SecureAggregationClient,
+    teacher: ClassifierClient,
+    set_name: str,
+    rows: RowRange,
+    public_id: str,
 ) -> tuple[Release, AnyArray]:
     """Return a chunk of predictions, and its weighted values in fixed point."""
     client = session.client
-    set_name = str(fields["set"])
-    public_id = str(fields["transfer_id"])
     # Sampled rows can equal test rows by chance. Refusing one of the two sums is enough.
     must_differ = set_name == "test" or not client.config.sampling
     if must_differ and session.stored("overlap", lambda: _public_sets_overlap(client)):
@@ -89,12 +85,11 @@ def _weighted_predictions(
     total = session.terms.settings["total_samples"] if scheme == "size" else None
     session.pin(f"weights-{set_name}", [scheme, strength, total], per_job=True)
     teacher.train()
-    if session.terms.settings.get("consensus", "") != consensus_history(client):
-        message = "This client's teacher was trained on another $key than its peers'."
-        raise ReleaseError(message, key="consensus")
+    if session.terms.settings.get("history", "") != teacher_history(client):
+        message = "This client's teacher has another training $key than its peers'."
+        raise ReleaseError(message, key="history")
     # A retrained teacher would reuse the masks on different predictions.
     session.pin("teacher", [client.teacher_hash, has_open_set(client)])
-    rows = int(fields["start"]), int(fields["stop"])
     chunk = get_gate(client).apply_mechanism(teacher.release_predictions(set_name, rows, public_id))
     bias = None
     factors = None

@@ -20,6 +20,7 @@ from fedkd._utils.arrays import Float64Array
 from fedkd._utils.disk import is_disk_error
 from fedkd._utils.files import file_lock, list_files
 from fedkd._utils.runtime import use_runtime
+from fedkd.algorithms import job_schedule
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import FedkdError, ReleaseError
@@ -75,7 +76,7 @@ def store_fetched_student(folder: Path, download: Callable[[int], Fields]) -> Pa
     """
     client = load_client(folder)
     config = client.config
-    rounds = config.algorithm
+    rounds = config.algorithm if job_schedule(config).on_samples.inputs else None
     spec = config.student or (rounds.student if rounds else None)
     if spec is None:
         message = "This job sends no students to clients."

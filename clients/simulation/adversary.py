@@ -19,17 +19,12 @@ from fedkd._utils.cache.keys import digest
 from fedkd.calibration.validation import ValidationSums
 from fedkd.federation.misbehavior import read_misbehavior
 from fedkd.federation.protocol.encoding import probability_dtype
-from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.inputs import flatten_arrays, unpack_arrays
-from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases.steps import Predictions, Sums
-from fedkd.federation.requests import STEP
-from fedkd.methods.subclass.query import FollowUpQuery
+from fedkd.models.base import Classifier
 
 from ..app import gated
 from ..classification.client import ClassifierClient
-from ..classification.secure_aggregation import release_masked
-from ..client import Client
 from ..runtime import serve_step
 from ..site import LocalSite
 from .attacks import Attack
@@ -69,10 +64,11 @@ class Adversary(ClassifierClient):
         claimed = self.attack.claimed_class_counts(probs)
         return np.asarray(claimed / claimed.sum(), np.float32)
 
-    def _follow_up_values(self, query: FollowUpQuery, inputs: Sequence[Any]) -> GenericArray:
-        honest = super()._follow_up_values(query, inputs)
-        name = f"{query.name}-{honest.dtype}"
-        return self._cached_poisoned(name, lambda: self.attack.poison_follow_up(honest, query.name))
+    def outputs(self, key: str, compute: Callable[[Classifier], Float64Array]) -> GenericArray:
+        """Poison the teacher's embeddings or subclass probabilities."""
+        honest = super().outputs(key, compute)
+        name = f"{key}-{honest.dtype}"
+        return self._cached_poisoned(name, lambda: self.attack.poison_follow_up(honest, key))
 
     def _cached_poisoned(self, name: str, compute: Callable[[], GenericArray]) -> GenericArray:
         """Cache an output apart from those of honest runs and other attacks on the same teacher."""
@@ -99,30 +95,5 @@ class AdversarySite(LocalSite):
         return flatten_arrays(asdict(attack.poison_validation(sums, progress)), shapes)
 
 
-def _predict(client: Client, fields: Fields) -> Release:
-    row_range = (int(fields["start"]), int(fields["stop"]))
-    public_id = str(fields["transfer_id"])
-    return Adversary(client).release_predictions(str(fields["set"]), row_range, public_id)
-
-
-def _release_bias(client: Client, fields: Fields) -> Release:
-    return Adversary(client).release_bias(str(fields["transfer_id"]))
-
-
-def _follow_up(client: Client, fields: Fields) -> Release:
-    row_range = (int(fields["start"]), int(fields["stop"]))
-    return Adversary(client).release_follow_up(fields, row_range, str(fields["transfer_id"]))
-
-
-def _predict_masked(client: Client, fields: Fields) -> Release:
-    return release_masked(client, fields, Adversary)
-
-
-# They replace the handlers of these message types in `clients.app`.
-ADVERSARY_HANDLERS = {
-    "query.predict": gated(_predict),
-    STEP: gated(partial(serve_step, site_type=AdversarySite)),
-    "query.bias": gated(_release_bias),
-    "query.follow_up": gated(_follow_up),
-    "query.secagg_masked": gated(_predict_masked),
-}
+# It replaces the handler of steps in `clients.app`.
+poisoned_step = gated(partial(serve_step, site_type=AdversarySite, teacher_type=Adversary))

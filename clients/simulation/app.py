@@ -8,10 +8,11 @@ from flwr.clientapp import ClientApp
 from fedkd.errors import FedkdError
 from fedkd.federation.misbehavior import read_misbehavior
 from fedkd.federation.protocol.messages import read_refusal
+from fedkd.federation.requests import STEP
 
 from ..app import app as honest_app
 from ..app import client_folder
-from .adversary import ADVERSARY_HANDLERS
+from .adversary import poisoned_step
 from .faults import ClientCrashError, inject_fault, sample_fault
 
 
@@ -36,8 +37,8 @@ class SimulatedClientApp(ClientApp):
         if fault == "crash-before":
             raise ClientCrashError(fault)
         message_type = message.metadata.message_type
-        if misbehavior.attack is not None and message_type in ADVERSARY_HANDLERS:
-            reply = ADVERSARY_HANDLERS[message_type](message, context)
+        if misbehavior.attack is not None and message_type == STEP:
+            reply = poisoned_step(message, context)
         else:
             reply = honest_app(message, context)
         if fault is not None and read_refusal(reply.content) is None:

@@ -10,30 +10,32 @@ import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, RecordDict
 
 from fedkd._utils.seeds import make_rng
+from fedkd.algorithms import job_schedule
 from fedkd.federation._flower.serde import decode_content, encode_content
 from fedkd.federation.faults import FaultKind, FaultsConfig, FaultStage
 from fedkd.federation.protocol.client_config import read_client_config
 from fedkd.federation.protocol.messages import ARRAYS, METADATA, parse_request
-from fedkd.federation.requests import RequestKind, request_kind
+from fedkd.federation.releases.steps import Outputs, Scalars
+from fedkd.federation.requests import request_kind
+from fedkd.federation.schedule import Schedule
 
 OVERSIZE_BYTES = 1_000_000
-# The value of `faults.stages` that selects each kind of request. Other kinds never fail.
-FAULT_STAGES: Mapping[RequestKind, FaultStage] = {
+# The value of `faults.stages` that selects each kind of request or release. Other kinds never fail.
+FAULT_STAGES: Mapping[str, FaultStage] = {
     "describe": "describe",
     "train": "train",
     "codistill": "train",
     "send": "train",
     "step": "predict",
     "predict_transfer": "predict",
-    "predict_test": "predict",
     "statistic": "predict",
     "secagg_keys": "predict",
     "secagg_shares": "predict",
     "secagg_masked": "predict",
     "secagg_unmask": "predict",
     "bias": "bias",
-    "send_consensus": "send_consensus",
-    "follow_up": "follow_up",
+    "subclasses": "follow_up",
+    "embeddings": "follow_up",
     "evaluate": "evaluate",
 }
 
@@ -48,10 +50,9 @@ def sample_fault(faults: FaultsConfig, folder: Path, message: Message) -> FaultK
     The result depends only on the seed, client, request and attempt. It is therefore identical
     on all engines, and each retry is sampled independently.
     """
-    stage = FAULT_STAGES.get(request_kind(message.metadata.message_type))
-    if not faults.rate or stage not in faults.stages:
-        return None
     config = read_client_config(folder)
+    if not faults.rate or _stage(job_schedule(config), message) not in faults.stages:
+        return None
     if faults.clients is not None and config.name not in faults.clients:
         return None
     fields = parse_request(message.content)
@@ -60,6 +61,17 @@ def sample_fault(faults: FaultsConfig, folder: Path, message: Message) -> FaultK
     if generator.random() >= faults.rate:
         return None
     return faults.kinds[int(generator.integers(len(faults.kinds)))]
+
+
+def _stage(schedule: Schedule, message: Message) -> FaultStage | None:
+    """Return the stage of a request. A step and its inputs have that of its release, if any."""
+    fields = parse_request(message.content)
+    for step in schedule.kinds.values():
+        inputs = [slot.name for slot in step.inputs.values()]
+        is_named = fields.get("step") == step.name or fields.get("input") in inputs
+        if is_named and isinstance(step.release, Outputs | Scalars):
+            return FAULT_STAGES.get(step.release.declared.kind, "predict")
+    return FAULT_STAGES.get(request_kind(message.metadata.message_type))
 
 
 def inject_fault(fault: FaultKind, content: RecordDict, folder: Path, delay: float) -> RecordDict:

@@ -43,6 +43,8 @@ ALGORITHMS = Registry(
     {
         "anchored": "fedkd.algorithms.anchored:AnchoredRounds",
         "votes": "fedkd.algorithms.votes:PrivateVotes",
+        "consensus": "fedkd.algorithms.consensus:ConsensusRounds",
+        "one-shot": "fedkd.algorithms.one_shot:OneShot",
     },
 )
 

@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Literal, Self
 
 import numpy as np
@@ -30,6 +30,7 @@ from fedkd.aggregation.chunks import chunk_slices, iter_chunks
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.priors import cap_client_sizes
+from fedkd.algorithms.one_shot import OneShot
 from fedkd.calibration.validation import (
     MAX_LOSS,
     SCALES,
@@ -41,7 +42,7 @@ from fedkd.callbacks import RoundMetrics
 from fedkd.config import PositiveInt
 from fedkd.data.samples import format_truncated
 from fedkd.errors import ModelError, Notice
-from fedkd.federation.algorithm import Algorithm, Federation, Member, Opening, ReceivedStudent, Site
+from fedkd.federation.algorithm import Federation, Member, Opening, ReceivedStudent, Site
 from fedkd.federation.protocol.client_config import Facts
 from fedkd.federation.releases.steps import Predictions, Sums, Values
 from fedkd.federation.schedule import Input, Step
@@ -116,7 +117,7 @@ def _check_validation(arrays: Values, num_samples: int, num_clients: int) -> Non
     ValidationSums(**arrays).check(num_samples, COUNT_NOISE * num_clients**0.5)
 
 
-class AnchoredRounds(Algorithm):
+class AnchoredRounds(OneShot):
     """The default algorithm without DP. A scenario's ``[rounds]`` table gives its settings.
 
     Example:
@@ -126,7 +127,7 @@ class AnchoredRounds(Algorithm):
         (5, 103)
     """
 
-    has_student = True
+    shares_student = True
 
     name: Literal["anchored"] = "anchored"
     count: PositiveInt = Field(
@@ -141,6 +142,7 @@ class AnchoredRounds(Algorithm):
 
     def schedule(self, facts: Facts) -> Iterator[Step]:
         """Validate each student and, if there are several rounds, teach from all but the last."""
+        yield from super().schedule(facts)
         sums = Sums(
             ValidationSums.shapes(facts.num_classes),
             max_norm=math.hypot(1, MAX_LOSS * len(SCALES)),
@@ -201,7 +203,30 @@ class AnchoredRounds(Algorithm):
         all_continue = self.count > 1 and not (roster.others or roster.has_corrections)
         return Opening(reads_teachers or not (has_generator and all_continue), notices=notices)
 
-    def run(self, federation: Federation) -> RoundsResult:
+    def run(self, federation: Federation) -> None:
+        """Distill the result of the rounds or, if the clients rule them out, their teachers."""
+        students = federation.students
+        opening = self.opening(
+            federation.members,
+            students.methods,
+            students.aggregation,
+            has_generator=students.has_generator,
+        )
+        for notice in opening.notices:
+            federation.report(notice)
+        if opening.runs:
+            teachers = self.independent_teachers(federation) if opening.asks_teachers else None
+            students.distill(teachers, partial(self.improve, federation))
+            return
+        if num_split := sum(Roster.of(federation.members).validators.values()):
+            text = (
+                f"Clients held out a tenth of {num_split} samples in vain. "
+                "Set `rounds.protocol = 'one-shot'` to train on all."
+            )
+            federation.report(Notice(text, code="unused_validation_samples"))
+        super().run(federation)
+
+    def improve(self, federation: Federation) -> RoundsResult:
         """Distill the first students, and improve the last while the held-out loss falls."""
         rounds = _Rounds(self, federation, Roster.of(federation.members))
         may_continue = rounds.begin()

@@ -18,6 +18,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import ClassVar, Literal, NamedTuple
 
 import numpy as np
@@ -98,6 +99,7 @@ class PrivateVotes(Algorithm):
     """
 
     has_student: ClassVar[bool] = True
+    shares_student: ClassVar[bool] = True
 
     name: Literal["votes"] = "votes"
     count: PositiveInt = Field(DEFAULT_NUM_ROUNDS, description="Number of rounds.")
@@ -126,7 +128,11 @@ class PrivateVotes(Algorithm):
                 consent=(VOTES,),
             )
 
-    def run(self, federation: Federation) -> RoundsResult:
+    def run(self, federation: Federation) -> None:
+        """Distill once, from the soft labels that the votes lead to."""
+        federation.students.distill(rounds=partial(self.improve, federation))
+
+    def improve(self, federation: Federation) -> RoundsResult:
         """Start from the generator's classifier, follow the votes, and label the transfer set."""
         from fedkd.generators.query_weights import query_weights  # noqa: PLC0415  # imports PyTorch
 

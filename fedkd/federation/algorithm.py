@@ -27,9 +27,10 @@ from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.releases.base import Arrays
 from fedkd.federation.releases.steps import Values
 from fedkd.federation.schedule import Schedule, Step
+from fedkd.federation.teachers import Students
 from fedkd.methods.base import Method
 from fedkd.models.base import Classifier, ModelConfig, TrainableModel
-from fedkd.pipeline.rounds import Distiller, RoundsResult, RoundStudent
+from fedkd.pipeline.rounds import Distiller, RoundStudent
 
 if TYPE_CHECKING:
     from fedkd.pipeline.client_model import ClientModel
@@ -219,8 +220,12 @@ class Federation(Protocol):
         """The clients that were present when the run began, by name."""
 
     @property
+    def students(self) -> Students:
+        """Trains the global students, if the algorithm has any."""
+
+    @property
     def distiller(self) -> Distiller:
-        """Trains the global student, if the algorithm has one."""
+        """Within the ``rounds`` of ``students.distill``, trains the students of those rounds."""
 
     def begin_round(self, index: int, among: Collection[str]) -> None:
         """Start a round that has its own sample of clients, and its own students."""
@@ -265,9 +270,16 @@ class Federation(Protocol):
         """
 
     def gather(
-        self, name: str, index: int, among: Collection[str] | None = None
+        self, name: str, index: int, among: Collection[str] | None = None, *, save_as: str = ""
     ) -> Mapping[str, Values]:
-        """Like :meth:`sum` for an ``individual`` step, but return each client's arrays by name."""
+        """Like :meth:`sum` for an ``individual`` step, but return each client's arrays by name.
+
+        Args:
+            name: The step.
+            index: Its round.
+            among: The clients to ask.
+            save_as: The name under which methods find a teacher's outputs; by default, their kind.
+        """
 
     def once(self, key: str, compute: Callable[[], Arrays]) -> Arrays:
         """Compute arrays that a resumed run could not reproduce, such as those trained on a GPU."""
@@ -282,7 +294,7 @@ class Opening:
 
     Attributes:
         asks_teachers: Whether independent teachers first predict the queries.
-        runs: Whether the algorithm follows. If not, the run is one-shot distillation.
+        runs: Whether further steps follow. If not, the students learn from them alone.
         notices: Why that is less than the scenario asks for.
     """
 
@@ -298,10 +310,12 @@ class Algorithm(BaseConfig):
 
     Attributes:
         has_student: Whether it trains the global student, which only built-in algorithms can.
+        shares_student: Whether its rounds show clients that student, so that they may fetch it.
         needs_queries: Whether an algorithm without one gets the public or synthetic transfer set.
     """
 
     has_student: ClassVar[bool] = False
+    shares_student: ClassVar[bool] = False
     needs_queries: ClassVar[bool] = False
 
     name: str
@@ -316,8 +330,8 @@ class Algorithm(BaseConfig):
         """Yield every step that :meth:`run` may ask for, in order."""
 
     @abstractmethod
-    def run(self, federation: Federation) -> RoundsResult | Arrays:
-        """Run the server's side. Return the student's rounds or, without one, arrays to save."""
+    def run(self, federation: Federation) -> Arrays | None:
+        """Run the server's side. Without a global student, return the arrays to save."""
 
     def opening(
         self,
@@ -340,7 +354,8 @@ class Algorithm(BaseConfig):
     def checked_schedule(self, facts: Facts) -> Schedule:
         """Return the steps of :meth:`schedule`, or raise ``ScenarioError`` if they are invalid."""
         schedule = Schedule.of(self.schedule(facts), facts)
-        if not self.has_student and (schedule.sends_students or not schedule):
+        needs_student = schedule.sends_students or any(step.on_teacher for step in schedule)
+        if not self.has_student and (needs_student or not schedule):
             raise ScenarioError(
                 "The algorithm $value needs at least one step, and `shapes` for every input.",
                 key="algorithm.name",

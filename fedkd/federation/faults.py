@@ -11,9 +11,7 @@ from fedkd.config import BaseConfig
 FaultKind = Literal[
     "drop", "delay", "crash-before", "crash-after", "corrupt", "nan", "replay", "oversize"
 ]
-FaultStage = Literal[
-    "describe", "train", "predict", "bias", "evaluate", "send_consensus", "follow_up"
-]
+FaultStage = Literal["describe", "train", "predict", "bias", "evaluate", "follow_up"]
 # Follow-up requests are opt-in, since most methods send none.
 _DEFAULT_STAGES: tuple[FaultStage, ...] = ("describe", "train", "predict", "bias", "evaluate")
 

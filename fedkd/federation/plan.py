@@ -6,9 +6,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence, Sized
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.config import BaseConfig
@@ -150,7 +150,7 @@ class Plan(BasePlan):
     """The plan of a classification ``Scenario``.
 
     Attributes:
-        algorithm: What the runtime runs, if the scenario's protocol is an ``Algorithm``.
+        algorithm: What the runtime runs.
         anchored: The ``[rounds]`` table if clients validate students, in one or more rounds.
         private_rounds: The same if the algorithm ``shares_budget``.
         requires_rounds: Whether the scenario asks for these rounds, whatever their noise.
@@ -170,7 +170,7 @@ class Plan(BasePlan):
     student: ModelSpec
     server: ServerConfig | None
     release: ReleaseConfig
-    algorithm: Algorithm | None
+    algorithm: Algorithm
     anchored: RoundsConfig | None
     private_rounds: RoundsConfig | None
     requires_rounds: bool
@@ -186,7 +186,7 @@ class Plan(BasePlan):
     @property
     def has_student(self) -> bool:
         """Whether the run trains a global student. If not, ``student`` is the clients' model."""
-        return self.algorithm is None or self.algorithm.has_student
+        return self.algorithm.has_student
 
     @property
     def queries_transfer_set(self) -> bool:
@@ -236,16 +236,20 @@ class Plan(BasePlan):
             return methods
         return adapt_to_secure_aggregation(methods, self.aggregation, self.secure_sum)
 
-    def facts(self, class_names: Sequence[str], transfer: Sized) -> Facts:
-        """Return what a schedule may depend on. A sampled ``transfer`` set need not exist yet."""
-        num_queries = self.sampling.num_samples if self.sampling else len(transfer)
-        return Facts.of(class_names, transfer, num_queries)
+    def facts(self, class_names: Sequence[str], transfer: Sized, **sizes: Any) -> Facts:
+        """Return what a schedule may depend on.
 
-    def schedule(self, class_names: Sequence[str], transfer: Sized) -> Schedule:
-        """Return the steps of any algorithm, for the arguments of :meth:`facts`."""
-        if self.algorithm is None:
-            return Schedule()
-        return self.algorithm.checked_schedule(self.facts(class_names, transfer))
+        Args:
+            class_names: The classes.
+            transfer: The transfer set. A sampled one need not exist yet.
+            sizes: Any ``num_augmented`` and ``num_test``.
+        """
+        num_queries = self.sampling.num_samples if self.sampling else len(transfer)
+        return replace(Facts.of(class_names, transfer, num_queries), **sizes)
+
+    def schedule(self, class_names: Sequence[str], transfer: Sized, **sizes: int) -> Schedule:
+        """Return the steps of the algorithm, for the arguments of :meth:`facts`."""
+        return self.algorithm.checked_schedule(self.facts(class_names, transfer, **sizes))
 
     def full_schedule(
         self, policy: PrivacyPolicy, class_names: Sequence[str], transfer: Sized

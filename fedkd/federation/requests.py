@@ -34,7 +34,6 @@ RequestKind = Literal[
     "statistic",
     "predict_test",
     "bias",
-    "send_consensus",
     "follow_up",
     "send_student",
     "evaluate",
@@ -83,7 +82,7 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         protected_by=replies.Description.protected_by,
     ),
     "train": RequestSpec(
-        ("train.teacher", "train.topics"),
+        ("train.topics",),
         releases=(replies.TrainingMetrics,),
         protected_by=replies.TrainingMetrics.protected_by,
     ),
@@ -104,7 +103,7 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         public_set="transfer",
     ),
     "predict_transfer": RequestSpec(
-        ("query.predict", "query.topics", "query.vocabulary"),
+        ("query.topics", "query.vocabulary"),
         releases=(Probabilities, TopicOutputs, TopicSummary, WordCounts),
         protected_by=Probabilities.protected_by,
         public_set="transfer",
@@ -114,27 +113,21 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
     "statistic": RequestSpec((), protected_by=StatisticSums.protected_by),
     # Only baselines use test predictions, so adding noise to them would waste privacy budget.
     "predict_test": RequestSpec(
-        ("query.predict", "query.secagg_masked"),
+        (),
         releases=(Probabilities, MaskedPredictions),
         protected_by=Probabilities.protected_by - {"noisy-labels"},
         public_set="test",
         is_individual=True,
     ),
     "bias": RequestSpec(
-        ("query.bias",),
+        (),
         releases=(Bias,),
         protected_by=Bias.protected_by,
         public_set="transfer",
         is_individual=True,
     ),
-    "send_consensus": RequestSpec(
-        ("query.send_consensus",),
-        releases=(replies.ConsensusReceipt,),
-        protected_by=replies.ConsensusReceipt.protected_by,
-        is_individual=True,
-    ),
     "follow_up": RequestSpec(
-        ("query.follow_up",),
+        (),
         releases=(Subclasses, Embeddings),
         protected_by=Subclasses.protected_by | Embeddings.protected_by,
         public_set="transfer",
@@ -146,7 +139,7 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         protected_by=replies.StudentReceipt.protected_by,
     ),
     "evaluate": RequestSpec(
-        ("evaluate.teacher", "evaluate.topics"),
+        ("evaluate.topics",),
         releases=(replies.Evaluation,),
         protected_by=replies.Evaluation.protected_by,
         is_individual=True,
@@ -163,7 +156,7 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         protected_by=replies.EncryptedShares.protected_by,
     ),
     "secagg_masked": RequestSpec(
-        ("query.secagg_masked",),
+        (),
         releases=(MaskedPredictions,),
         protected_by=ANY_PROTECTION,
         public_set="transfer",

@@ -13,7 +13,7 @@ from copy import copy
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property
 from itertools import islice
-from typing import Any, Literal, Self
+from typing import Any, Literal, NoReturn, Self
 
 import numpy as np
 
@@ -41,20 +41,22 @@ from fedkd.federation.releases.steps import (
     StatisticSums,
     StepRelease,
     Sums,
+    TeacherProbabilities,
     Values,
 )
 from fedkd.federation.requests import RequestKind, RequestSpec
 from fedkd.models import is_trainable
 from fedkd.models.spec import ModelSpec
 
+_DECLARED_KINDS = (Outputs, Scalars, TeacherProbabilities)  # Ledgers name these, not their steps.
 MAX_STEPS = 10_000  # A few bytes of an untrusted job can ask for any number of rounds.
 _RUNTIME_NAMES = (GENERATOR_FIELD, "masked", "origin", "final_student", "local_evaluation")
 _NAME = re.compile("[a-z][a-z0-9_]{0,39}")  # Names become directories and fields of messages.
 
 
-def built_in(site: object, **inputs: object) -> None:
-    """Stand in for the function of a step that the runtime computes itself."""
-    raise NotImplementedError
+def built_in(*_: object) -> NoReturn:
+    """Stand in as the ``compute`` of a step whose release the runtime computes itself."""
+    raise ReleaseError("The runtime cannot compute this step's $key.", key="release")
 
 
 @dataclass(frozen=True)
@@ -106,6 +108,8 @@ class Step:
             the step then has an empty total.
         weighted: Whether it reads ``site.share``.
         holds_out: Whether it needs samples that the client keeps out of all training.
+        on_teacher: Whether it gets a :class:`~fedkd.federation.teachers.Teacher` in place of the
+            site. It then only post-processes what the policy's mechanism has protected.
         keeps_state: Whether it reads or changes what earlier such steps have left at the site.
         trains: Whether it trains a model, for estimates of cost and for Ray's resources.
         num_query_weights: The size of ``record.query_weights``, if it reads them.
@@ -137,6 +141,7 @@ class Step:
     required: bool = True
     weighted: bool = False
     holds_out: bool = False
+    on_teacher: bool = False
     keeps_state: bool = False
     trains: bool = False
     num_query_weights: int = 0
@@ -153,6 +158,8 @@ class Step:
     @property
     def protections(self) -> Protections:
         """The types of privacy mechanism under which a client takes it."""
+        if self.on_teacher and self.release:
+            return self.release.protections
         # A function of all samples has no bound. Even its failure or delay could reveal a record.
         if self.release is None or isinstance(self.release, Outputs | Scalars):
             return WITHOUT_MECHANISM
@@ -169,6 +176,11 @@ class Step:
     def num_queries(self) -> int:
         """How much it counts toward ``max_queries``. Sums count as one."""
         return len(self.release.rows) if self.release else 0
+
+    @property
+    def changes_teacher(self) -> bool:
+        """Whether it gives the client a new teacher for this round and the later ones."""
+        return self.on_teacher and self.keeps_state
 
     @property
     def uses_student(self) -> bool:
@@ -217,9 +229,11 @@ class Admission:
                 key="privacy.mechanism",
                 value=mechanism.name,
                 code="unprotected",
-                hint="Only the 'gaussian' mechanism covers a step, and only with `ClippedSums`.",
+                hint="Choose another mechanism or method. A step that reads private samples needs "
+                "'gaussian' and `ClippedSums`.",
             )
-        check_requests(self.policy, {step.request: subject})
+        is_masked = self.secure and step.on_teacher and step.request == "predict_transfer"
+        check_requests(self.policy, {"secagg_masked" if is_masked else step.request: subject})
         if step.request == "step":
             check_requests(self.policy, {"send": subject})
         check_accepts(self.policy, *self.needed_entries(step), deployed=self.deployed)
@@ -234,6 +248,10 @@ class Admission:
             message = f"$key cannot verify the total size for {subject}, which has no release."
             hint = "Read `site.share` in the step that releases the weighted values."
             raise PolicyError(message, key="privacy.secure_aggregation", value=True, hint=hint)
+        is_ensemble = mechanism.trains_teacher and mechanism.spends_per_release
+        if step.keeps_state and is_ensemble:
+            message = f"$key is $value, whose ensemble of teachers cannot take {subject}."
+            raise PolicyError(message, key="privacy.mechanism", value=mechanism.name)
         if step.supports:
             is_supported = step.supports(self.teacher)
         else:
@@ -320,6 +338,11 @@ class Schedule:
         return {entry for step in self.kinds.values() for entry in step.allow_entries}
 
     @property
+    def on_samples(self) -> Schedule:
+        """The steps that read private samples, and not only the teacher."""
+        return Schedule(tuple(step for step in self if not step.on_teacher))
+
+    @property
     def holds_out(self) -> bool:
         """Whether a client keeps samples out of all training and of a generator's statistics."""
         return any(step.holds_out for step in self)
@@ -376,7 +399,7 @@ class Schedule:
         for name, first in self.kinds.items():
             steps = self.by_name[name].values()
             extent = f"up to {len(steps)} times" if len(steps) > 1 else "once"
-            if isinstance(first.release, Predictions):
+            if isinstance(first.release, Predictions | TeacherProbabilities):
                 extent += f", for up to {max(step.num_queries for step in steps)} queries"
             text = f"{name}, {extent}: {first.reveals or 'only a receipt'}"
             yield Notice(text, code="release", kind=name, count=len(steps))
@@ -390,7 +413,7 @@ class Schedule:
             if not _NAME.fullmatch(name) or name in _RUNTIME_NAMES:
                 yield f"uses the name {name!r}, which is reserved or not a lowercase identifier"
         first = self.kinds[step.name]
-        is_ledger_kind = step is first and not isinstance(release, Outputs | Scalars)
+        is_ledger_kind = step is first and not isinstance(release, _DECLARED_KINDS)
         if is_ledger_kind and (step.name in RESERVED_NAMES or STATISTICS.find(step.name)):
             yield "has the name of another request or release"
         if not step.consent and set(step.allow_entries) & set(SHARED_ENTRIES):
@@ -415,6 +438,10 @@ def _release_problems(step: Step, facts: Facts) -> Iterator[str]:
         yield "does not say what its release `reveals`"
     if isinstance(release, StatisticSums | Delivery):
         yield "has a release that only the runtime schedules (see `privacy.statistics`)"
+    if step.on_teacher and not isinstance(release, _DECLARED_KINDS):
+        yield "sees only the teacher, so it must release its probabilities, outputs or scalars"
+    if isinstance(release, TeacherProbabilities) and not step.on_teacher:
+        yield "releases the teacher's probabilities, so it must be `on_teacher`"
     if isinstance(release, Outputs) and not step.individual:
         yield "releases arrays that cannot be summed, so it must be `individual`"
     if isinstance(release, ClippedSums) and (step.keeps_state or step.holds_out):
@@ -428,4 +455,11 @@ def _release_problems(step: Step, facts: Facts) -> Iterator[str]:
 
 def _terms(step: Step) -> object:
     """Return what an operator agrees to, once for all steps of a name."""
-    return type(step.release), step.reveals, step.consent, step.individual, step.required
+    return (
+        type(step.release),
+        step.reveals,
+        step.consent,
+        step.individual,
+        step.required,
+        step.on_teacher,
+    )

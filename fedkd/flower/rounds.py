@@ -104,7 +104,7 @@ class NodeRounds:
         """Call the algorithm's server function."""
         self.distiller = distiller
         self.facts = Facts(self.num_classes, next(iter(distiller.starts.values())).num_samples)
-        return self.algorithm.run(self)  # type: ignore[arg-type]
+        return self.algorithm.improve(self)  # type: ignore[arg-type]
 
     def send(self, name: str, index: int, value: Mapping[str, Any] | RoundStudent) -> None:
         """Keep the student for the next requests."""

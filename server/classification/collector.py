@@ -14,7 +14,7 @@ from fedkd.aggregation.priors import mean_predictions
 from fedkd.aggregation.robust import check_variation, compute_agreement_scores
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.protocol.predictions import TeacherPredictions
-from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.teachers import TeacherSource
 from fedkd.methods import needs_bias, parse_methods
 from fedkd.methods.subclass.query import FollowUpQuery, follow_up_response
 from fedkd.models.classifier import load_classifier
@@ -25,14 +25,14 @@ from fedkd.pipeline.rounds import RoundStudent
 from fedkd.pipeline.run import Collector
 from fedkd.pipeline.targets import Replies
 
+from ..store import not_stored_error
 from ..task import RunContext
 from .checkpoint import read_checkpoint, write_checkpoint
-from .follow_up import request_follow_ups
-from .protocol import ClientReplies, ProtocolSettings, run_protocol
-from .secure_aggregation import read_secure_sum, run_secure_protocol, store_aggregate
+from .protocol import ClientReplies, ProtocolSettings
+from .secure_aggregation import read_secure_sum, store_aggregate, summed_size
 from .server_teacher import ServerTeacher
 from .statistics import StatisticStore
-from .store import FollowUpStore
+from .store import OutputStore
 
 
 class RoundCollector(StatisticStore, Collector[TeacherPredictions]):
@@ -40,8 +40,8 @@ class RoundCollector(StatisticStore, Collector[TeacherPredictions]):
 
     Args:
         context: The run.
-        settings: The round's clients and public sets.
-        folder: The round's directory.
+        settings: The round's public sets.
+        source: The algorithm's teachers, or None if the generator's classifier stands in.
         label_sets: The ``groups`` of each client that has its own label set.
         server_teacher: The model trained on the server's data, if any.
 
@@ -55,13 +55,14 @@ class RoundCollector(StatisticStore, Collector[TeacherPredictions]):
         self,
         context: RunContext,
         settings: ProtocolSettings,
-        folder: RunDirectory,
+        source: TeacherSource | None,
         label_sets: dict[str, tuple[int, ...]],
         server_teacher: ServerTeacher | None,
     ) -> None:
         super().__init__(context)
         self.settings = settings
-        self.folder = folder
+        self.source = source
+        self.folder = context.dispatcher.folder
         self.label_sets = label_sets
         self.server_teacher = server_teacher
         self._is_complete = False
@@ -73,7 +74,7 @@ class RoundCollector(StatisticStore, Collector[TeacherPredictions]):
             QuorumError: If too few clients reply.
         """
         folder = self.folder
-        with folder.stage("clients", shown=self.settings.has_teachers):
+        with folder.stage("clients", shown=self.source is not None):
             checkpoint = read_checkpoint(folder, self.settings)
             received = checkpoint or self._request(queries)
         self._is_complete = checkpoint is not None and not folder.origin.is_file()
@@ -95,12 +96,17 @@ class RoundCollector(StatisticStore, Collector[TeacherPredictions]):
         self, views: Mapping[str, TeacherPredictions], queries: Sequence[FollowUpQuery]
     ) -> Mapping[str, TeacherPredictions]:
         """Store the responses next to the predictions, where ``views`` read them."""
-        if not self._is_complete:
-            store, _ = self.settings.stores(self.folder)
-            clients = self.received.transfer.clients
-            dispatcher = self.context.dispatcher
-            request_follow_ups(dispatcher, store, queries, clients, self.settings.quorum)
-            write_checkpoint(self.folder, self.received)
+        if self._is_complete:
+            return views
+        clients = self.received.transfer.clients
+        if self.folder.origin.is_file():  # `fedkd redistill` cannot ask.
+            transfer, _ = self.settings.stores(self.folder)
+            for query in queries:
+                if all(map(OutputStore.for_query(transfer, query).missing_chunks, clients)):
+                    raise not_stored_error(f"{query.kind} for this method and set of clients")
+        elif self.source is not None:
+            self.source.follow_up(queries, clients)
+        write_checkpoint(self.folder, self.received)
         return views
 
     @single_thread()
@@ -110,9 +116,7 @@ class RoundCollector(StatisticStore, Collector[TeacherPredictions]):
         transfer, _ = self.settings.stores(context.folder)
         public = transfer.public
         for query in queries:
-            store = FollowUpStore(
-                transfer.folder, public, transfer.label_id, transfer.num_classes, query
-            )
+            store = OutputStore.for_query(transfer, query)
             if not store.missing_chunks(AGGREGATE_NAME):
                 continue
             model = load_classifier(student.folder, context.folder.cache.root)
@@ -132,7 +136,7 @@ class RoundCollector(StatisticStore, Collector[TeacherPredictions]):
         plan = self.context.plan
         is_transfer = name == "transfer"
         secure_sum = None
-        if plan.secure_sum is not None and self.settings.has_teachers:
+        if plan.secure_sum is not None and self.source is not None:
             weighting = plan.secure_sum.weighting
             scheme = weighting.weights if is_transfer else "uniform"
             secure_sum = read_secure_sum(predictions, scheme, weighting.prior_strength)
@@ -143,27 +147,27 @@ class RoundCollector(StatisticStore, Collector[TeacherPredictions]):
         return Replies(predictions, secure_sum, teacher, has_excluded=bool(excluded))
 
     def _request(self, queries: Queries) -> ClientReplies:
-        plan = self.context.plan
-        dispatcher = self.context.dispatcher
         self.collect_remaining()
-        if not self.settings.has_teachers:
+        if self.source is None:
             return self._store_classifier(queries)
-        if plan.secure_sum is None:
-            return run_protocol(dispatcher, self.settings)
-        teacher = self.server_teacher
-        is_teacher = teacher is not None and teacher.settings.use_as_teacher
-        return run_secure_protocol(
-            dispatcher,
-            self.settings,
-            plan.secure_sum,
-            instance_weights=plan.instance_weights,
-            server_size=len(teacher.dataset) if teacher and is_teacher else None,
-        )
+        replies = self.source.predict()
+        if self.context.plan.secure_sum is None:
+            sizes = {client: self.context.dispatcher.sizes[client] for client in replies.clients}
+        else:
+            sizes = {AGGREGATE_NAME: summed_size(self.folder, replies.clients)}
+        scores = {
+            client: {name: float(value) for name, value in values.items()}
+            for client, values in replies.scores.items()
+        }
+        stores = self.settings.stores(self.folder)
+        return ClientReplies.read(*stores, sizes=sizes, teacher_metrics=scores)
 
     def _store_classifier(self, queries: Queries) -> ClientReplies:
         """Store the generator's predictions as those of the only teacher."""
         transfer, test = self.settings.stores(self.folder)
-        for store in [transfer, test] if self.settings.evaluate else [transfer]:
+        plan = self.context.plan
+        is_baseline = plan.requests.baselines and plan.data.has_test_set and not plan.has_teachers
+        for store in [transfer, test] if is_baseline else [transfer]:
             store_aggregate(store, queries.classify(store.public.inputs).astype(np.float32))
         sizes = {AGGREGATE_NAME: queries.num_private or 0}
         return ClientReplies.read(transfer, test, sizes=sizes, teacher_metrics={})

@@ -2,52 +2,55 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 
 import numpy as np
 
+from fedkd._utils.arrays import Float32Array
 from fedkd._utils.files import write_array
 from fedkd.app.report.results import SeedResult
 from fedkd.app.tasks.classification.label_sets import resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces, declared_positive
 from fedkd.app.tasks.classification.transfer import student_samples
+from fedkd.callbacks import RoundMetrics
 from fedkd.data.bins import Bins
 from fedkd.data.labels import LabelSpec
 from fedkd.data.server_config import GENERATOR_BASELINE
 from fedkd.data.types import to_inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import Notice
-from fedkd.federation.algorithm import Algorithm
 from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.protocol.sampling import Template, encode_generator, read_pool
 from fedkd.federation.public_facts import generator_features
+from fedkd.federation.teachers import Distilled, TeacherSource
 from fedkd.methods import needs_bias
 from fedkd.models import parse_model
 from fedkd.models.standalone import make_standalone
 from fedkd.pipeline.queries import Queries, QuerySource, draw_queries
+from fedkd.pipeline.rounds import Distiller, RoundsResult
 from fedkd.pipeline.run import run_pipeline
 from fedkd.pipeline.settings import needs_independent_teachers, only_student
 from fedkd.pipeline.targets import add_server_teacher
 from fedkd.transport.ground_cost import LabelSpace
 
 from ..runtime import GridFederation
-from ..task import ClientSample, RunContext
+from ..task import RunContext
 from .agreement import evaluate_agreement
 from .client_evaluation import evaluate_on_clients
 from .collector import RoundCollector
-from .consensus import Consensus
 from .distill import StudentTrainer
 from .protocol import ProtocolSettings
 from .result import evaluate_classifiers
 from .round import RoundOutcome, method_ensembles
+from .secure_aggregation import summed_teachers
 from .server_teacher import ServerTeacher
 from .statistics import StatisticStore
 
 
 class ClassificationServer:
-    """Implements :class:`server.task.ServerTask` for classifiers."""
+    """Runs an algorithm with global students, and implements its ``Students``."""
 
     def __init__(self, context: RunContext) -> None:
         plan = context.plan
@@ -60,9 +63,13 @@ class ClassificationServer:
         self.space = spaces[plan.labels.geometry]
         positive = declared_positive(plan.labels, manifest.class_names)
         self.pipeline = plan.pipeline(spaces, positive)
+        self.federation = GridFederation(context, plan.algorithm, self.settings.generator, self)
+        self.aggregation = plan.aggregation
+        self.has_generator = self.queries.generator is not None
+        self.history: list[RoundOutcome] = []
         has_budget = BudgetSplit.read(context.folder.budget_split).num_rounds > 0
-        is_skipped = plan.shares_budget and (not has_budget or context.folder.origin.is_file())
-        self.federation = self._open(plan.algorithm) if plan.algorithm and not is_skipped else None
+        is_redistilled = context.folder.origin.is_file()
+        self._skips_steps = plan.shares_budget and (is_redistilled or not has_budget)
         if not (plan.has_teachers or has_budget):
             self.pipeline = replace(self.pipeline, methods=only_student(plan.methods))
         if context.folder.origin.is_file() and context.folder.soft_labels.is_file():
@@ -72,7 +79,7 @@ class ClassificationServer:
                 text = "The soft labels are shared: they come from the original run's rounds."
                 context.folder.warn(Notice(text, code="shared_soft_labels"))
             if not needs_independent_teachers(plan.methods):
-                self._skip_teachers()
+                self.pipeline = replace(self.pipeline, has_teachers=False)
         self.methods = tuple(self.pipeline.methods)
         own = resolve_label_sets(plan.labels, manifest, context.clients)
         self.label_sets = {client: label_set.groups for client, label_set in own.items()}
@@ -89,11 +96,43 @@ class ClassificationServer:
         if context.folder.kept_student.is_dir():
             self.pipeline = replace(self.pipeline, kept_student=context.folder.kept_student)
 
-    def run_round(self, sample: ClientSample, history: Sequence[RoundOutcome]) -> RoundOutcome:
+    def run(self) -> SeedResult:
+        """Call the algorithm's server function, and evaluate the students that it has distilled."""
+        self.context.progress.start()
+        if self._skips_steps:
+            self.distill()
+            self.federation.report(RoundMetrics(1, 1))
+        else:
+            self.context.plan.algorithm.run(self.federation)
+        self.context.dispatcher.title_prefix = ""
+        return self.evaluate(self.history)
+
+    def distill(
+        self,
+        teachers: TeacherSource | None = None,
+        rounds: Callable[[], RoundsResult] | None = None,
+        *,
+        rows: range | None = None,
+    ) -> Distilled:
         """Run the pipeline on one round's samples, warm-starting from the previous round."""
-        folder = sample.folder
-        settings = self._round_settings(sample, history)
-        previous = history[-1].folder if history else None
+        settings = self.settings
+        if rows is not None and len(rows) < len(settings.transfer):
+            transfer = replace(settings.transfer, query_range=(rows.start, rows.stop))
+            settings = replace(settings, transfer=transfer)
+        source = teachers if self.pipeline.has_teachers else None
+        outcome = self._run_pipeline(settings, source, rounds)
+        self.history.append(outcome)
+        clients = summed_teachers(self.context) or list(outcome.replies.client_sizes)
+        return Distilled(clients, partial(self._ensemble, outcome), partial(self.score, outcome))
+
+    def _run_pipeline(
+        self,
+        settings: ProtocolSettings,
+        source: TeacherSource | None,
+        rounds: Callable[[], RoundsResult] | None,
+    ) -> RoundOutcome:
+        folder = self.federation.folder
+        previous = self.history[-1].folder if self.history else None
         trainer = replace(self.trainer, folder=folder, previous_round=previous)
         if settings.transfer.query_range is not None:
             rows = slice(*settings.transfer.query_range)
@@ -101,9 +140,10 @@ class ClassificationServer:
             if self.held_out:
                 trainer = replace(trainer, test=to_inputs(trainer.transfer)[self.held_out])
         queries = replace(self.queries, samples=trainer.transfer)
-        collector = RoundCollector(self.context, settings, folder, self.label_sets, self.teacher)
-        federated = (self.federation, trainer) if self.federation else None
-        outcome = run_pipeline(queries, self.pipeline, collector, trainer, federated)
+        collector = RoundCollector(self.context, settings, source, self.label_sets, self.teacher)
+        federated = (_Rounds(self.federation, rounds), trainer) if rounds else None
+        pipeline = replace(self.pipeline, has_teachers=source is not None)
+        outcome = run_pipeline(queries, pipeline, collector, trainer, federated)
         if outcome.rounds is not None:
             write_array(folder.soft_labels, outcome.rounds.soft_labels)
 
@@ -122,7 +162,7 @@ class ClassificationServer:
             outcome.students,
             ensembles,
             outcome.rounds,
-            settings.has_teachers,
+            pipeline.has_teachers,
         )
 
     def score(self, outcome: RoundOutcome) -> float:
@@ -139,7 +179,7 @@ class ClassificationServer:
         evaluation = None
         if plan.clients.evaluate_student:
             student = history[-1].folder.student(self.methods[0].key)
-            all_were_trained = self.settings.has_teachers and len(history) == 1
+            all_were_trained = history[0].has_teachers and len(history) == 1
             with context.folder.stage("client evaluation"):
                 generator = None if all_were_trained else self.settings.generator
                 evaluation = evaluate_on_clients(context, student, generator)
@@ -152,59 +192,21 @@ class ClassificationServer:
             return evaluate_agreement(context, history, self.space, baselines, evaluation)
         return evaluate_classifiers(context, history, self.space, baselines, evaluation)
 
-    def _open(self, algorithm: Algorithm) -> GridFederation | None:
-        """Ask the clients which steps they take, and return None if the algorithm cannot run."""
-        federation = GridFederation(self.context, algorithm, self.settings.generator)
-        opening = algorithm.opening(
-            federation.members,
-            self.pipeline.methods,
-            self.pipeline.aggregation,
-            has_generator=self.queries.generator is not None,
-        )
-        for notice in opening.notices:
-            federation.report(notice)
-        if not opening.runs and federation.num_split_samples:
-            text = (
-                f"Clients held out a tenth of {federation.num_split_samples} samples in vain. "
-                "Set `rounds.protocol = 'one-shot'` to train on all."
-            )
-            federation.report(Notice(text, code="unused_validation_samples"))
-        if not opening.asks_teachers:
-            self._skip_teachers()
-        return federation if opening.runs else None
+    def _ensemble(self, outcome: RoundOutcome) -> Float32Array:
+        method = self.methods[0]
+        view = outcome.method_predictions[method.key]
+        probs = method.ensemble(view, self.pipeline.spaces[method.key])
+        assert probs is not None, "ensured by scenario validation"
+        return probs
 
-    def _skip_teachers(self) -> None:
-        """Request no predictions from independent teachers."""
-        self.pipeline = replace(self.pipeline, has_teachers=False)
-        self.settings = replace(self.settings, has_teachers=False, evaluate=False)
 
-    def _round_settings(
-        self, sample: ClientSample, history: Sequence[RoundOutcome]
-    ) -> ProtocolSettings:
-        rounds = self.context.rounds
-        size = len(self.trainer.transfer)
-        consensus = None
-        if history:
-            last = history[-1]
-            method = self.methods[0]
-            probs = method.ensemble(
-                last.method_predictions[method.key], self.pipeline.spaces[method.key]
-            )
-            assert probs is not None, "ensured by scenario validation"
-            start, stop = rounds.get_row_range(sample.round_index - 1, size)
-            if self.held_out:  # Teachers must not train on the samples that evaluate the students.
-                stop = start + self.held_out.start
-            label_sets = last.replies.transfer.label_sets
-            consensus = Consensus((start, stop), probs[: stop - start], label_sets)
-        rows = rounds.get_row_range(sample.round_index, size) if rounds.samples_per_round else None
-        return replace(
-            self.settings,
-            quorum=sample.quorum,
-            transfer=replace(self.settings.transfer, query_range=rows),
-            absent=frozenset(self.context.clients) - sample.clients,
-            trained=frozenset(name for outcome in history for name in outcome.replies.client_sizes),
-            consensus=consensus,
-        )
+@dataclass
+class _Rounds:
+    federation: GridFederation
+    rounds: Callable[[], RoundsResult]
+
+    def run(self, distiller: Distiller) -> RoundsResult:
+        return self.federation.run_rounds(self.rounds, distiller)
 
 
 def query_source(context: RunContext) -> QuerySource:
@@ -256,18 +258,13 @@ def _student_trainer(context: RunContext, space: LabelSpace) -> StudentTrainer:
 
 
 def protocol_settings(context: RunContext, queries: Queries) -> ProtocolSettings:
-    """Determine the data to request from clients so that every distillation method can run."""
+    """Describe the public sets and the generator of a run."""
     plan = context.plan
     generator = queries.generator if plan.sampling else None
     return ProtocolSettings(
-        clients=context.clients,
-        quorum=context.quorum,
         class_names=tuple(context.manifest.class_names),
         transfer=context.transfer,
         test=context.test,
         num_bias_inputs=plan.release.num_bias_inputs if needs_bias(plan.methods) else None,
-        evaluate=plan.requests.baselines and plan.data.has_test_set,
         generator=encode_generator(generator.to_bytes()) if generator else {},
-        shares_test_set=not context.is_deployed,
-        has_teachers=plan.has_teachers,
     )

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Mapping
-from contextlib import suppress
-from dataclasses import replace
-from functools import partial
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 import numpy as np
@@ -24,110 +21,128 @@ from fedkd._utils.files import (
 from fedkd.aggregation.ensemble import PROB_FLOOR
 from fedkd.aggregation.open_set import MAX_WEIGHT
 from fedkd.aggregation.weights import WeightingScheme
+from fedkd.data.server_data import ServerDataset
 from fedkd.errors import QuorumError, ReleaseError
 from fedkd.federation.privacy.secure_aggregation.fixed_point import (
     fixed_point_scale,
     weighted_mean,
 )
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
-from fedkd.federation.privacy.secure_aggregation.plan import SecureAggregationPlan
 from fedkd.federation.privacy.secure_aggregation.sizes import size_settings
-from fedkd.federation.privacy.secure_aggregation.terms import consensus_digest, session_name
+from fedkd.federation.privacy.secure_aggregation.terms import session_name
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.pipeline.targets import SecureSum
 
-from ..requests import RequestDispatcher
 from ..secure_aggregation import SecureAggregationServer, unmasked_sums
-from .consensus import Consensus
-from .protocol import ClientReplies, ProtocolSettings, train_clients
+from ..task import RunContext
 from .store import PredictionStore
 
 WEIGHTS_FILE = f"{AGGREGATE_NAME}/weights.npz"
 
 
-def run_secure_protocol(
-    dispatcher: RequestDispatcher,
-    settings: ProtocolSettings,
-    plan: SecureAggregationPlan,
-    *,
-    instance_weights: bool,
-    server_size: int | None,
-) -> ClientReplies:
-    """Train the teachers and securely aggregate their predictions into a pseudo-client ``sum``.
-
-    Args:
-        dispatcher: Sends the requests.
-        settings: The round's clients, public sets and consensus.
-        plan: The weighting and the tolerance for dropout.
-        instance_weights: Whether the clients scale their weights to leave room for open-set odds.
-        server_size: Training set size of the server teacher, or None if there is none.
+def eligible_teachers(context: RunContext, sizes: Mapping[str, int]) -> dict[str, int]:
+    """Return those that can be in this round's sum, before any training spends a privacy budget.
 
     Raises:
-        QuorumError: If too few clients remain to unmask the aggregate on the transfer set.
+        QuorumError: If the sum needs a client that is missing.
     """
-    folder = dispatcher.folder
+    assert context.plan.secure_sum is not None
+    may_lack = context.plan.secure_sum.weighting.allows_absentees or bool(summed_teachers(context))
+    return eligible_members(context.dispatcher.folder, sizes, allows_absentees=may_lack)
+
+
+def summed_teachers(context: RunContext) -> list[str]:
+    """Return the clients in this round's sum for the transfer set, or none if it is still open."""
+    folder = context.dispatcher.folder
+    session = session_name("transfer", context.transfer.id, folder.round or 0)
+    opened = read_json_or_none(folder.root / "secure" / session / "opened.json")
+    return opened["clients"] if opened else []
+
+
+def summed_size(folder: RunDirectory, clients: Collection[str]) -> int:
+    """Return the total size of the clients in a sum."""
+    known = _remember_sizes(folder, {})
+    return sum(known[client] for client in clients)
+
+
+def sum_probabilities(
+    context: RunContext,
+    store: PredictionStore,
+    sizes: Mapping[str, int],
+    quorum: int,
+    *,
+    step: str,
+    history: str,
+) -> list[str]:
+    """Store the teachers' weighted mean as the pseudo-client ``sum``, and return who is in it.
+
+    Args:
+        context: The run.
+        store: The store of one public set. The test set has uniform weights.
+        sizes: The size of each client to invite.
+        quorum: The fewest clients in the sum.
+        step: The step that releases the probabilities.
+        history: The hash of all that the server has had the teachers learn.
+
+    Raises:
+        QuorumError: If too few clients remain to unmask the sum.
+    """
+    plan = context.plan.secure_sum
+    assert plan is not None
+    folder = context.dispatcher.folder
     weighting = plan.weighting
-    first = _first_sum(folder)
-    if first is not None and settings.consensus is not None:
-        trained = frozenset(read_json(first / "opened.json")["clients"])
-        settings = replace(settings, trained=trained, absent=frozenset(settings.clients) - trained)
-    session = session_name("transfer", settings.transfer.id, folder.round or 0)
-    is_unmasked = folder.root / "secure" / session in unmasked_sums(folder)
-    select = partial(eligible_members, folder, allows_absentees=weighting.allows_absentees)
-    sizes = train_clients(dispatcher, settings, dict if is_unmasked else select)
     if AGGREGATE_NAME in sizes:
         message = "Secure aggregation reserves the client name $value. Rename that client."
         raise ReleaseError(message, key="client", value=AGGREGATE_NAME)
     known = _remember_sizes(folder, sizes)
-    members = select(known if is_unmasked else sizes)
-    inputs = size_settings(weighting, members, server_size or 0)
-    if first is not None:  # Another total would reweight the capped clients, which they refuse.
+    # Clients only unmask the test set's sum if it has the members of the transfer set's.
+    members = summed_teachers(context) or list(eligible_teachers(context, sizes))
+    server_size = _server_size(context)
+    settings = size_settings(weighting, {name: known[name] for name in members}, server_size)
+    if first := _first_sum(folder):  # Another total would reweight capped clients, who refuse it.
         earlier = read_json(first / "terms.json")["settings"]
-        inputs = {key: earlier[key] for key in inputs}
-    inputs["prior_strength"] = weighting.prior_strength
-    if settings.transfer.sampled_id:
-        inputs["transfer_id"] = settings.transfer.id
-    if settings.consensus is not None:
-        inputs["consensus"] = _consensus_history(folder, settings.transfer.id, settings.consensus)
+        settings = {key: earlier[key] for key in settings}
+    is_transfer = store.public.name == "transfer"
+    scheme: WeightingScheme = weighting.weights if is_transfer else "uniform"
+    settings |= {"weights": scheme, "prior_strength": weighting.prior_strength}
+    if context.transfer.sampled_id:
+        settings["transfer_id"] = context.transfer.id
+    if history:
+        settings["history"] = history
+    server = SecureAggregationServer(
+        context.dispatcher,
+        store.public,
+        members,
+        settings,
+        plan.policy,
+        quorum,
+        {"step": step},
+        allows_absentees=weighting.allows_absentees and is_transfer,
+    )
+    total, survivors = server.run(store.label_id, store.num_classes + 1)
+    # Undo the clients' smoothing, since it is applied again when predictions are read.
+    probs = weighted_mean(total) * (1 + store.num_classes * PROB_FLOOR) - PROB_FLOOR
+    store_aggregate(store, np.maximum(probs, 0).astype(np.float32))
+    unit = float(fixed_point_scale(len(server.terms.members), scheme))
+    agreed = float(server.terms.settings.get("total_samples", 1))
+    largest = max(server_size, *(known[client] for client in survivors))
+    summary = {
+        "weights": total[:, -1] / unit * (MAX_WEIGHT if context.plan.instance_weights else 1),
+        "server_share": np.array(weighting.size_weight(server_size, agreed)),
+        "is_capped": np.array(scheme == "size" and largest > weighting.max_client_weight * agreed),
+    }
+    write_arrays(store.folder / WEIGHTS_FILE, summary)
+    return survivors
 
-    def aggregate(store: PredictionStore, clients: list[str], scheme: WeightingScheme) -> list[str]:
-        server = SecureAggregationServer(
-            dispatcher,
-            store.public,
-            clients,
-            {"weights": scheme, **inputs},
-            plan.policy,
-            settings.quorum,
-            allows_absentees=weighting.allows_absentees and store.public.name == "transfer",
-            message_type="query.secagg_masked",
-        )
-        total, survivors = server.run(store.label_id, store.num_classes + 1)
-        # Undo the clients' smoothing, since it is applied again when predictions are read.
-        probs = weighted_mean(total) * (1 + store.num_classes * PROB_FLOOR) - PROB_FLOOR
-        store_aggregate(store, np.maximum(probs, 0).astype(np.float32))
-        unit = float(fixed_point_scale(len(server.terms.members), scheme))
-        agreed = float(server.terms.settings.get("total_samples", 1))
-        largest = max(server_size or 0, *(known[client] for client in survivors))
-        summary = {
-            "weights": total[:, -1] / unit * (MAX_WEIGHT if instance_weights else 1),
-            "server_share": np.array(weighting.size_weight(server_size or 0, agreed)),
-            "is_capped": np.array(
-                scheme == "size" and largest > weighting.max_client_weight * agreed
-            ),
-        }
-        write_arrays(store.folder / WEIGHTS_FILE, summary)
-        return survivors
 
-    transfer, test = settings.stores(folder)
-    survivors = aggregate(transfer, list(members), weighting.weights)
-    with suppress(QuorumError):
-        # The test aggregate is optional: only a baseline needs it, and policies may forbid it.
-        # Clients only unmask it if it has the same members as the transfer aggregate.
-        if settings.test.inputs and settings.shares_test_set:
-            aggregate(test, survivors, "uniform")
-    sizes = {AGGREGATE_NAME: sum(known[client] for client in survivors)}
-    return ClientReplies.read(transfer, test, sizes=sizes, teacher_metrics={})
+def _server_size(context: RunContext) -> int:
+    """Return the number of samples behind the server's own teacher, or 0 if it has none."""
+    server = context.plan.server
+    if server is None or not server.use_as_teacher:
+        return 0
+    data = ServerDataset.read(context.folder.server)
+    return len(data.train if server.model_path is None else data.validation)
 
 
 def read_secure_sum(
@@ -197,14 +212,6 @@ def _remember_sizes(folder: RunDirectory, sizes: Mapping[str, int]) -> dict[str,
     known: dict[str, int] = (read_json_or_none(file) or {}) | dict(sizes)
     write_json(file, known)
     return known
-
-
-def _consensus_history(folder: RunDirectory, transfer_id: str, consensus: Consensus) -> str:
-    """Return the digest of the soft labels sent in this round and all earlier ones."""
-    index = folder.round or 0
-    last = folder.root / "secure" / session_name("transfer", transfer_id, index - 1)
-    previous = read_json(last / "terms.json")["settings"].get("consensus", "")
-    return consensus_digest(previous, index, consensus.row_range[0], consensus.probs)
 
 
 def store_aggregate(store: PredictionStore, probs: Float32Array) -> None:

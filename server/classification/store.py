@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Self
 
 import numpy as np
 
@@ -17,7 +18,8 @@ from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.protocol.release import Release, RowRange
 from fedkd.federation.releases import ARRAY_RELEASES
 from fedkd.federation.releases.base import ArrayRelease
-from fedkd.federation.releases.predictions import Bias, Probabilities
+from fedkd.federation.releases.predictions import Probabilities
+from fedkd.federation.releases.steps import Outputs
 from fedkd.methods.subclass.query import FollowUpQuery
 
 from ..store import ReleaseStore
@@ -88,10 +90,6 @@ class PredictionStore(ClassificationStore):
         mask_file = self.folder / client / MASK_FILE
         return int((~np.load(mask_file, allow_pickle=False)).sum()) if mask_file.is_file() else 0
 
-    def bias_store(self, num_inputs: int) -> BiasStore:
-        """Return the store for the clients' bias vectors on ``num_inputs`` random inputs."""
-        return BiasStore(self.folder, self.public, self.label_id, self.num_classes, num_inputs)
-
     def load_predictions(self, sizes: Mapping[str, int]) -> TeacherPredictions:
         """Return a read-only view of the clients in ``sizes`` that delivered at least one chunk."""
         clients = tuple(client for client in sorted(sizes) if self.received_chunks(client))
@@ -124,54 +122,59 @@ class PredictionStore(ClassificationStore):
 
 
 @dataclass(frozen=True)
-class BiasStore(ClassificationStore):
-    """Store for each client's bias vector, ``<client>/bias.npy`` of shape (num_classes,)."""
+class OutputStore(ClassificationStore):
+    """Store for a teacher's other outputs, such as embeddings, as ``<client>/<name>.npy``.
 
-    num_inputs: int
+    It keeps the array that has the name of the release's kind. Missing rows are NaN.
+    """
+
+    release: Outputs
+    name: str
+
+    @classmethod
+    def beside(cls, store: PredictionStore, release: Outputs, name: str = "") -> Self:
+        """Open the store next to that of the probabilities. By default, the name is the kind."""
+        name = name or release.declared.kind
+        return cls(store.folder, store.public, store.label_id, store.num_classes, release, name)
+
+    @classmethod
+    def for_query(cls, store: PredictionStore, query: FollowUpQuery) -> Self:
+        """Open the store in which a method finds the replies to its query."""
+        sizes = {"num_classes": store.num_classes, "num_subclasses": query.split.subclasses}
+        release = Outputs(ARRAY_RELEASES[query.kind](**sizes), range(*store.public.row_range))
+        return cls.beside(store, release, query.name)
 
     @property
     def log_name(self) -> str:
         """Name of the per-client log of received chunks."""
-        return "received-bias.jsonl"
+        return f"received-{self.name}.jsonl"
 
     @property
     def chunks(self) -> tuple[RowRange, ...]:
-        """The single range of all random inputs."""
-        return ((0, self.num_inputs),)
+        """The ranges of the queries, or a single one if the array has no row per query."""
+        rows = self.release.rows
+        return self.public.chunks if self.release.is_chunked else ((rows.start, rows.stop),)
 
     def declaration(self, client: str) -> ArrayRelease:
-        """Return the declaration of a bias vector."""
-        return Bias(num_classes=self.num_classes)
-
-    def write(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Write a client's bias vector."""
-        write_array(self.folder / client / "bias.npy", release.arrays["bias"])
-
-
-@dataclass(frozen=True)
-class FollowUpStore(ClassificationStore):
-    """Per-client ``.npy`` store of embeddings or LELP pseudo-subclass outputs, NaN if missing."""
-
-    query: FollowUpQuery
-
-    @property
-    def log_name(self) -> str:
-        """Name of the per-client log of received chunks."""
-        return f"received-{self.query.name}.jsonl"
-
-    def declaration(self, client: str) -> ArrayRelease:
-        """Return the declaration of the query's embeddings or subclass probabilities."""
-        declared = ARRAY_RELEASES[self.query.kind]
-        return declared(num_classes=self.num_classes, num_subclasses=self.query.split.subclasses)
+        """Return the step's declaration."""
+        return self.release.declared
 
     def check(self, client: str, release: Release, row_range: RowRange) -> None:
         """Also require the dtype and dimension of the client's earlier chunks."""
         super().check(client, release, row_range)
-        _check_consistent(self._path(client), release.arrays[self.query.kind])
+        _check_consistent(self._path(client), release.arrays[release.kind])
 
     def write(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Write a chunk of a client's LELP pseudo-subclass probabilities or embeddings."""
-        self._write_rows(self._path(client), release.arrays[self.query.kind], row_range, np.nan)
+        """Write a chunk of a client's outputs."""
+        values = release.arrays[release.kind]
+        if self.release.is_chunked:
+            self._write_rows(self._path(client), values, row_range, np.nan)
+        else:
+            write_array(self._path(client), values)
+
+    def read(self, client: str) -> dict[str, Float64Array]:
+        """Return a client's array by name."""
+        return {self.release.declared.kind: np.load(self._path(client)).astype(np.float64)}
 
     def write_whole(self, client: str, values: GenericArray) -> None:
         """Store outputs that the server computed itself, with one row per sample."""
@@ -180,14 +183,15 @@ class FollowUpStore(ClassificationStore):
             append_jsonl(self.folder / client / self.log_name, {"row_range": list(chunk)})
 
     def fill_missing(self, client: str) -> None:
-        """Store all-NaN embeddings or LELP pseudo-subclass outputs if the client sent none."""
-        is_embedding = self.query.kind == "embeddings"
-        shape = (1,) if is_embedding else (self.num_classes, self.query.split.subclasses)
+        """Store NaN if the client sent nothing. An axis of its own choice gets the size 1."""
+        declared = self.release.declared
+        _, *axes = declared.specs[declared.kind].shape
+        shape = [declared.sizes.get(str(axis), 1) for axis in axes]
         if not self._path(client).is_file():
             write_array(self._path(client), np.full((len(self.public), *shape), np.nan, np.float16))
 
     def _path(self, client: str) -> Path:
-        return self.folder / client / f"{self.query.name}.npy"
+        return self.folder / client / f"{self.name}.npy"
 
 
 def _check_consistent(path: Path, values: GenericArray) -> None:

@@ -28,7 +28,6 @@ def run_algorithm(context: RunContext) -> SeedResult:
         ScenarioError: If the function returns anything else.
     """
     algorithm = context.plan.algorithm
-    assert algorithm is not None
     folder = context.folder
     num_old_events = sum(1 for _ in folder.records("events"))
     generator: Fields = {}

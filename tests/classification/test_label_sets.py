@@ -19,7 +19,6 @@ from fedkd.data.config import LabelsConfig
 from fedkd.data.label_sets import LabelSetConfig
 from fedkd.data.label_space import build_label_space
 from fedkd.errors import ScenarioError
-from server.classification.consensus import Consensus
 from tests.deploy.federation import init_deployment, share_noise
 from tests.deploy.jobs import run_job, submit
 from tests.deploy.topic_deployment import set_data
@@ -97,14 +96,6 @@ def test_unknown_classes_are_dropped_and_reported(tmp_path: Path) -> None:
 def test_unknown_or_overlapping_class_is_named(tmp_path: Path, extra: list, value: str) -> None:
     with raises(ScenarioError, key="labels.override.0.label_map", value=value):
         build_federation(scenario(tmp_path, [SIGN | {"other": extra}]), 0)
-
-
-def test_consensus_is_conditioned_on_the_classes_that_a_client_knows() -> None:
-    shared = np.float32([[0.1, 0.1, 0.6, 0.2], [0, 0, 1, 0]])
-    consensus = Consensus((5, 7), shared, label_sets={"coarse": (0, 0, -1, 3)})
-    np.testing.assert_array_equal(consensus.for_client("fine", 5, 7), shared)
-    assert consensus.for_client("coarse", 5, 6)[0] == pytest.approx([0.5, 0, 0, 0.5])
-    assert consensus.for_client("coarse", 6, 7).sum() == pytest.approx(1)
 
 
 @pytest.mark.slow

@@ -15,6 +15,7 @@ from flwr.app import RecordDict
 
 from clients.simulation.app import app
 from fedkd._utils.files import read_json, read_rows, write_json
+from fedkd.algorithms import job_schedule
 from fedkd.app.deploy.certificates import make_node_key
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.experiment.prepare import prepare_run
@@ -22,11 +23,14 @@ from fedkd.data.types.storage import fingerprint
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.ledger import comparable_fields
 from fedkd.federation.privacy.policy import write_policy
+from fedkd.federation.protocol.client_config import read_client_config
 from fedkd.federation.protocol.messages import read_refusal, request_content
 from fedkd.federation.protocol.receipts import NODE_KEY_FILE, detach_receipt, verify_receipt
 from fedkd.federation.run_directory import RunDirectory
 from server.requests import Request, ledger_entry
+from tests.clients.simulated import set_algorithm
 from tests.deploy.federation import set_policy
+from tests.runtime.requests import addressed
 from tests.system.small import small
 from tests.wire import expand
 
@@ -35,12 +39,14 @@ SendRequest = Callable[..., RecordDict]
 
 @pytest.fixture(scope="session")
 def prepared(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
-    """A shared, read-only run directory with four untrained clients."""
+    """A shared, read-only run directory with four untrained clients. The first has every step."""
     teacher = {"model": "bow", "epochs": 1}
     out = tmp_path_factory.mktemp("prepared")
-    return prepare_run(
+    folder = prepare_run(
         small(out, public=True, teacher=teacher, method=[{"name": "cross-entropy"}]), 0
     )
+    set_algorithm(folder.client(0))
+    return folder
 
 
 @pytest.fixture
@@ -61,6 +67,7 @@ def send(run_folder: Path, message_type: str, request: str = "", **fields: Any) 
         "stop": 50,
         **fields,
     }
+    message_type, values = addressed(message_type, values)
     message = grid.create_message(request_content(values), message_type, node, "")
     (reply,) = grid.send_and_receive([message])
     return expand(reply.content)
@@ -108,7 +115,10 @@ class DeployedClient:
         content = send(link.parents[1], message_type, request, **values)
         if read_refusal(content) is None:
             receipt = detach_receipt(content)
-            entry = ledger_entry(Request("food", message_type, request or message_type), content)
+            step = job_schedule(read_client_config(link)).kinds.get(message_type)
+            sent_type, _ = addressed(message_type, {})
+            asked = Request("food", sent_type, request or message_type, step=step)
+            entry = ledger_entry(asked, content)
             assert verify_receipt(self.state.parent / "node.pub", comparable_fields(entry), receipt)
         return content
 
@@ -122,7 +132,7 @@ def trained(prepared: RunDirectory, tmp_path_factory: pytest.TempPathFactory) ->
     """A shared, read-only run directory whose first client has a trained teacher."""
     run_dir = tmp_path_factory.mktemp("trained") / "run"
     shutil.copytree(prepared.root, run_dir, symlinks=True)
-    assert read_refusal(send(run_dir, "train.teacher")) is None
+    assert read_refusal(send(run_dir, "train")) is None
     (run_dir / "clients" / "0000" / "ledger.jsonl").unlink()
     return RunDirectory(run_dir)
 

@@ -23,7 +23,12 @@ from fedkd.app.deploy.certificates import make_node_key
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import write_policy
-from fedkd.federation.protocol.client_config import ClientConfig, write_agreement
+from fedkd.federation.protocol.client_config import (
+    AlgorithmJob,
+    ClientConfig,
+    Facts,
+    write_agreement,
+)
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.job import JOB_FILE
 from fedkd.federation.protocol.receipts import ClientRegistry
@@ -58,6 +63,7 @@ def enroll(root: Path, names: Collection[str]) -> dict[str, Client]:
             secure_aggregation=True,
             deployed=True,
             declared_samples=1,
+            algorithm=AlgorithmJob({"name": "one-shot", "teachers": {}}, Facts(2, 1), ModelSpec()),
         )
         config.write(folder)
         write_policy(folder, PrivacyPolicy())
@@ -82,7 +88,7 @@ def check_sum(root: Path, inputs: dict[str, Int64Array], dropped: set[str]) -> N
     class DeployedApp(ClientApp):
         def __call__(self, message: Message, context: Context) -> Message:
             name = names[int(context.node_config["partition-id"])]
-            if name in dropped and message.metadata.message_type == "query.secagg_masked":
+            if name in dropped and message.metadata.message_type == "train.step":
                 raise ClientCrashError
             state = str(root / name / "state")
             node = Context(
@@ -97,9 +103,9 @@ def check_sum(root: Path, inputs: dict[str, Int64Array], dropped: set[str]) -> N
     keys = {name: root / "peers" / f"{name}.pub" for name in names}
     dispatcher.registry = ClientRegistry(keys, root / "server")
     server = SecureAggregationServer(
-        dispatcher, public, names, {}, PrivacyPolicy(), 1, message_type="query.secagg_masked"
+        dispatcher, public, names, {}, PrivacyPolicy(), 1, fields={"step": "predict_transfer"}
     )
-    with patch("clients.app.release_masked", contribute):
+    with patch("clients.app.serve_step", contribute):
         total, survivors = server.run("", width)
     assert set(survivors) == set(names) - dropped
     assert np.array_equal(total.astype(np.int32), sum(inputs[name] for name in survivors))

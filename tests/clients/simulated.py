@@ -5,7 +5,11 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
+from fedkd._utils.files import read_json, write_json
+from fedkd.algorithms.consensus import ConsensusRounds
+from fedkd.algorithms.one_shot import OneShot, TeacherRequests
 from fedkd.federation.protocol.client_config import ClientConfig
+from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.models.spec import ModelSpec
 
 HONEST = ClientConfig("a", 0, ("x", "y", "z"), ModelSpec(), "float16", "mean", 1, "public")
@@ -15,3 +19,17 @@ def remove_teacher(client_dir: Path) -> None:
     """Delete a client's saved teacher to force retraining."""
     shutil.rmtree(client_dir / "teacher")
     (client_dir / "teacher.json").unlink()
+
+
+def set_algorithm(client_dir: Path, **rounds: object) -> None:
+    """Schedule all steps of independent teachers, once or in such consensus rounds."""
+    values = read_json(client_dir / "client.json")
+    follow_ups = (("subclasses", SubclassConfig()),)
+    teachers = TeacherRequests(
+        values["num_bias_inputs"], follow_ups, predicts_test=True, evaluates=True
+    )
+    algorithm = (
+        ConsensusRounds(teachers=teachers, rounds=rounds) if rounds else OneShot(teachers=teachers)
+    )
+    values["algorithm"]["settings"] = algorithm.model_dump(mode="json")
+    write_json(client_dir / "client.json", values | {"rounds": rounds or None})

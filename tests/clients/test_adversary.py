@@ -25,7 +25,7 @@ def poison(kind: str, name: str = "a", fraction: float = 1.0, seed: int = 0) -> 
 
 def test_each_attack_poisons_the_replies_without_changing_the_honest_ones(run_dir, send_request):
     def reply(name: str) -> dict[str, np.ndarray]:
-        arrays = send_request("query.predict", name)[ARRAYS]
+        arrays = send_request("predict_transfer", name)[ARRAYS]
         return {key: array.numpy() for key, array in arrays.items()}
 
     honest = reply("honest")

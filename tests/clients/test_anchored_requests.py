@@ -30,7 +30,7 @@ from fedkd.models import parse_model
 from fedkd.models.serialization import WEIGHTS_FILE
 from tests.clients.secagg import make_terms
 from tests.errors import assert_refused
-from tests.runtime.requests import SEND, STEP, StepRequest, student_fields
+from tests.runtime.requests import SEND, STEP, StepRequest, addressed, student_fields
 from tests.system.small import small
 from tests.wire import expand
 
@@ -52,6 +52,7 @@ class Server:
         values = {"request_id": f"{message_type}/{index}", "round_number": index}
         values |= {"transfer_id": self.transfer_id, "set": "transfer", "start": 0, "stop": 50}
         (node,) = grid.get_node_ids()
+        message_type, fields = addressed(message_type, fields)
         message = grid.create_message(request_content(values | fields), message_type, node, "")
         (reply,) = grid.send_and_receive([message])
         return expand(reply.content)
@@ -109,7 +110,7 @@ def test_round_has_one_student_and_one_teacher_and_retries_get_the_same_answers(
         server.start(1)
         assert read_refusal(server.train(1)) is None
         answers.append(server.train(1)[ARRAYS]["probs"].numpy())
-        assert read_refusal(server.ask("train.teacher", 0)) is None  # It must not reset the round.
+        assert read_refusal(server.ask("train", 0)) is None  # It must not reset the round.
         assert_refused(server.send(server.student(9), 1), PolicyError, key="student")
         assert_refused(server.train(1, total=801), PolicyError, key="total_samples")
     np.testing.assert_array_equal(*answers)

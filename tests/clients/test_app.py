@@ -13,7 +13,7 @@ from fedkd.errors import ReleaseError
 from fedkd.federation._flower.serde import encode_content
 from fedkd.federation.faults import FaultsConfig
 from fedkd.federation.misbehavior import Misbehavior
-from fedkd.federation.protocol.messages import parse_metrics
+from fedkd.federation.protocol.messages import parse_metrics, read_refusal
 from tests.errors import assert_refused
 from tests.system.small import small
 
@@ -25,7 +25,7 @@ def test_unexpected_error_discloses_only_its_type_to_the_server(run_dir, send_re
         raise ValueError(secret)
 
     monkeypatch.setattr(ClassifierClient, "train", leak)
-    reply = send_request("train.teacher")
+    reply = send_request("train")
     assert_refused(reply, ValueError, code="withheld")
     assert secret.encode() not in encode_content(reply)
     assert secret in (run_dir.client(0) / "errors.log").read_text()
@@ -33,20 +33,23 @@ def test_unexpected_error_discloses_only_its_type_to_the_server(run_dir, send_re
 
 def test_malformed_request_is_refused_with_its_error_type(send_request):
     assert_refused(
-        send_request("query.predict", transfer_id="0" * 64), ReleaseError, key="transfer_id"
+        send_request("predict_transfer", transfer_id="0" * 64), ReleaseError, key="transfer_id"
     )
-    assert_refused(send_request("query.send_consensus"), ReleaseError, code="missing_field")
+    assert_refused(send_request("train.send"), ReleaseError, code="missing_field")
 
 
 @pytest.mark.parametrize(
-    "message_type",
-    ["query.predict", "query.bias", "query.send_consensus", "query.follow_up", "evaluate.teacher"],
+    ("name", "key"),
+    [
+        *((name, "query") for name in ("predict_transfer", "predict_test")),
+        *((name, "privacy.secure_aggregation") for name in ("bias", "subclasses_1", "evaluate")),
+        ("train.send", "input"),
+    ],
 )
-def test_secure_aggregation_client_refuses_unmasked_requests(message_type, run_dir, send_request):
+def test_secure_aggregation_client_refuses_unmasked_requests(name, key, run_dir, send_request):
     file = run_dir.client(0) / "client.json"
     write_json(file, read_json(file) | {"secure_aggregation": True})
-    for name in ("transfer", "test"):
-        assert_refused(send_request(message_type, set=name), ReleaseError, key="query")
+    assert read_refusal(send_request(name, input="subclasses_1", input_round=0)).key == key
     assert not (run_dir.client(0) / "teacher.json").exists()
 
 
@@ -64,14 +67,14 @@ def test_injected_fault_affects_the_reply_but_not_client_state(
 ):
     faults = FaultsConfig(rate=1.0, kinds=[kind], stages=["train"])
     Misbehavior(faults=faults).write(run_dir.client(0))
-    assert set(send_request("train.teacher")) == records
+    assert set(send_request("train")) == records
     Misbehavior().write(run_dir.client(0))
-    assert parse_metrics(send_request("train.teacher"))["num_samples"] > 0
+    assert parse_metrics(send_request("train"))["num_samples"] > 0
 
 
 def test_faults_do_not_hide_a_refusal(run_dir, send_request):
     Misbehavior(faults=FaultsConfig(rate=1.0, kinds=["corrupt"])).write(run_dir.client(0))
-    reply = send_request("query.predict", transfer_id="0" * 64)
+    reply = send_request("predict_transfer", transfer_id="0" * 64)
     assert_refused(reply, ReleaseError, key="transfer_id")
 
 

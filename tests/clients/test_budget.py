@@ -38,14 +38,14 @@ def client(deployed, noisy_label):
 
 def test_all_runs_share_one_privacy_budget(client):
     spent = [
-        parse_release(client.request(run, "query.predict", run), run).privacy_cost.epsilon_spent
+        parse_release(client.request(run, "predict_transfer", run), run).privacy_cost.epsilon_spent
         for run in (RUN_A, RUN_B)
     ]
     assert spent == pytest.approx([cost(50), cost(100)])
     assert_refused(
-        client.request(RUN_A, "query.predict", start=50, stop=51), BudgetError, key="epsilon"
+        client.request(RUN_A, "predict_transfer", start=50, stop=51), BudgetError, key="epsilon"
     )
-    assert read_refusal(client.request(RUN_B, "query.predict", RUN_B)) is None, (
+    assert read_refusal(client.request(RUN_B, "predict_transfer", RUN_B)) is None, (
         "a retry costs nothing"
     )
     entries = read_ledger(client.state / "ledger.jsonl")
@@ -56,11 +56,11 @@ def test_all_runs_share_one_privacy_budget(client):
 def test_query_and_byte_limits_apply_across_runs(limit, deployed):
     for run in (RUN_A, RUN_B):
         deployed.set_policy(run, **limit)
-    replies = [deployed.request(run, "query.predict", run) for run in (RUN_A, RUN_B)]
+    replies = [deployed.request(run, "predict_transfer", run) for run in (RUN_A, RUN_B)]
     assert [read_refusal(reply) for reply in replies] == [None, None]
     sent = sum(len(encode_content(reply)) for reply in replies)
     assert 3000 < sent < 4000, "a third reply must exceed the byte limit"
-    reply = deployed.request(RUN_A, "query.predict", start=50, stop=100)
+    reply = deployed.request(RUN_A, "predict_transfer", start=50, stop=100)
     assert_refused(reply, PolicyError, key=next(iter(limit)))
 
 
@@ -71,56 +71,59 @@ def test_deployed_dp_noise_is_never_repeated(client):
 
 @pytest.mark.parametrize("damage", ["truncated", "removed", "replaced"])
 def test_client_refuses_requests_if_ledger_is_behind_budget_snapshot(damage, client):
-    client.request(RUN_A, "query.predict", "a", stop=20)
-    client.request(RUN_A, "query.predict", "b", start=20, stop=40)
+    client.request(RUN_A, "predict_transfer", "a", stop=20)
+    client.request(RUN_A, "predict_transfer", "b", start=20, stop=40)
     ledger = client.state / "ledger.jsonl"
     lines = ledger.read_bytes().splitlines(keepends=True)
     ledger.unlink()
     if damage != "removed":
         ledger.write_bytes(lines[0] if damage == "truncated" else b"")
     open_ledger.cache_clear()
-    reply = client.request(RUN_A, "query.predict", "c", start=40, stop=60)
+    reply = client.request(RUN_A, "predict_transfer", "c", start=40, stop=60)
     assert_refused(reply, LedgerError, code="ledger_truncated", key=None)
     ledger.write_bytes(b"".join(lines))
-    assert read_refusal(client.request(RUN_A, "query.predict", "c", start=40, stop=60)) is None
+    assert read_refusal(client.request(RUN_A, "predict_transfer", "c", start=40, stop=60)) is None
 
 
 def test_client_refuses_requests_if_server_cites_a_missing_ledger_entry(client):
-    client.request(RUN_A, "query.predict", "a", stop=20)
+    client.request(RUN_A, "predict_transfer", "a", stop=20)
     (entry,) = read_ledger(client.state / "ledger.jsonl")
     seen = {"ledger_number": 0, "ledger_hash": entry["hash"]}
     assert (
-        read_refusal(client.request(RUN_A, "query.predict", "b", start=20, stop=30, **seen)) is None
+        read_refusal(client.request(RUN_A, "predict_transfer", "b", start=20, stop=30, **seen))
+        is None
     )
     seen = {"ledger_number": 7, "ledger_hash": entry["hash"]}
-    reply = client.request(RUN_A, "query.predict", "c", start=30, stop=40, **seen)
+    reply = client.request(RUN_A, "predict_transfer", "c", start=30, stop=40, **seen)
     assert_refused(reply, LedgerError, code="ledger_truncated", key="ledger_number")
 
 
 def test_new_privacy_budget_resets_usage_only_for_disjoint_data(client):
-    client.request(RUN_A, "query.predict", "a")
+    client.request(RUN_A, "predict_transfer", "a")
     rows = read_rows(client.directory(RUN_A) / "private.jsonl")
     assert not start_new_budget(client.state, "food", "a new year", [f" {rows['text'][0].upper()}"])
     # The data overlaps, so only the remaining 50 predictions are available.
-    assert_refused(client.request(RUN_B, "query.predict", "b", stop=51), BudgetError, key="epsilon")
+    assert_refused(
+        client.request(RUN_B, "predict_transfer", "b", stop=51), BudgetError, key="epsilon"
+    )
     assert start_new_budget(client.state, "food", "other patients", ["an unseen text"])
     write_rows(
         client.directory(RUN_B) / "private.jsonl",
         rows | {"text": [f"new {t}" for t in rows["text"]]},
     )
-    release = parse_release(client.request(RUN_B, "query.predict", "b"), "b")
+    release = parse_release(client.request(RUN_B, "predict_transfer", "b"), "b")
     assert release.privacy_cost.epsilon_spent == pytest.approx(cost(50))
-    reply = client.request(RUN_A, "query.predict", "c", start=50, stop=60)
+    reply = client.request(RUN_A, "predict_transfer", "c", start=50, stop=60)
     assert_refused(reply, BudgetError, code="samples_in_earlier_budget")
     assert not start_new_budget(client.state, "food", "the old ones again", rows["text"])
-    reply = client.request(RUN_A, "query.predict", "c", start=50, stop=60)
+    reply = client.request(RUN_A, "predict_transfer", "c", start=50, stop=60)
     assert_refused(reply, BudgetError, key="epsilon")  # The usage of both budgets carries over.
     numbers = [entry["number"] for entry in read_ledger(client.state / "ledger.jsonl")]
     assert numbers == list(range(len(numbers)))
 
 
 def test_budget_summary_shows_usage_and_suggests_reset_after_non_dp_release(client):
-    client.request(RUN_A, "query.predict", "a", stop=20)
+    client.request(RUN_A, "predict_transfer", "a", stop=20)
     policy = PrivacyPolicy(epsilon=5, delta=1e-5, max_queries=30)
     summary = describe_budget(client.state, policy)
     assert {f"{cost(20):.4g}", "5", "1e-05", "20", "30"} <= set(
@@ -128,34 +131,34 @@ def test_budget_summary_shows_usage_and_suggests_reset_after_non_dp_release(clie
     )
     assert "new-budget" not in summary
     write_policy(client.directory(RUN_B), PrivacyPolicy())
-    client.request(RUN_B, "query.predict", "b", stop=20)
+    client.request(RUN_B, "predict_transfer", "b", stop=20)
     assert "new-budget" in describe_budget(client.state, policy)
     assert "new-budget" not in describe_budget(client.state, PrivacyPolicy())
 
 
 def test_privacy_budget_is_not_reset_if_sample_hashing_key_is_lost(client):
-    client.request(RUN_A, "query.predict", "a")
+    client.request(RUN_A, "predict_transfer", "a")
     (client.state / "noise.key").unlink()
     assert not start_new_budget(client.state, "food", "a broken disk", ["an unseen text"])
 
 
 def test_new_budget_after_ledger_loss_carries_over_recorded_usage(client):
-    client.request(RUN_A, "query.predict", "a")
+    client.request(RUN_A, "predict_transfer", "a")
     (client.state / "ledger.jsonl").unlink()
     seen = {"ledger_number": 7, "ledger_hash": "0" * 64}
-    reply = client.request(RUN_A, "query.predict", "b", stop=60, **seen)
+    reply = client.request(RUN_A, "predict_transfer", "b", stop=60, **seen)
     assert_refused(reply, LedgerError, code="ledger_truncated")
     (client.state / "spent.json").rename(client.state / "kept.json")
     forged = {"ledger_number": 2**62, "ledger_hash": "0" * 64}  # Would exhaust the entry numbers.
     for fields in (seen, forged):
-        reply = client.request(RUN_A, "query.predict", "b", **fields)
+        reply = client.request(RUN_A, "predict_transfer", "b", **fields)
         assert_refused(reply, LedgerError, code="ledger_truncated", key="ledger_number")
     assert re.search(r"\b7\b", describe_budget(client.state, PrivacyPolicy(delta=1e-5)))
     (client.state / "kept.json").rename(client.state / "spent.json")
     rows = read_rows(client.directory(RUN_A) / "private.jsonl")
     assert not start_new_budget(client.state, "food", "a broken disk", rows["text"])
     release = parse_release(
-        client.request(RUN_A, "query.predict", "b", start=50, stop=60, **seen), "b"
+        client.request(RUN_A, "predict_transfer", "b", start=50, stop=60, **seen), "b"
     )
     assert release.privacy_cost.epsilon_spent == pytest.approx(cost(60))
     assert [e["number"] for e in read_ledger(client.state / "ledger.jsonl")] == [8, 9]

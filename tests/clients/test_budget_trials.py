@@ -88,7 +88,7 @@ def outcome(child: tuple[int, int]) -> Refusal:
 def predict(client: DeployedClient, run: str, start: int, stop: int, **fields: object) -> Refusal:
     """Request predictions for a range of samples and return the refusal, if any."""
     reply = client.request(
-        run, "query.predict", f"{start}-{stop}", start=start, stop=stop, **fields
+        run, "predict_transfer", f"{start}-{stop}", start=start, stop=stop, **fields
     )
     refusal = read_refusal(reply)
     return None if refusal is None else [refusal.error, refusal.key, refusal.code]
@@ -143,7 +143,7 @@ def kill(index: int, client: DeployedClient) -> None:
     process, read = fork(action)
     os.close(read)
     os.waitpid(process, 0)
-    first, again = (client.request(RUN_A, "query.predict", "0-60", stop=60) for _ in range(2))
+    first, again = (client.request(RUN_A, "predict_transfer", "0-60", stop=60) for _ in range(2))
     probs = [parse_release(content, "0-60").arrays["probs"] for content in (first, again)]
     np.testing.assert_array_equal(*probs)
     assert predict(client, RUN_B, 60, 120) == EXHAUSTED

@@ -11,18 +11,17 @@ import numpy as np
 import pytest
 
 from clients.classification.client import ClassifierClient
-from clients.classification.follow_up import store_consensus
 from clients.client import Client, load_client
 from fedkd._utils.arrays import Float32Array
 from fedkd._utils.files import read_json, write_json
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DataError, PolicyError, ReleaseError
+from fedkd.federation.protocol.messages import read_refusal
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.losses.subclass.assignment import SubclassConfig
-from fedkd.methods.subclass.query import encode_membership
 from fedkd.models.hf.sentence_encoder import SentenceEncoder
 from tests.clients.conftest import DeployedClient
-from tests.errors import raises
+from tests.errors import assert_refused, raises
+from tests.runtime.requests import SEND, label_chunks
 from tests.tiny_bert import write_tiny_bert
 
 
@@ -110,52 +109,27 @@ def test_training_without_private_data_reports_the_missing_file(client, teacher)
         teacher.train()
 
 
-def test_lelp_pseudo_subclass_request_requires_all_ensemble_soft_labels(client, teacher):
-    transfer_id = fingerprint(client.public_inputs("transfer"))
-    fields = SubclassConfig().to_fields() | {
-        "kind": "subclasses",
-        "name": "subclasses-0123456789ab",
-    }
-    with raises(ReleaseError, key="consensus"):
-        teacher.release_follow_up(fields, (0, 5), transfer_id)
+def test_lelp_pseudo_subclass_request_requires_all_ensemble_soft_labels(send_request):
+    first, _ = label_chunks("subclasses_1", 0, np.zeros((150, 7)), 1400)
+    assert read_refusal(send_request(SEND, **first)) is None
+    assert_refused(send_request("subclasses_1"), ReleaseError, key="subclasses_1")
 
 
-def test_deployed_client_refuses_embedding_and_lelp_requests_outside_its_scenario(client):
-    teacher = ClassifierClient(replace(client, config=replace(client.config, deployed=True)))
-    transfer_id = fingerprint(client.public_inputs("transfer"))
-    write_json(
-        client.folder / "allowed-queries.json",
-        [{"kind": "subclasses", **SubclassConfig().to_fields()}],
-    )
-    for kind, split, key in (
-        ("subclasses", SubclassConfig(), "consensus"),
-        ("embeddings", SubclassConfig(), "query"),
-        ("subclasses", SubclassConfig(subclasses=9), "query"),
+def test_deployed_client_refuses_embedding_and_lelp_requests_outside_its_scenario(deployed):
+    for name, key in (
+        ("subclasses_1", "subclasses_1"),
+        ("embeddings_1", "step"),
+        ("subclasses_2", "step"),
     ):
-        fields = split.to_fields() | {"kind": kind, "name": f"{kind}-0123456789ab"}
-        with raises(ReleaseError, key=key):
-            teacher.release_follow_up(fields, (0, 5), transfer_id)
+        assert_refused(deployed.request("job/0", name), ReleaseError, key=key)
 
 
-def test_client_limits_size_and_number_of_stored_soft_label_sets(client):
-    deployed = replace(client, config=replace(client.config, deployed=True))
-    queries = [
-        {"kind": kind, **SubclassConfig().to_fields()} for kind in ("subclasses", "embeddings")
-    ]
-    write_json(client.folder / "allowed-queries.json", queries)
+def test_client_limits_size_and_number_of_stored_soft_label_sets(send_request, run_dir):
+    def send(value, rows=150, name="subclasses_1"):
+        return send_request(SEND, **label_chunks(name, 0, np.full((rows, 7), value))[0])
 
-    def send(index: int, start: int, rows: int) -> object:
-        chunk = encode_membership(np.zeros((rows, len(client.config.class_names)), np.float16))
-        name = f"subclasses-{index:012x}"
-        return store_consensus(deployed, {"name": name, "start": start, "membership": chunk})
-
-    accepted = (0, 20, 40), (0, 20, 40), (1, 0, 150), (2, 0, 1)
-    assert [send(*chunk) for chunk in accepted] == [rows for *_, rows in accepted]
-    for start, rows in ((20, 39), (0, 21), (140, 11), (-1, 1), (10**9, 1)):
-        overlaps = start in (0, 20)
-        with raises(ReleaseError, key="row_range" if overlaps else "start"):
-            send(0, start, rows)
-    with raises(PolicyError, key="consensus"):
-        send(3, 0, 150)
-    stored = [file.name for file in (client.folder / "consensus").rglob("*.npy")]
-    assert sorted(stored) == ["000000000000.npy", "000000000000.npy", "000000000020.npy"]
+    assert_refused(send(0, rows=151), ReleaseError, key="size")
+    assert_refused(send(0, name="subclasses_2"), ReleaseError, key="round")
+    assert [read_refusal(send(0)) for _ in range(2)] == [None, None]
+    assert_refused(send(1), PolicyError, key="subclasses_1")
+    assert len(list((run_dir.client(0) / "inputs").rglob("*.bin"))) == 1

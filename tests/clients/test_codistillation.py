@@ -2,66 +2,67 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 
+from clients.classification.client import ClassifierClient
 from clients.classification.probe import probe
-from fedkd._utils.files import read_json, read_rows, write_json
+from clients.client import load_client
+from fedkd._utils.files import read_rows
+from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.config import PrivacyPolicy
-from fedkd.federation.privacy.description import describe_entry
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.policy import write_policy
 from fedkd.federation.protocol.messages import (
-    parse_description,
     parse_metrics,
     parse_release,
     read_refusal,
 )
-from fedkd.methods.subclass.query import encode_membership
+from tests.clients.simulated import set_algorithm
+from tests.errors import assert_refused
+from tests.runtime.requests import SEND, label_chunks
 
 NUM_SAMPLES = 150
+UNIFORM = np.full((NUM_SAMPLES, 7), 1 / 7)
+LABELS = 0.1 * UNIFORM + 0.9 * np.eye(7)[1]
 
 
 @pytest.fixture
 def send_consensus(run_dir, send_request):
-    """A function that sends consensus soft labels to a client configured for three rounds."""
-    file = run_dir.client(0) / "client.json"
-    values = read_json(file)
-    write_json(file, values | {"rounds": {"count": 3}})
-    num_classes = len(values["class_names"])
-    assert read_refusal(send_request("train.teacher")) is None
-    probs = np.full((NUM_SAMPLES, num_classes), 0.1 / (num_classes - 1))
-    probs[:, 1] = 0.9
+    """A function that has a client with three rounds learn soft labels, up to any refusal."""
+    set_algorithm(run_dir.client(0), count=3)
+    assert read_refusal(send_request("train")) is None
 
-    def send(start=0, stop=NUM_SAMPLES, *, round_number=1, probs=probs, **fields):
-        return send_request(
-            "train.codistill",
-            f"codistill/{start}/{round_number}",
-            **{"first": 0, "last": NUM_SAMPLES, "start": start, "round_number": round_number}
-            | fields,
-            probs=encode_membership(probs[start:stop].astype(np.float16)),
-        )
+    def send(probs=LABELS, index=1):
+        reply = send_request(SEND, **label_chunks("consensus", index, probs)[0])
+        return reply if read_refusal(reply) else send_request("codistill", round_number=index)
 
     return send
 
 
 def predict(send_request, **fields):
     name = f"predict/{fields}"
-    return parse_release(send_request("query.predict", name, **fields), name).arrays["probs"]
+    return parse_release(send_request("predict_transfer", name, **fields), name).arrays["probs"]
 
 
 def test_teacher_is_codistilled_only_after_the_last_soft_label_chunk(
     send_consensus, send_request, run_dir
 ):
     initial = predict(send_request)
-    assert parse_metrics(send_consensus(0, 100)) == {"num_samples": 0}
+    first, last = label_chunks("consensus", 1, LABELS, 1400)
+    send_request(SEND, "first", **first)
+    assert_refused(send_request("codistill", round_number=1), ReleaseError, key="consensus")
     assert (predict(send_request, round_number=1) == initial).all()
-    assert parse_metrics(send_consensus(100)) == {"num_samples": NUM_SAMPLES}
+    send_request(SEND, "last", **last)
+    assert parse_metrics(send_request("codistill", round_number=1)) == {"num_samples": NUM_SAMPLES}
     distilled = predict(send_request, round_number=1)
     assert distilled[:, 1].mean() > initial[:, 1].mean()
     assert (predict(send_request) == initial).all(), "the first round's teacher is still there"
     assert (predict(send_request, round_number=2) == distilled).all(), "round 2 had no consensus"
-    assert (predict(send_request, round_number=10**12) == distilled).all()
+    assert_refused(send_request("predict_transfer", round_number=10**12), ReleaseError, key="round")
     texts = read_rows(run_dir.public / "transfer.jsonl")["text"][:50]
     assert (probe(run_dir.client(0), texts) == distilled).all(), (
         "the audit attacks the last teacher"
@@ -71,65 +72,74 @@ def test_teacher_is_codistilled_only_after_the_last_soft_label_chunk(
 def test_resending_codistillation_targets_does_not_retrain_teacher(send_consensus, send_request):
     send_consensus()
     distilled = predict(send_request, round_number=1)
-    assert parse_metrics(send_consensus(probs=np.full((NUM_SAMPLES, 7), 1 / 7))) == {
-        "num_samples": NUM_SAMPLES
-    }
+    assert parse_metrics(send_consensus()) == {"num_samples": NUM_SAMPLES}
+    assert_refused(send_consensus(UNIFORM), PolicyError, key="consensus")
     assert (predict(send_request, round_number=1) == distilled).all()
 
 
-def test_overlapping_or_empty_soft_label_chunks_are_refused(send_consensus, run_dir):
-    """Each chunk is a separate file, so overlapping chunks could fill the disk."""
-    send_consensus(20, 60)
-    for start, stop in ((20, 50), (0, 21), (59, 100), (30, 31), (20, 20), (100, 100)):
-        assert "refused" in parse_description(send_consensus(start, stop))
-    stored = run_dir.client(0) / "rounds/1/digest"
-    assert [file.name for file in stored.iterdir()] == [f"{20:012d}.npy"]
-    assert [parse_metrics(send_consensus(*rows)) for rows in ((20, 60), (60, 150), (0, 20))] == [
-        {"num_samples": 0},
-        {"num_samples": 0},
-        {"num_samples": NUM_SAMPLES},
-    ]
+def test_overlapping_soft_label_chunks_cannot_fill_the_disk(send_consensus, send_request, run_dir):
+    first, _ = label_chunks("consensus", 1, LABELS, 1400)
+    for start in range(0, 700, 100):
+        send_request(SEND, str(start), **first | {"start": start})
+    for start in (-1, 701, 10**9):
+        assert_refused(send_request(SEND, **first | {"start": start}), ReleaseError, key="start")
+    stored = (file for file in (run_dir.client(0) / "inputs").rglob("*") if file.is_file())
+    assert 0 < sum(file.stat().st_size for file in stored) <= 2 * LABELS.size
+    assert parse_metrics(send_consensus()) == {"num_samples": NUM_SAMPLES}
 
 
 @pytest.mark.parametrize(
-    ("fields", "key"),
+    ("changes", "key"),
     [
-        ({"transfer_id": "f" * 64}, "transfer_id"),
-        ({"round_number": 3}, "round"),
-        ({"probs": np.full((NUM_SAMPLES, 7), np.nan)}, "probs"),
-        ({"last": 100}, "start"),
-        ({"last": 2000}, "row_range"),
+        ({"index": 3}, "round"),
+        ({"probs": np.nan * LABELS}, "arrays"),
+        ({"probs": 2 * LABELS}, "probs"),
+        ({"probs": 2 * LABELS - UNIFORM}, "probs"),
+        ({"probs": LABELS[:100]}, "size"),
+        ({"probs": np.tile(LABELS, (2, 1))}, "size"),
     ],
 )
-def test_invalid_codistillation_soft_labels_are_refused_and_recorded_in_the_ledger(
-    fields, key, send_consensus, send_request, run_dir
-):
+def test_invalid_soft_labels_are_refused(changes, key, send_consensus, send_request):
     initial = predict(send_request)
-    assert parse_description(send_consensus(**fields))["refused_key"] == key
-    entry = read_ledger(run_dir.client(0) / "ledger.jsonl")[-1]
-    assert entry["kind"] == "codistill" and "refused" in entry["metric_names"]
-    assert entry["description"] != describe_entry(entry | {"metric_names": ["num_samples"]})
-    disguised = entry | {"metric_names": [*entry["metric_names"], "accuracy"]}
-    assert entry["description"] != describe_entry(disguised)
+    assert_refused(send_consensus(**changes), ReleaseError, key=key)
+    assert_refused(send_request("codistill", round_number=1), ReleaseError, key="consensus")
     assert (predict(send_request, round_number=1) == initial).all()
+
+
+def test_consensus_is_conditioned_on_the_classes_that_a_client_knows(
+    send_consensus, run_dir, monkeypatch
+):
+    learned = []
+    monkeypatch.setattr(
+        "clients.classification.client.cached_teacher", lambda *a: learned.append(a[4])
+    )
+    monkeypatch.setattr("clients.classification.client.select_personalized_model", id)
+    client = load_client(run_dir.client(0))
+    config = replace(client.config, label_set=SimpleNamespace(groups=(0, 0, -1, 3)))
+    shared = np.float32([[0.1, 0.1, 0.6, 0.2], [0, 0, 1, 0]])
+    ClassifierClient(replace(client, config=config, round=1)).learn(["a", "b"], shared, "")
+    assert learned[0][0] == pytest.approx([0.5, 0, 0, 0.5])
+    assert learned[0][1].sum() == pytest.approx(1)
 
 
 def test_privacy_policy_can_forbid_codistillation(send_consensus, send_request, run_dir):
     write_policy(run_dir.client(0), PrivacyPolicy(allow=["defaults", "-codistillation"]))
-    assert parse_description(send_consensus())["refused_key"] == "allow.codistillation"
+    assert_refused(send_consensus(), PolicyError, key="input")
+    assert_refused(
+        send_request("codistill", round_number=1), PolicyError, key="allow.codistillation"
+    )
 
 
 def test_deployed_client_requires_opt_in_for_codistillation(deployed):
     run = "aaaaaaaaaaaa/0"
-    file = deployed.directory(run) / "client.json"
-    write_json(file, read_json(file) | {"rounds": {"count": 2}})
-    probs = encode_membership(np.full((NUM_SAMPLES, 7), 1 / 7, np.float16))
-    fields = {"first": 0, "last": NUM_SAMPLES, "start": 0, "round_number": 1, "probs": probs}
-    reply = deployed.request(run, "train.codistill", "one", **fields)
-    assert parse_description(reply)["refused_key"] == "allow.codistillation"
+    set_algorithm(deployed.directory(run), count=2)
+    (labels,) = label_chunks("consensus", 1, UNIFORM)
+    assert_refused(deployed.request(run, SEND, **labels), PolicyError, key="input")
+    reply = deployed.request(run, "codistill", round_number=1)
+    assert_refused(reply, PolicyError, key="allow.codistillation")
     deployed.set_policy(run, allow=["defaults", "codistillation"])
-    assert parse_metrics(deployed.request(run, "train.codistill", "two", **fields)) == {
-        "num_samples": NUM_SAMPLES
-    }
+    deployed.request(run, SEND, **labels)
+    reply = deployed.request(run, "codistill", round_number=1)
+    assert parse_metrics(reply) == {"num_samples": NUM_SAMPLES}
     kinds = [(e["kind"], e["metric_names"]) for e in read_ledger(deployed.state / "ledger.jsonl")]
-    assert kinds == [("codistill", ["refused", "refused_key"]), ("codistill", ["num_samples"])]
+    assert kinds == [("send", ["bytes"]), ("codistill", ["num_samples"])]

@@ -10,13 +10,12 @@ from fedkd._utils.files import read_json, write_json
 from fedkd.app.tasks.classification.policies import restrict_policy
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.protocol.messages import (
-    parse_description,
     parse_metrics,
     parse_release,
     read_refusal,
 )
-from fedkd.methods.subclass.query import encode_membership
-from tests.clients.simulated import remove_teacher
+from tests.clients.simulated import remove_teacher, set_algorithm
+from tests.runtime.requests import SEND, label_chunks
 from tests.system.small import small
 
 NUM_SAMPLES, NUM_CLASSES = 150, 7
@@ -28,12 +27,11 @@ def codistill(deployed):
     """A function that co-distills a run's teacher from soft labels that favor one class."""
 
     def send(run, top_class, **rounds):
-        file = deployed.directory(run) / "client.json"
-        write_json(file, read_json(file) | {"rounds": {"count": 2, **rounds}})
+        set_algorithm(deployed.directory(run), count=2, **rounds)
         probs = np.full((NUM_SAMPLES, NUM_CLASSES), 0.1 / (NUM_CLASSES - 1), np.float16)
         probs[:, top_class] = 0.9
-        fields = {"first": 0, "last": NUM_SAMPLES, "start": 0, "probs": encode_membership(probs)}
-        reply = deployed.request(run, "train.codistill", "codistill", round_number=1, **fields)
+        deployed.request(run, SEND, **label_chunks("consensus", 1, probs)[0])
+        reply = deployed.request(run, "codistill", "codistill", round_number=1)
         assert parse_metrics(reply) == {"num_samples": NUM_SAMPLES}
 
     return send
@@ -43,8 +41,9 @@ def codistill(deployed):
 def test_codistillation_request_for_round_zero_is_refused(deployed):
     """A reply would reveal the initial training's epoch count, which depends on private data."""
     deployed.set_policy(RUNS[0], epsilon=9, mechanism={"name": "noisy-label", "noise_scale": 20.0})
-    reply = deployed.request(RUNS[0], "train.codistill")
-    assert parse_description(reply)["refused_key"] == "round"
+    set_algorithm(deployed.directory(RUNS[0]), count=2)
+    reply = deployed.request(RUNS[0], "codistill")
+    assert read_refusal(reply).key == "round"
 
 
 def test_dp_sgd_noise_is_independent_for_different_consensus_labels(deployed, codistill):
@@ -57,7 +56,7 @@ def test_dp_sgd_noise_is_independent_for_different_consensus_labels(deployed, co
             allow=["defaults", "codistillation"],
             mechanism={"name": "dp-sgd", "noise_multiplier": 50.0, "steps": 1},
         )
-        assert read_refusal(deployed.request(run, "train.teacher")) is None
+        assert read_refusal(deployed.request(run, "train")) is None
         codistill(run, top_class)
         client_dir = deployed.directory(run) / "rounds" / "1"
         before, after = (
@@ -78,7 +77,7 @@ def test_dp_sgd_noise_is_independent_in_every_training(deployed):
         config = read_json(client_dir / "client.json")
         write_json(client_dir / "client.json", config | {"class_names": class_names + unused})
         deployed.set_policy(run, mechanism={"name": "dp-sgd", "noise_multiplier": 4.0, "steps": 1})
-        assert read_refusal(deployed.request(run, "train.teacher")) is None
+        assert read_refusal(deployed.request(run, "train")) is None
         weights = load_file(next((client_dir / "teacher").glob("*.safetensors")))["weight"]
         teachers.append(weights[:, :NUM_CLASSES].ravel())
     first, again, other = teachers
@@ -96,7 +95,7 @@ def test_codistilled_non_private_teacher_is_discarded_when_switching_to_dp_sgd(d
     )
     remove_teacher(deployed.directory(run))
     later, first = (
-        parse_release(deployed.request(run, "query.predict", name, round_number=index), name)
+        parse_release(deployed.request(run, "predict_transfer", name, round_number=index), name)
         for name, index in (("later", 1), ("first", 0))
     )
     assert later.privacy_cost.unit == "record"

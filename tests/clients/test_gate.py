@@ -36,16 +36,16 @@ def expect_release(content: RecordDict, request: str) -> Release:
 
 
 def test_predictions_without_a_policy_are_recorded_as_unprotected(run_dir, send_request):
-    release = expect_release(send_request("query.predict"), "query.predict")
+    release = expect_release(send_request("predict_transfer"), "predict_transfer")
     assert release.mechanism == "none" and release.privacy_cost.epsilon_spent is None
     (entry,) = entries(run_dir)
     assert entry["event"] is None and get_privacy_unit(entry) == UNPROTECTED
-    assert entry["wire_bytes"] == len(encode_content(send_request("query.predict")))
+    assert entry["wire_bytes"] == len(encode_content(send_request("predict_transfer")))
     assert len(entries(run_dir)) == 1
 
 
 VIOLATIONS = {
-    "request kind": ({"allowed_requests": ("describe",)}, "request"),
+    "request kind": ({"allowed_requests": ("describe",)}, "privacy.allowed_requests"),
     "query limit": ({"max_queries": 49}, "max_queries"),
     "byte limit": ({"max_bytes": 100}, "max_bytes"),
     "small client": ({"min_train_samples": 10_000}, "min_train_samples"),
@@ -68,7 +68,7 @@ def test_request_violating_privacy_policy_is_refused_without_releasing_data(
 ):
     settings, key = VIOLATIONS[name]
     set_policy(run_dir, **settings)
-    content = send_request("query.predict")
+    content = send_request("predict_transfer")
     assert_refused(content, BudgetError if key == "epsilon" else PolicyError, key=key)
     assert list(content.keys()) == ["refusal"]
     assert not (run_dir.client(0) / "ledger.jsonl").exists()
@@ -77,14 +77,14 @@ def test_request_violating_privacy_policy_is_refused_without_releasing_data(
 def test_random_inputs_for_class_bias_estimate_count_toward_max_queries(run_dir, send_request):
     rows = load_client(run_dir.client(0)).config.num_bias_inputs
     set_policy(run_dir, max_queries=50 + rows - 1)
-    expect_release(send_request("query.predict"), "query.predict")
-    assert_refused(send_request("query.bias"), PolicyError, key="max_queries")
+    expect_release(send_request("predict_transfer"), "predict_transfer")
+    assert_refused(send_request("bias"), PolicyError, key="max_queries")
     assert len(entries(run_dir)) == 1
     set_policy(run_dir, max_queries=50 + rows)
-    expect_release(send_request("query.bias"), "query.bias")
+    expect_release(send_request("bias"), "bias")
 
 
-@pytest.mark.parametrize("kind", ["query.describe", "train.teacher", "query.predict", "query.bias"])
+@pytest.mark.parametrize("kind", ["query.describe", "train", "predict_transfer", "bias"])
 def test_client_with_invalid_policy_file_refuses_all_requests(kind, run_dir, send_request):
     (run_dir.client(0) / "policy.toml").write_text("unit = 'record'\nepsilon = \n")
     assert_refused(send_request(kind), PolicyError, code="invalid_toml")
@@ -92,12 +92,12 @@ def test_client_with_invalid_policy_file_refuses_all_requests(kind, run_dir, sen
 
 
 def test_client_with_tampered_ledger_refuses_requests(run_dir, send_request):
-    expect_release(send_request("query.predict"), "query.predict")
+    expect_release(send_request("predict_transfer"), "predict_transfer")
     file = run_dir.client(0) / "ledger.jsonl"
     file.write_text(file.read_text().replace('"row_range": [0, 50]', '"row_range": [0, 5]'))
     before = file.read_bytes()
     open_ledger.cache_clear()
-    reply = send_request("query.predict", "other", start=50, stop=100)
+    reply = send_request("predict_transfer", "other", start=50, stop=100)
     assert_refused(reply, LedgerError, code="broken_chain")
     assert file.read_bytes() == before
 
@@ -112,19 +112,19 @@ MECHANISMS = {
 @pytest.mark.usefixtures("noisy_label")
 def test_retry_returns_identical_bytes_at_no_privacy_cost(name, run_dir, send_request):
     set_policy(run_dir, epsilon=100, mechanism=MECHANISMS[name])
-    first = send_request("query.predict", "one")
+    first = send_request("predict_transfer", "one")
     release = expect_release(first, "one")
     probs = np.asarray(release.arrays["probs"], np.float64)
     np.testing.assert_allclose(probs.sum(axis=1), 1, atol=4e-3)
-    later = send_request("query.predict", "two", start=50, stop=100)
+    later = send_request("predict_transfer", "two", start=50, stop=100)
     assert (
         expect_release(later, "two").privacy_cost.epsilon_spent
         > release.privacy_cost.epsilon_spent
         > 0
     )
-    assert encode_content(send_request("query.predict", "one")) == encode_content(first)
+    assert encode_content(send_request("predict_transfer", "one")) == encode_content(first)
     assert len(entries(run_dir)) == 2
-    again = expect_release(send_request("query.predict", "three"), "three")
+    again = expect_release(send_request("predict_transfer", "three"), "three")
     np.testing.assert_array_equal(again.arrays["probs"], release.arrays["probs"])
     last = entries(run_dir)[-1]
     assert last["event"] is None
@@ -133,11 +133,11 @@ def test_retry_returns_identical_bytes_at_no_privacy_cost(name, run_dir, send_re
 
 @pytest.mark.usefixtures("noisy_label")
 def test_dp_mechanism_perturbs_predictions_and_chunks_differ(run_dir, send_request):
-    clean = expect_release(send_request("query.predict"), "query.predict").arrays["probs"]
+    clean = expect_release(send_request("predict_transfer"), "predict_transfer").arrays["probs"]
     (run_dir.client(0) / "ledger.jsonl").unlink()
     set_policy(run_dir, mechanism={"name": "noisy-label", "noise_scale": 1.0})
-    one = expect_release(send_request("query.predict", "a"), "a").arrays["probs"]
-    two = expect_release(send_request("query.predict", "b", start=50, stop=100), "b").arrays[
+    one = expect_release(send_request("predict_transfer", "a"), "a").arrays["probs"]
+    two = expect_release(send_request("predict_transfer", "b", start=50, stop=100), "b").arrays[
         "probs"
     ]
     assert np.abs(one - clean).max() > 0.1
@@ -146,12 +146,12 @@ def test_dp_mechanism_perturbs_predictions_and_chunks_differ(run_dir, send_reque
 
 def test_requerying_samples_with_different_chunking_or_noise_is_refused(run_dir, send_request):
     set_policy(run_dir, mechanism={"name": "pate", "num_teachers": 2, "noise_scale": 1.0})
-    expect_release(send_request("query.predict", "a"), "a")
+    expect_release(send_request("predict_transfer", "a"), "a")
     assert_refused(
-        send_request("query.predict", "b", start=25, stop=75), PolicyError, key="row_range"
+        send_request("predict_transfer", "b", start=25, stop=75), PolicyError, key="row_range"
     )
     set_policy(run_dir, mechanism={"name": "pate", "num_teachers": 2, "noise_scale": 9.0})
-    assert_refused(send_request("query.predict", "a"), PolicyError, key="row_range")
+    assert_refused(send_request("predict_transfer", "a"), PolicyError, key="row_range")
     assert len(entries(run_dir)) == 1
 
 
@@ -168,7 +168,7 @@ def test_exhausted_privacy_budget_blocks_new_queries_but_allows_retries(run_dir,
     assert 0 < allowed < 5
     for index in range(5):
         rows = {"start": 30 * index, "stop": 30 * index + 30}
-        reply = send_request("query.predict", f"n{index}", **rows)
+        reply = send_request("predict_transfer", f"n{index}", **rows)
         if index < allowed:
             assert read_refusal(reply) is None
         else:
@@ -179,9 +179,9 @@ def test_exhausted_privacy_budget_blocks_new_queries_but_allows_retries(run_dir,
         run_dir, epsilon=0.5, mechanism={"name": "pate", "num_teachers": 2, "noise_scale": noise}
     )
     assert_refused(
-        send_request("query.predict", "n9", start=149, stop=150), BudgetError, key="epsilon"
+        send_request("predict_transfer", "n9", start=149, stop=150), BudgetError, key="epsilon"
     )
-    assert read_refusal(send_request("query.predict", "n0", start=0, stop=30)) is None
+    assert read_refusal(send_request("predict_transfer", "n0", start=0, stop=30)) is None
     assert len(entries(run_dir)) == allowed
 
 
@@ -200,7 +200,7 @@ def spend_then_switch_to_noisy_labels(run_dir, unit: str) -> PrivacyEvent:
 @pytest.mark.usefixtures("noisy_label")
 def test_different_mechanisms_for_the_same_unit_compose(run_dir, send_request):
     training = spend_then_switch_to_noisy_labels(run_dir, "client")
-    result = expect_release(send_request("query.predict"), "query.predict").privacy_cost
+    result = expect_release(send_request("predict_transfer"), "predict_transfer").privacy_cost
     noise = PrivacyEvent("gaussian", 40 / 2**0.5, 50)
     assert (result.unit, result.event) == ("client", noise.to_dict())
     assert result.epsilon_spent == pytest.approx(compute_epsilon([training, noise], 1e-5))
@@ -210,55 +210,55 @@ def test_different_mechanisms_for_the_same_unit_compose(run_dir, send_request):
 @pytest.mark.usefixtures("noisy_label")
 def test_client_level_release_is_refused_after_a_record_level_one(run_dir, send_request):
     spend_then_switch_to_noisy_labels(run_dir, "record")
-    assert_refused(send_request("query.predict"), BudgetError, key="unit")
+    assert_refused(send_request("predict_transfer"), BudgetError, key="unit")
     assert [entry["unit"] for entry in entries(run_dir) if entry["event"]] == ["record"]
 
 
 @pytest.mark.usefixtures("noisy_label")
 def test_non_dp_release_voids_the_guarantee_of_later_releases(run_dir, send_request):
-    expect_release(send_request("query.predict"), "query.predict")
+    expect_release(send_request("predict_transfer"), "predict_transfer")
     set_policy(run_dir, mechanism={"name": "noisy-label", "noise_scale": 40.0})
     rows = {"start": 50, "stop": 60}
-    result = expect_release(send_request("query.predict", "later", **rows), "later")
+    result = expect_release(send_request("predict_transfer", "later", **rows), "later")
     assert result.privacy_cost.unit is None and result.privacy_cost.epsilon_spent is None
     assert result.privacy_cost.event == PrivacyEvent("gaussian", 40 / 2**0.5, 10).to_dict()
     assert get_privacy_unit(entries(run_dir)[-1]) == UNPROTECTED
     set_policy(run_dir, epsilon=100, mechanism={"name": "noisy-label", "noise_scale": 40.0})
-    assert read_refusal(send_request("query.predict", "later", **rows)) is None, (
+    assert read_refusal(send_request("predict_transfer", "later", **rows)) is None, (
         "retries are allowed"
     )
-    reply = send_request("query.predict", "last", start=60, stop=70)
+    reply = send_request("predict_transfer", "last", start=60, stop=70)
     assert_refused(reply, BudgetError, code="unprotected_releases")
 
 
 def test_dp_sgd_is_accounted_once_for_all_predictions(run_dir, send_request):
     set_policy(run_dir, epsilon=3, mechanism={"name": "dp-sgd", "steps": 5})
-    content = send_request("train.teacher")
+    content = send_request("train")
     assert set(content.metric_records["metrics"]) == {"num_samples"}, (
         "the epoch count depends on private data"
     )
     for index in range(3):
         rows = {"start": 50 * index, "stop": 50 * index + 50}
-        expect_release(send_request("query.predict", f"n{index}", **rows), f"n{index}")
-    expect_release(send_request("query.bias", "bias"), "bias")
+        expect_release(send_request("predict_transfer", f"n{index}", **rows), f"n{index}")
+    expect_release(send_request("bias", "bias"), "bias")
     events = [entry["event"] for entry in entries(run_dir)]
     assert [event is not None for event in events] == [False, True, False, False, False]
     totals = {entry["epsilon_spent"] for entry in entries(run_dir)[1:]}
     assert len(totals) == 1 and 2.9 < totals.pop() <= 3
-    assert_refused(send_request("evaluate.teacher"), PolicyError, key="request")
+    assert_refused(send_request("evaluate"), PolicyError, key="privacy.mechanism")
     assert (run_dir.client(0) / "teacher" / "privacy.json").is_file()
 
 
 def test_dp_sgd_policy_rejects_teacher_trained_without_noise(run_dir, send_request):
-    send_request("train.teacher")
+    send_request("train")
     set_policy(run_dir, epsilon=3, mechanism={"name": "dp-sgd"})
-    assert_refused(send_request("query.predict"), PolicyError, key="teacher")
+    assert_refused(send_request("predict_transfer"), PolicyError, key="teacher")
 
 
 def test_dp_policy_refuses_requests_that_its_noise_does_not_cover(run_dir, send_request):
-    assert read_refusal(send_request("evaluate.teacher")) is None
+    assert read_refusal(send_request("evaluate")) is None
     set_policy(run_dir, mechanism=MECHANISMS["pate"])
-    for kind in ("evaluate.teacher", "query.bias", "query.follow_up", "query.send_consensus"):
-        assert_refused(send_request(kind), PolicyError, key="request")
-    assert_refused(send_request("query.predict", set="test"), PolicyError, key="request")
-    assert set(send_request("train.teacher").metric_records["metrics"]) == {"num_samples"}
+    for kind in ("evaluate", "bias", "subclasses_1"):
+        assert_refused(send_request(kind), PolicyError, key="privacy.mechanism")
+    assert_refused(send_request("predict_test"), PolicyError, key="privacy.mechanism")
+    assert set(send_request("train").metric_records["metrics"]) == {"num_samples"}

@@ -36,7 +36,7 @@ def test_simulated_key_follows_from_the_seed_and_name_alone(prepared, run_dir):
 
 def test_deployed_key_outlasts_seeds_jobs_and_budgets(deployed):
     first = key(deployed)
-    deployed.request(RUN, "query.predict")
+    deployed.request(RUN, "predict_transfer")
     assert start_new_budget(deployed.state, "food", "new patients", ["an unseen text"])
     assert {key(deployed, run) for run in (RUN, "job/1", "other/0")} == {first}
 
@@ -59,7 +59,7 @@ def test_deployed_key_does_not_follow_from_the_job_or_the_data(deployed, tmp_pat
 
 def test_deployed_key_is_in_one_file_that_only_its_owner_reads(deployed):
     secret = key(deployed)
-    deployed.request(RUN, "query.predict")
+    deployed.request(RUN, "predict_transfer")
     forms = (secret, secret.hex().encode(), base64.b64encode(secret))
     files = [file for file in deployed.state.parent.rglob("*") if file.is_file()]
     holders = [file for file in files if any(form in file.read_bytes() for form in forms)]
@@ -68,7 +68,7 @@ def test_deployed_key_is_in_one_file_that_only_its_owner_reads(deployed):
 
 
 def test_loading_the_key_does_not_hide_the_loss_of_the_hashing_key(deployed):
-    deployed.request(RUN, "query.predict")
+    deployed.request(RUN, "predict_transfer")
     (deployed.state / KEY_FILE).unlink()
     key(deployed)
     assert not start_new_budget(deployed.state, "food", "a broken disk", ["an unseen text"])

@@ -63,11 +63,8 @@ def test_endpoint_teacher_receives_only_public_texts(
         lambda prompt, index: listing(**{class_names[0]: 0.7, class_names[1]: 0.2})
     ) as server:
         set_teacher(model="endpoint", url=server.url, name="m", calibrate=False)
-        for message in ("describe", "train.teacher", "query.predict", "evaluate.teacher"):
-            assert (
-                read_refusal(send_request(message if "." in message else f"query.{message}"))
-                is None
-            )
+        for message in ("query.describe", "train", "predict_transfer", "evaluate"):
+            assert read_refusal(send_request(message)) is None
     public = read_rows(run_dir.public / "transfer.jsonl")["text"]
     start = f"Choose the label of each text: {', '.join(class_names)}.\n\nText: "
     assert {prompt.removeprefix(start).removesuffix("\nLabel:") for prompt in server.prompts} == {
@@ -103,8 +100,8 @@ def test_endpoint_teacher_resumes_after_outage_without_repeating_requests(
     with serve(respond) as server:
         set_teacher(model="endpoint", url=server.url, name="m", calibrate=False, max_retries=0)
         while len(server.prompts) < down[-1]:
-            assert_refused(send_request("query.predict"), ModelError, code="endpoint_failed")
-        assert read_refusal(send_request("query.predict")) is None
+            assert_refused(send_request("predict_transfer"), ModelError, code="endpoint_failed")
+        assert read_refusal(send_request("predict_transfer")) is None
     assert len(served) == len(set(served)) == 150
 
 
@@ -128,7 +125,7 @@ def test_missing_predictions_are_masked_as_abstentions_on_the_server(
     run_dir: RunDirectory, file_teacher_texts: list[str], send_request: SendRequest
 ) -> None:
     config = load_client(run_dir.client(0)).config
-    content = send_request("query.predict", "predict")
+    content = send_request("predict_transfer", "predict")
     release = parse_release(content, "predict")
     assert release.arrays["probs"][:, 0].tolist() == [1.0, 0.0] * 25
     store = PredictionStore(
@@ -160,7 +157,7 @@ def test_dp_mechanism_hides_which_predictions_are_missing(
 ) -> None:
     write_policy(run_dir.client(0), PrivacyPolicy(mechanism=mechanism))
     probs = np.asarray(
-        parse_release(send_request("query.predict", "a"), "a").arrays["probs"], np.float64
+        parse_release(send_request("predict_transfer", "a"), "a").arrays["probs"], np.float64
     )
     assert int((~probs.any(axis=1)).sum()) == absent
 
@@ -168,12 +165,12 @@ def test_dp_mechanism_hides_which_predictions_are_missing(
 def test_changing_the_predictions_file_invalidates_cached_predictions(
     run_dir: RunDirectory, file_teacher_texts: list[str], send_request: SendRequest
 ) -> None:
-    first = parse_release(send_request("query.predict", "a"), "a").arrays["probs"]
+    first = parse_release(send_request("predict_transfer", "a"), "a").arrays["probs"]
     file = run_dir.root / "predictions.parquet"
     table = pq.read_table(file)
     pq.write_table(table.rename_columns([table.column_names[0], *table.column_names[:0:-1]]), file)
     assert np.array_equal(
-        parse_release(send_request("query.predict", "b"), "b").arrays["probs"], first[:, ::-1]
+        parse_release(send_request("predict_transfer", "b"), "b").arrays["probs"], first[:, ::-1]
     )
 
 
@@ -181,7 +178,7 @@ def test_dp_sgd_is_refused_for_a_pretrained_teacher(
     run_dir: RunDirectory, file_teacher_texts: list[str], send_request: SendRequest
 ) -> None:
     write_policy(run_dir.client(0), PrivacyPolicy(mechanism={"name": "dp-sgd"}, epsilon=3))
-    assert_refused(send_request("train.teacher"), PolicyError, key="mechanism")
+    assert_refused(send_request("train"), PolicyError, key="mechanism")
 
 
 def test_pretrained_client_reports_configured_training_size_or_zero(

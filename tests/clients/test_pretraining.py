@@ -32,7 +32,7 @@ def train_and_hash(send_request: SendRequest, run_dir, samples: dict[str, list[A
     file = run_dir.client(0) / "client.json"
     write_json(file, read_json(file) | {"pretrain_teacher": samples is not None})
     write_rows(run_dir.public / "labeled.jsonl", samples or {})
-    assert read_refusal(send_request("train.teacher")) is None
+    assert read_refusal(send_request("train")) is None
     return load_client(run_dir.client(0)).teacher_hash
 
 

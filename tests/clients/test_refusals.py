@@ -21,7 +21,7 @@ def test_data_dependent_errors_are_redacted_and_eventually_pause_the_client(depl
     monkeypatch.setattr(ClassifierClient, "train", fail)
     monkeypatch.setattr(refusals, "MAX_REDACTED_REFUSALS", 4)
     runs = [RUN, RUN, "0123456789ab/1"] * 2  # Failures are counted across runs.
-    replies = [deployed.request(run, "train.teacher", run) for run in runs]
+    replies = [deployed.request(run, "train", run) for run in runs]
     assert len({encode_content(reply) for reply in replies[:4]}) == 1
     assert_refused(replies[0], DataError, key=None, code="withheld")
     assert not any(b"gout" in encode_content(reply) for reply in replies)
@@ -33,4 +33,4 @@ def test_data_dependent_errors_are_redacted_and_eventually_pause_the_client(depl
 
 def test_privacy_policy_errors_reach_the_server_unredacted(deployed):
     deployed.set_policy(RUN, allowed_requests=("describe",))
-    assert_refused(deployed.request(RUN, "train.teacher"), PolicyError, key="request")
+    assert_refused(deployed.request(RUN, "train"), PolicyError, key="privacy.allowed_requests")

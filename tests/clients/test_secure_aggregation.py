@@ -8,7 +8,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from clients.classification.secure_aggregation import release_masked
+from clients.classification.client import ClassifierClient
+from clients.classification.secure_aggregation import mask_probabilities
 from clients.secure_aggregation import SecureAggregationClient
 from fedkd._utils.files import write_rows
 from fedkd.errors import PolicyError, QuorumError, ReleaseError
@@ -230,4 +231,4 @@ def test_overlapping_transfer_and_test_sets_are_refused(clients):
     )
     fields = {"terms": agreed.model_dump_json(), "set": "transfer", "transfer_id": "0" * 12}
     with raises(ReleaseError, key="session"):
-        release_masked(clients["a"], fields)
+        mask_probabilities(ClassifierClient(clients["a"]), "transfer", (0, 2), fields)

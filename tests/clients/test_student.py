@@ -86,7 +86,7 @@ def test_client_evaluates_student_and_keeps_the_exact_metrics_to_itself(
     assert 0 < abs(metrics["accuracy"] - accuracy) * metrics["num_samples"] < 10
     saved = read_json(run_dir.client(0) / "student.json")
     assert saved["student"]["accuracy"] == pytest.approx(accuracy)
-    teacher = parse_metrics(send_request("evaluate.teacher"))
+    teacher = parse_metrics(send_request("evaluate"))
     assert 0 < abs(teacher["accuracy"] - saved["local_only"]["accuracy"]) * len(probs) < 10
     assert np.array_equal(
         trainer.predict_proba(
@@ -231,7 +231,7 @@ def test_failed_teacher_training_does_not_allow_evaluating_a_second_student(
     private.write_text("")
     assert read_refusal(send_student(send_request, student)) is None
     metrics = parse_scores(evaluate(send_request, student))
-    assert metrics["num_samples"] > 0 and read_refusal(send_request("train.teacher")) is not None
+    assert metrics["num_samples"] > 0 and read_refusal(send_request("train")) is not None
     replace_weights(student, **{"out.bias": load_file(student / WEIGHTS_FILE)["out.bias"] + 1})
     assert_refused(send_student(send_request, student), PolicyError, key="student")
 

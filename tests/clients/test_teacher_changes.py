@@ -34,12 +34,12 @@ def events(client: DeployedClient) -> list[dict[str, object] | None]:
 @pytest.mark.usefixtures("noisy_label")
 def test_teacher_retrained_on_the_same_data_spends_privacy_budget_again(deployed):
     deployed.set_policy(RUN, epsilon=9, mechanism={"name": "noisy-label", "noise_scale": 20.0})
-    first, client_dir = deployed.request(RUN, "query.predict", "a"), deployed.directory(RUN)
-    same = deployed.request(RUN, "query.predict", "a")
+    first, client_dir = deployed.request(RUN, "predict_transfer", "a"), deployed.directory(RUN)
+    same = deployed.request(RUN, "predict_transfer", "a")
     np.testing.assert_array_equal(parse_probs(first, "a"), parse_probs(same, "a"))
     assert len(events(deployed)) == 1, "a stored release is replayed"
     remove_teacher(client_dir)
-    other = parse_release(deployed.request(RUN, "query.predict", "a"), "a")
+    other = parse_release(deployed.request(RUN, "predict_transfer", "a"), "a")
     assert not np.array_equal(other.arrays["probs"], parse_probs(first, "a"))
     event = PrivacyEvent("gaussian", 20 / 2**0.5, 50)
     assert events(deployed) == [event.to_dict()] * 2
@@ -54,7 +54,7 @@ def test_retrained_teacher_spends_budget_even_if_predictions_are_unchanged(deplo
     def predict_individually() -> list[int]:
         chunks = [(f"row {row}", {"start": row, "stop": row + 1}) for row in range(10)]
         replies = [
-            (deployed.request(RUN, "query.predict", name, **rows), name) for name, rows in chunks
+            (deployed.request(RUN, "predict_transfer", name, **rows), name) for name, rows in chunks
         ]
         return [int(parse_probs(*reply).argmax()) for reply in replies]
 
@@ -87,14 +87,14 @@ def test_cached_non_private_predictions_are_not_released_under_a_dp_policy(
         ClassifierClient(client).release_predictions("transfer", (0, 50), public_id).arrays["probs"]
     )
     deployed.set_policy(RUN, mechanism=MECHANISMS[name])
-    assert_refused(deployed.request(RUN, "query.predict", "a"), PolicyError, key=key)
+    assert_refused(deployed.request(RUN, "predict_transfer", "a"), PolicyError, key=key)
     remove_teacher(client_dir)
-    protected = parse_probs(deployed.request(RUN, "query.predict", "a"), "a")
+    protected = parse_probs(deployed.request(RUN, "predict_transfer", "a"), "a")
     # Compare with a fresh client that has the same noise key.
     pristine = DeployedClient(deployed.state.parent / "pristine" / "state", prepared)
     pristine.set_policy(RUN, mechanism=MECHANISMS[name])
     np.testing.assert_array_equal(
-        protected, parse_probs(pristine.request(RUN, "query.predict", "a"), "a")
+        protected, parse_probs(pristine.request(RUN, "predict_transfer", "a"), "a")
     )
     assert not np.array_equal(protected, unprotected)
     # DP-SGD is charged at its start, and its predictions are then post-processing.

@@ -15,6 +15,7 @@ from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.messages import ARRAYS, METADATA, request_content
 from tests.deploy.jobs import approve, deployed_client_app, submit
 from tests.deploy.reviews import reviews, write_csv
+from tests.runtime.requests import SEND, addressed, label_chunks
 from tests.wire import expand
 
 PUBLIC = reviews(99, "public")
@@ -29,12 +30,18 @@ ROUNDS = {
 def ask(client: Path, run: str, message_type: str, **fields: Any) -> RecordDict:
     app = deployed_client_app(client.parents[1], [client.name])
     grid = InlineGrid(app, 1, {"seed": 0, "run-folder": run})
+    message_type, fields = addressed(message_type, fields)
     content = request_content(
         {"request_id": "r", "set": "transfer", "start": 0, "stop": 50} | fields
     )
     (node,) = grid.get_node_ids()
     (reply,) = grid.send_and_receive([grid.create_message(content, message_type, node, "")])
     return expand(reply.content)
+
+
+def send_labels(client: Path, run: str, name: str, index: int, probs: Any) -> RecordDict:
+    """Send soft labels as the input of a round."""
+    return ask(client, run, SEND, **label_chunks(name, index, probs)[0])
 
 
 def offer(client: Path, public: list[tuple[str, str]], *overrides: str) -> tuple[str, str]:

@@ -182,8 +182,8 @@ def test_no_epsilon_is_forecast_after_a_release_without_dp(root):
     approve(client, early := submit(root, "privacy={epsilon=3, mechanism.name='dp-sgd'}"))
     approve(client, exact := submit(root))
     transfer_id = fingerprint(exact.public[0].transfer)
-    assert not read_refusal(ask(client, exact.runs[0], "query.predict", transfer_id=transfer_id))
-    reply = ask(client, early.runs[0], "train.teacher")
+    assert not read_refusal(ask(client, exact.runs[0], "predict_transfer", transfer_id=transfer_id))
+    reply = ask(client, early.runs[0], "train")
     assert_refused(reply, BudgetError, code="unprotected_releases")
     assert "forecast" not in codes(review_job(client, early.id))
     with raises(BudgetError, code="unprotected_releases"):

@@ -179,7 +179,7 @@ def test_only_data_that_is_all_new_gets_another_automatic_job(root, client):
     assert_needs_operator(root)
 
 
-@pytest.mark.parametrize("message_type", ["query.describe", "train.teacher"])
+@pytest.mark.parametrize("message_type", ["query.describe", "train"])
 def test_exact_size_or_metric_is_a_release(tmp_path, message_type):
     client = deploy_reviews(root := tmp_path / "reviews", AUTOMATIC)
     assert deliver(root, job := submit(root), "a")

@@ -11,11 +11,18 @@ from fedkd.app.deploy.approval.decisions import receive_job, review_job
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, DeployError, PolicyError, ReleaseError
 from fedkd.federation.protocol.job import Job
-from fedkd.federation.protocol.messages import ARRAYS, ROUND, parse_description, read_refusal
-from fedkd.methods.feature_distillation import FULL_EMBEDDINGS
-from fedkd.methods.subclass.query import encode_membership, query_name
+from fedkd.federation.protocol.messages import ARRAYS, parse_description, read_refusal
 from tests.clients.secagg import make_terms
-from tests.deploy.coordinator import FIXED_NOISE, PUBLIC, ROUNDS, SECURE, ask, forge, offer
+from tests.deploy.coordinator import (
+    FIXED_NOISE,
+    PUBLIC,
+    ROUNDS,
+    SECURE,
+    ask,
+    forge,
+    offer,
+    send_labels,
+)
 from tests.deploy.jobs import approve, submit
 from tests.deploy.reviews import configure, deploy_reviews
 from tests.errors import assert_refused, codes, raises
@@ -59,24 +66,23 @@ def test_model_is_only_loaded_after_the_operator_approved_it_once(tmp_path, stud
 
 def test_diverged_teacher_cannot_be_detected_without_paying_for_it(tmp_path):
     client = deploy_reviews(tmp_path / "d", f"{FIXED_NOISE}allow = ['defaults', 'codistillation']")
-    name, labels = query_name("embeddings", FULL_EMBEDDINGS, UNIFORM), encode_membership(UNIFORM)
     configure(client, teacher={"model": "bow", "hidden_size": 8})
     outcomes = []
     for noise in (1, 1e34):
         dp = f"privacy.mechanism={{name='dp-sgd', learning_rate=1, noise_multiplier={noise}}}"
         run, public_id = offer(client, PUBLIC, dp, "method=[{name='embedding-distillation'}]")
-        ask(client, run, "query.send_consensus", name=name, membership=labels)
-        query = {"kind": "embeddings", "name": name, "transfer_id": public_id}
-        query |= FULL_EMBEDDINGS.to_fields()
-        outcomes.append(read_refusal(ask(client, run, "query.follow_up", **query)))
-        assert not read_refusal(ask(client, run, "query.predict", transfer_id=public_id))
-        assert bool(read_refusal(ask(client, run, "query.follow_up", **query))) == (noise > 1)
+        assert not read_refusal(send_labels(client, run, "embeddings_1", 0, UNIFORM))
+        query = {"transfer_id": public_id}
+        outcomes.append(read_refusal(ask(client, run, "embeddings_1", **query)))
+        assert not read_refusal(ask(client, run, "predict_transfer", transfer_id=public_id))
+        assert bool(read_refusal(ask(client, run, "embeddings_1", **query))) == (noise > 1)
 
         approve(client, job := forge(submit(tmp_path / "d", dp), **ROUNDS))
-        ask(client, job.runs[0], "train.teacher")
-        fields = {ROUND: 1, "first": 0, "last": 99, "probs": labels, "transfer_id": public_id}
-        outcomes.append(read_refusal(ask(client, job.runs[0], "train.codistill", **fields)))
+        ask(client, job.runs[0], "train")
+        send_labels(client, job.runs[0], "consensus", 1, UNIFORM)
+        outcomes.append(read_refusal(ask(client, job.runs[0], "codistill", round_number=1)))
     assert outcomes[:2] == outcomes[2:] and outcomes[1] is None, outcomes
+    assert outcomes[0].code == "unpaid_teacher"
 
 
 def test_job_cannot_silence_the_other_clients_in_secure_aggregation(tmp_path):
@@ -149,9 +155,9 @@ def test_topic_job_does_not_serve_classifier_predictions(topic_deployment):
     client, job = topic_deployment / "clients/client-0", submit(topic_deployment)
     approve(client, job)
     public_id = fingerprint(job.public[0].transfer)
-    for message_type in ("query.predict", "train.teacher"):
+    for message_type in ("predict_transfer", "train"):
         reply = ask(client, job.runs[0], message_type, transfer_id=public_id)
-        assert_refused(reply, PolicyError, key="request")
+        assert_refused(reply, ReleaseError, key="step")
 
 
 def test_noise_cannot_lift_rare_words_over_the_vocabulary_threshold(topic_deployment):
@@ -178,7 +184,7 @@ def test_only_identical_releases_are_replayed(tmp_path, monkeypatch):
     def bias(estimator):
         settings = "method=[{name='knot', weights='bias'}]", f"release.bias_estimator={estimator}"
         run, public_id = offer(client, PUBLIC, *settings)
-        return ask(client, run, "query.bias", transfer_id=public_id)[ARRAYS]["bias"].data
+        return ask(client, run, "bias", transfer_id=public_id)[ARRAYS]["bias"].data
 
     mean, argmax, again = map(bias, ("mean", "argmax", "mean"))
     assert mean == again != argmax
@@ -190,7 +196,7 @@ def test_new_noisy_releases_stay_within_the_forecast(tmp_path):
 
     def predict(stop):
         run, public_id = offer(client, PUBLIC)
-        return ask(client, run, "query.predict", transfer_id=public_id, stop=stop)
+        return ask(client, run, "predict_transfer", transfer_id=public_id, stop=stop)
 
     assert not read_refusal(predict(99))
     assert_refused(predict(98), BudgetError, code="unplanned")

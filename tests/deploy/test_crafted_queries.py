@@ -8,15 +8,13 @@ import pytest
 from fedkd._utils.seeds import derive_seed
 from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.data.schema import DataSchema
-from fedkd.data.types.storage import fingerprint
 from fedkd.data.types.text import Texts
 from fedkd.errors import PolicyError
-from fedkd.federation.protocol.messages import ARRAYS, ROUND, read_refusal
+from fedkd.federation.protocol.messages import ARRAYS, read_refusal
 from fedkd.federation.protocol.sampling import Template
 from fedkd.generators import TextKind
-from fedkd.methods.subclass.query import encode_membership
 from tests.deploy import hospitals
-from tests.deploy.coordinator import PUBLIC, ROUNDS, ask, forge, offer
+from tests.deploy.coordinator import PUBLIC, ROUNDS, ask, forge, offer, send_labels
 from tests.deploy.federation import set_policy
 from tests.deploy.jobs import approve, submit
 from tests.deploy.reviews import configure, deploy_reviews, reviews, write_csv
@@ -35,7 +33,7 @@ def replies_for_each_surname(tmp_path, policy, num_records, *overrides):
         rows[:num_records] = [(f"{text} {surname}", label) for text, label in rows[:num_records]]
         write_csv(client / "private.csv", rows)
         run, public_id = offer(client, [*((name, "") for name in SURNAMES), *PUBLIC], *overrides)
-        arrays = ask(client, run, "query.predict", transfer_id=public_id, stop=101)[ARRAYS]
+        arrays = ask(client, run, "predict_transfer", transfer_id=public_id, stop=101)[ARRAYS]
         replies.append({name: arrays[name].data for name in ("probs", "log_odds")})
     return replies
 
@@ -113,17 +111,15 @@ def test_soft_labels_must_cover_the_rounds_samples(tmp_path):
     write_csv(root / "server/public.csv", PUBLIC)
     job = submit(root)
     approve(client, job := forge(job, **ROUNDS))
-    ask(client, job.runs[0], "train.teacher")
-    fields = {"transfer_id": fingerprint(job.public[0].transfer), "first": 0, "last": 1, ROUND: 1}
-    reply = ask(
-        client, job.runs[0], "train.codistill", probs=encode_membership(np.eye(2)[:1]), **fields
-    )
-    assert reply["description"]["refused_key"] == "row_range"
+    ask(client, job.runs[0], "train")
+    reply = send_labels(client, job.runs[0], "consensus", 1, np.eye(2)[:1])
+    assert read_refusal(reply).key == "size"
+    assert read_refusal(ask(client, job.runs[0], "codistill", round_number=1)).key == "consensus"
 
 
 def test_malformed_requests_never_pause_a_client(tmp_path):
     client = deploy_reviews(root := tmp_path / "d")
     approve(client, job := submit(root))
     for fields, key in (({}, "transfer_id"), ({"transfer_id": "", "start": "x"}, "start")):
-        assert read_refusal(ask(client, job.runs[0], "query.predict", **fields)).key == key
+        assert read_refusal(ask(client, job.runs[0], "predict_transfer", **fields)).key == key
     assert not (client / "state/refusals.jsonl").exists()

@@ -39,7 +39,7 @@ def refusal(deployment, name, settings, **changes):
     session = f"transfer-{public_id[:12]}"
     terms = make_terms(job.clients, session=session, settings=HONEST | settings, **changes)
     fields = {"transfer_id": public_id, "terms": terms.model_dump_json()}
-    failure = read_refusal(ask(client, job.runs[0], "query.secagg_masked", **fields))
+    failure = read_refusal(ask(client, job.runs[0], "predict_transfer", **fields))
     assert not any(entry["event"] for entry in read_ledger(client / "state/ledger.jsonl"))
     assert not (client / "state/refusals.jsonl").exists()
     return failure.key

@@ -105,7 +105,7 @@ def test_client_refuses_noise_that_it_cannot_vouch_for(tmp_path, mechanism, nois
     session = f"{fields.get('step', 'transfer')}-{transfer_id[:12]}"
     terms = make_terms("abc", session=session, settings={"noise_multiplier": noise})
     fields |= {"terms": terms.model_dump_json(), "transfer_id": transfer_id}
-    message_type = STEP if mechanism == "gaussian" else "query.secagg_masked"
+    message_type = STEP if mechanism == "gaussian" else "predict_transfer"
     reply = ask(client, job.runs[0], message_type, **fields)
     assert_refused(reply, ReleaseError if noise == "nan" else PolicyError, **error)
     assert not charges(client)

@@ -62,14 +62,14 @@ def test_gate_refuses_a_job_that_was_approved_without_consent(tmp_path):
     write_agreement(client / "state", "", [f"{job.id}/0"])
     public_id = fingerprint(job.public[0].transfer)
     before = hash_directory(client / "state", "teachers")
-    for message_type in ("query.describe", "train.teacher", "query.predict"):
+    for message_type in ("query.describe", "train", "predict_transfer"):
         reply = ask(client, job.runs[0], message_type, transfer_id=public_id)
         assert read_refusal(reply).key == "allow_without_dp"
     assert hash_directory(client / "state", "teachers") == before
     assert not (client / "state/refusals.jsonl").exists(), "the client is not paused"
     set_policy(client)
     approve(client, job)
-    assert not read_refusal(ask(client, job.runs[0], "query.predict", transfer_id=public_id))
+    assert not read_refusal(ask(client, job.runs[0], "predict_transfer", transfer_id=public_id))
 
 
 @pytest.mark.parametrize(
@@ -98,8 +98,8 @@ def test_coordinators_epsilon_is_limited_over_jobs_that_were_approved_together(t
     jobs = [submit(root, weak, f"seeds=[{seed}]") for seed in (0, 1)]
     for job in jobs:
         approve(client, job)
-    assert not read_refusal(ask(client, jobs[0].runs[0], "train.teacher"))
-    assert_refused(ask(client, jobs[1].runs[1], "train.teacher"), BudgetError, code="weak_dp")
+    assert not read_refusal(ask(client, jobs[0].runs[0], "train"))
+    assert_refused(ask(client, jobs[1].runs[1], "train"), BudgetError, code="weak_dp")
 
 
 def test_demo_consents_only_to_what_its_job_needs(tmp_path):

@@ -28,9 +28,11 @@ from fedkd.federation.protocol.messages import request_content
 state, run, transfer_id = sys.argv[1:]
 set_identity(1, 1)
 fields = {"set": "transfer", "start": 0, "stop": 50, "transfer_id": transfer_id}
+config = {"run-folder": run}
+types = {"": "query.describe", "train": "train.step", "predict_transfer": "train.step"}
 requests = [
-    (Message(request_content(fields | {"request_id": kind}), 2, kind), 2, {"run-folder": run})
-    for kind in ("query.describe", "train.teacher", "query.predict")
+    (Message(request_content(fields | {"request_id": step, "step": step}), 2, kind), 2, config)
+    for step, kind in types.items()
 ]
 pipe = Mock(recv=Mock(side_effect=[*requests, EOFError]))
 handle_requests(pipe, state)

@@ -48,7 +48,7 @@ def release(client, policy=None):
     approve(client, job := submit(client.parents[1]))
     review = review_job(client, job.id)
     public_id = fingerprint(job.public[0].transfer)
-    assert not read_refusal(ask(client, job.runs[0], "query.predict", transfer_id=public_id))
+    assert not read_refusal(ask(client, job.runs[0], "predict_transfer", transfer_id=public_id))
     return review
 
 

@@ -9,10 +9,8 @@ from fedkd._utils.files import read_json
 from fedkd.app.deploy.approval.decisions import start_new_budget
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.privacy.ledger import read_ledger
-from fedkd.federation.protocol.messages import ARRAYS
-from fedkd.methods.lelp import LELP
-from fedkd.methods.subclass.query import encode_membership, query_name
-from tests.deploy.coordinator import ask
+from fedkd.federation.protocol.messages import ARRAYS, read_refusal
+from tests.deploy.coordinator import ask, send_labels
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import configure, deploy_reviews, reviews, write_csv
 
@@ -53,7 +51,7 @@ def test_exact_evaluation_is_of_one_student_per_job(tmp_path, names):
     assert (client / "state" / job.id / "1/student").is_dir()
 
 
-def test_each_lelp_split_is_served_for_three_versions_of_the_consensus(tmp_path):
+def test_each_lelp_split_is_served_for_one_version_of_the_consensus(tmp_path):
     root = tmp_path / "d"
     client = deploy_reviews(root)
     configure(client, teacher={"num_features": 64, "hidden_size": 32, "epochs": 2})
@@ -62,15 +60,15 @@ def test_each_lelp_split_is_served_for_three_versions_of_the_consensus(tmp_path)
     assert "pca" in line and "k-means" in line
     run = job.runs[0]
     transfer = job.public[0].transfer
-    splits = {split.splitter: split for _, split in LELP().requirements.follow_ups}
 
-    def is_served(splitter, version):
-        split = splits[splitter]
-        labels = np.random.default_rng(version).dirichlet([1, 1], len(transfer)).astype(np.float16)
-        name = query_name("subclasses", split, labels)
-        ask(client, run, "query.send_consensus", name=name, membership=encode_membership(labels))
-        fields = {"name": name, "kind": "subclasses", "transfer_id": fingerprint(transfer)}
-        return ARRAYS in ask(client, run, "query.follow_up", **fields, **split.to_fields())
+    def serve(name, version):
+        labels = np.random.default_rng(version).dirichlet([1, 1], len(transfer))
+        refusal = read_refusal(send_labels(client, run, name, 0, labels))
+        # The job fixes the split, whatever the request says.
+        reply = ask(client, run, name, transfer_id=fingerprint(transfer), subclasses=2 + version)
+        return refusal and refusal.key, reply[ARRAYS]["subclasses"].data
 
-    assert [is_served("pca", version) for version in range(4)] == [True, True, True, False]
-    assert is_served("pca", 0) and is_served("k-means", 0)
+    keys, replies = zip(*(serve("subclasses_1", version) for version in (0, 1, 0)), strict=True)
+    assert keys == (None, "subclasses_1", None) and len(set(replies)) == 1
+    key, other = serve("subclasses_2", 1)
+    assert key is None and other not in replies

@@ -45,7 +45,7 @@ def test_review_warns_that_a_job_without_dp_voids_the_earlier_guarantee(tmp_path
     assert "voids_guarantee" not in codes(review_job(client, exact.id, attack=False))
     set_policy(client, DP_SGD)
     approve(client, private := submit(root))
-    ask(client, private.runs[0], "train.teacher")
+    ask(client, private.runs[0], "train")
     set_policy(client)
     assert "voids_guarantee" in codes(review_job(client, exact.id, attack=False))
 

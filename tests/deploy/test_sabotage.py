@@ -111,7 +111,7 @@ def crash_before_upload(monkeypatch, name, *, seed=0, round_index=0):
     """Make a client crash whenever it is asked for its masked values in one round of one seed."""
 
     def crashing_app(message, context):
-        if message.metadata.message_type in ("train.step", "query.secagg_masked"):
+        if message.metadata.message_type == "train.step":
             config = load_client(client_folder(context)).config
             current = config.name, config.seed, parse_request(message.content).get(ROUND, 0)
             if current == (name, seed, round_index):

@@ -138,8 +138,8 @@ def test_job_with_releases_is_retried_forever_with_growing_pauses(queue, task, r
 @pytest.mark.parametrize(("attempts", "state"), [(1, "failed"), (2, "waiting")])
 def test_only_requests_that_a_policy_refused_released_nothing(queue, task, run, attempts, state):
     for _ in range(attempts):
-        log_request(run, "train.teacher")
-    refusal = {"event": "unusable reply", "request": "train.teacher", "error": "BudgetError"}
+        log_request(run, "train.step")
+    refusal = {"event": "unusable reply", "request": "train.step", "error": "BudgetError"}
     run.log("events", refusal)
     fail(task, QuorumError())
     queue.step(ALL)

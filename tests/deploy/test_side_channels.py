@@ -21,10 +21,19 @@ from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.messages import ARRAYS, ROUND, parse_description, read_refusal
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.requests import REQUESTS
-from fedkd.methods.subclass.query import encode_membership
 from fedkd.models import classifier
 from tests.clients.secagg import inbox, make_terms, signatures
-from tests.deploy.coordinator import FIXED_NOISE, PUBLIC, ROUNDS, SECURE, ask, forge, observe, offer
+from tests.deploy.coordinator import (
+    FIXED_NOISE,
+    PUBLIC,
+    ROUNDS,
+    SECURE,
+    ask,
+    forge,
+    observe,
+    offer,
+    send_labels,
+)
 from tests.deploy.jobs import approve, submit
 from tests.deploy.reviews import DP_SGD, configure, deploy_reviews, reviews, write_csv
 from tests.errors import raises
@@ -46,9 +55,11 @@ def test_equality_of_replies_does_not_reveal_membership(tmp_path):
     client, replies = deploy_reviews(tmp_path / "d", FIXED_NOISE), set()
     jobs = [offer(client, [*suspects, *PUBLIC]) for suspects in ([], [MEMBER], [OUTSIDER])]
     for run, public_id in jobs:
-        replies.add(ask(client, run, "query.predict", transfer_id=public_id)[ARRAYS]["probs"].data)
+        replies.add(
+            ask(client, run, "predict_transfer", transfer_id=public_id)[ARRAYS]["probs"].data
+        )
     for run, _ in jobs[1:]:  # Only the approved texts can be queried.
-        assert read_refusal(ask(client, run, "query.predict", transfer_id=jobs[0][1]))
+        assert read_refusal(ask(client, run, "predict_transfer", transfer_id=jobs[0][1]))
     assert len(replies) == 3
     assert sum(bool(entry["event"]) for entry in read_ledger(client / "state/ledger.jsonl")) == 3
 
@@ -60,7 +71,7 @@ def test_private_file_named_as_public_data_is_not_hashed_into_refusals(tmp_path)
     write_csv(tmp_path / "d/server/private.csv", PUBLIC)
     data = "{source='private.csv', test_size=0.01, transfer={from='train', max_samples=50}}"
     run, _ = offer(client, PUBLIC, f"data={data}")
-    refusal = read_refusal(ask(client, run, "query.predict", set="test", transfer_id="wrong"))
+    refusal = read_refusal(ask(client, run, "predict_test", transfer_id="wrong"))
     assert refusal.key == "transfer_id"
     assert not any(fingerprint([text]) in refusal.reason for text, _ in (*private, *PUBLIC))
     public = "".join(file.read_text() for file in client.glob("state/*/0/texts/*"))
@@ -98,7 +109,7 @@ def transcript(client: Path, jobs: list[Job], seed: int) -> list[Any]:
     rng, seen = random.Random(seed), []
     observed: list[Any] = [receive_job(client, job.to_bytes()) for job in jobs]
     types = sorted({name for spec in REQUESTS.values() for name in spec.message_types})
-    types += ["query.predict"] * 20 + ["query.bias", "train.teacher", "query.describe"] * 4
+    types += ["predict_transfer"] * 20 + ["bias", "train", "query.describe"] * 4
     for message_type in rng.sample(types * 2, 2 * len(types)):
         job = rng.choice(jobs[:3] * 4 + jobs)
         start, stop = rng.choice([(0, 50), (50, 100)] * 3 + [(20, 70), (0, 101)])
@@ -139,11 +150,12 @@ def rounds_transcript(client: Path, job: Job) -> list[Any]:
     """Observe co-distillation on a poisoned consensus, with a repeated round and a replay."""
     approve(client, job)
     run, seen = job.runs[0], []
-    fields = {"transfer_id": fingerprint(job.public[0].transfer), "first": 0, "last": 100}
-    fields["probs"] = encode_membership(np.tile([0, 1], (100, 1)))
-    observed = observe(ask(client, run, "train.teacher"), seen)
+    fields = {"transfer_id": fingerprint(job.public[0].transfer)}
+    labels = np.tile([0, 1], (100, 1))
+    observed = observe(ask(client, run, "train"), seen)
     for index in (0, 1, 2, 1):
-        for message_type in ("train.codistill", "query.predict", "evaluate.teacher"):
+        observed += observe(send_labels(client, run, "consensus", index, labels), seen)
+        for message_type in ("codistill", "predict_transfer", "evaluate"):
             observed += observe(ask(client, run, message_type, **fields, **{ROUND: index}), seen)
     assert [seen.index(data) for data in seen] == [0, 1, 2, 1]
     return observed
@@ -206,7 +218,7 @@ def test_dp_sgd_step_size_does_not_depend_on_the_exact_sample_count(tmp_path, mo
         client = deploy_reviews(tmp_path / f"d{size}", FIXED_NOISE)
         write_csv(client / "private.csv", reviews(size, "a"))
         run, public_id = offer(client, PUBLIC)
-        replies.append(ask(client, run, "query.predict", transfer_id=public_id)[ARRAYS]["probs"])
+        replies.append(ask(client, run, "predict_transfer", transfer_id=public_id)[ARRAYS]["probs"])
     assert replies[0].numpy().std() > 0.01 and replies[0].data == replies[1].data
 
 
@@ -225,7 +237,7 @@ def test_public_texts_never_hit_the_embedding_cache_of_private_texts(tmp_path, m
     monkeypatch.setattr(TeacherSetup, "build", spy_build)
     monkeypatch.setattr(classifier, "load_classifier", spy_load)
     run, public_id = offer(client, [MEMBER, *PUBLIC])
-    ask(client, run, "query.predict", transfer_id=public_id)
+    ask(client, run, "predict_transfer", transfer_id=public_id)
     assert caches["training"] != caches["prediction"]
 
 
@@ -235,7 +247,7 @@ def test_record_without_words_does_not_crash_its_own_pate_teacher(tmp_path):
     )
     write_csv(client / "private.csv", [("_", "bad")])
     run, public_id = offer(client, PUBLIC)
-    assert read_refusal(ask(client, run, "query.predict", transfer_id=public_id)) is None
+    assert read_refusal(ask(client, run, "predict_transfer", transfer_id=public_id)) is None
 
 
 def test_refusal_for_size_does_not_reveal_how_well_unreleased_values_compress(tmp_path):
@@ -245,8 +257,8 @@ def test_refusal_for_size_does_not_reveal_how_well_unreleased_values_compress(tm
     for first in (np.full(8000, 0.5), np.random.default_rng(0).random(8000)):
         arrays = {"probs": np.column_stack([first, 1 - first]).astype(np.float16)}
         release = Release("probabilities", arrays, public_id, "labels", (0, 8000))
-        ask(client, run, "train.teacher")
+        ask(client, run, "train")
         with patch("clients.app._handle", return_value=release):
-            refusals.add(read_refusal(ask(client, run, "query.predict", transfer_id=public_id)))
+            refusals.add(read_refusal(ask(client, run, "predict_transfer", transfer_id=public_id)))
     (refusal,) = refusals
     assert refusal.key == "max_bytes"

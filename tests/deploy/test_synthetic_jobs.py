@@ -136,7 +136,7 @@ def test_job_without_teachers_cannot_have_one_evaluated(tmp_path):
     client = root / "clients/a"
     approve(client, job := submit(root, "privacy.statistics_only=true"))
     generator = encode_generator(schema_generator(INPUTS, 2).to_bytes())
-    assert_refused(ask(client, job.runs[0], "evaluate.teacher", **generator), PolicyError)
+    assert_refused(ask(client, job.runs[0], "evaluate", **generator), PolicyError)
     assert not list(client.rglob("teacher.json"))
 
 

@@ -97,7 +97,7 @@ def test_hostile_schema_and_groups_leave_the_replies_unchanged(tmp_path, policy)
         job = offer(client, *fields)
         observed, seen = [receive_job(client, job.to_bytes())], []
         public_id = fingerprint(job.public[0].transfer)
-        for kind in ("query.describe", "train.teacher", "query.predict", "evaluate.teacher"):
+        for kind in ("query.describe", "train", "predict_transfer", "evaluate"):
             observed += observe(ask(client, job.runs[0], kind, transfer_id=public_id), seen)
         assert len(seen) == 1
         transcripts.append(observed)

@@ -63,17 +63,17 @@ def test_training_is_charged_at_its_start_and_only_once(tmp_path, monkeypatch):
     run, public_id = offer(client, PUBLIC)
     with monkeypatch.context() as patch:
         patch.setattr(dp_sgd_training, "_clipped_sum", None)  # interrupts the first step
-        assert read_refusal(ask(client, run, "train.teacher"))
+        assert read_refusal(ask(client, run, "train"))
     assert spent(client) == pytest.approx(1, abs=0.01)
     approve(client, job := submit(root))  # A new job can resume, although the budget is spent.
-    for message_type in ("train.teacher", "query.predict"):
+    for message_type in ("train", "predict_transfer"):
         for name in (job.runs[0], run):
             assert not read_refusal(ask(client, name, message_type, transfer_id=public_id))
     entries = read_ledger(client / "state/ledger.jsonl")
     assert sum(bool(entry["event"]) for entry in entries) == 1
     assert entries[-1]["epsilon_spent"] == pytest.approx(1, abs=0.01)
     next(client.glob("state/teachers/*/teacher.json")).unlink()
-    assert read_refusal(ask(client, run, "train.teacher")).error == "BudgetError"
+    assert read_refusal(ask(client, run, "train")).error == "BudgetError"
 
 
 def test_pate_is_charged_for_its_approved_votes_when_training_starts(tmp_path, monkeypatch):
@@ -81,19 +81,19 @@ def test_pate_is_charged_for_its_approved_votes_when_training_starts(tmp_path, m
     run, public_id = offer(client, PUBLIC)
     with monkeypatch.context() as patch:
         patch.setattr(pate, "assign_shards", None)  # interrupts the training
-        assert read_refusal(ask(client, run, "train.teacher"))
+        assert read_refusal(ask(client, run, "train"))
     assert spent(client) == pytest.approx(1, abs=0.01)
     approve(client, job := submit(root))  # A new job can resume, although the budget is spent.
     for name in (job.runs[0], run):
-        assert not read_refusal(ask(client, name, "query.predict", transfer_id=public_id))
+        assert not read_refusal(ask(client, name, "predict_transfer", transfer_id=public_id))
     entries = read_ledger(client / "state/ledger.jsonl")
     assert [entry["event"]["count"] for entry in entries if entry["event"]] == [len(PUBLIC)]
     assert entries[-1]["epsilon_spent"] == pytest.approx(1, abs=0.01)
     approve(client, job := submit(root, "release.encoding='uint8'"))
-    other_chunk = ask(client, job.runs[0], "query.predict", transfer_id=public_id, stop=60)
+    other_chunk = ask(client, job.runs[0], "predict_transfer", transfer_id=public_id, stop=60)
     assert read_refusal(other_chunk).error == "BudgetError"  # 50 + 60 votes were not paid for.
     next(client.glob("state/teachers/*/teacher.json")).unlink()
-    assert read_refusal(ask(client, run, "train.teacher")).error == "BudgetError"
+    assert read_refusal(ask(client, run, "train")).error == "BudgetError"
 
 
 @pytest.mark.parametrize("minimum", [0.5, 3])
@@ -114,7 +114,7 @@ def test_worker_delays_even_refusals_under_dp_only(tmp_path, monkeypatch, policy
     configure(client, min_reply_seconds=100)
     run, _ = offer(client, PUBLIC)
     delays, replies = [], []
-    message = InlineGrid(None, 1, {}).create_message(request_content({}), "query.predict", 1, "")
+    message = InlineGrid(None, 1, {}).create_message(request_content({}), "train.step", 1, "")
     requests = [(message, 1, {"run-folder": run})]
 
     def receive():

@@ -141,7 +141,7 @@ time.sleep(300)
 def test_worker_memory_is_stable_over_200_messages(worker_client: WorkerClient) -> None:
     def after(messages: int) -> int:
         for _ in range(messages):
-            assert worker_client.send(make_request("evaluate.teacher")).has_content()
+            assert worker_client.send(make_request("train.step", step="evaluate")).has_content()
         return int(worker_client.process.memory_info().rss)
 
     first, last = after(20), after(200)

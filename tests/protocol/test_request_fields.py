@@ -13,7 +13,6 @@ import clients
 from fedkd.errors import ReleaseError
 from fedkd.federation.protocol.request_fields import REQUEST_FIELDS, TERM_SETTINGS, CheckedFields
 from fedkd.federation.protocol.sampling import decode_generator
-from fedkd.losses.subclass.assignment import SubclassConfig
 from tests.errors import raises
 
 ROOT = Path(clients.__file__).parent
@@ -25,7 +24,6 @@ COMPUTED_KEYS = {
     ("app.py", "GENERATOR_FIELD"): ["generator"],
     ("classification/student.py", "GENERATOR_FIELD"): ["generator"],
     ("decode_generator", "GENERATOR_FIELD"): ["generator"],
-    ("classification/codistillation.py", "name"): ["start", "first", "last"],
     ("secure_aggregation.py", "step"): ["shares", "participants", "survivors"],
     ("classification/secure_aggregation.py", "key"): ["weights", "prior_strength"],
     ("topics/client.py", "name"): ["temperature", "soft_label"],
@@ -38,7 +36,7 @@ COMPUTED_KEYS = {
 def client_sources() -> dict[str, str]:
     """Return the client's modules, and the functions outside of them that parse its requests."""
     sources = {file.relative_to(ROOT).as_posix(): file.read_text() for file in ROOT.rglob("*.py")}
-    parsers = decode_generator, SubclassConfig.from_fields
+    parsers = (decode_generator,)
     return sources | {f.__name__: textwrap.dedent(inspect.getsource(f)) for f in parsers}
 
 

@@ -20,6 +20,17 @@ STEP = "train.step"
 FINAL_STUDENT = {"input": "final_student", "input_round": 0}
 
 
+def addressed(name: str, fields: dict[str, Any]) -> tuple[str, dict[str, Any]]:
+    """Return the message type and fields of a request. A name without a dot is that of a step."""
+    return (name, fields) if "." in name else (STEP, {**fields, "step": name})
+
+
+def label_chunks(name: str, index: int, probs: Any, size: int = 2**24) -> list[dict[str, Any]]:
+    """Return the fields of the ``SEND`` requests for soft labels, in chunks of so many bytes."""
+    chunks = iter_chunks(np.asarray(probs, np.float16).tobytes(), size)
+    return [{"input": name, "input_round": index, **chunk} for chunk in chunks]
+
+
 def student_fields(student: Path, index: int) -> dict[str, Any]:
     """Return the fields of a ``SEND`` request with a saved student, as the input of a round."""
     (chunk,) = iter_student_chunks(student, 2**24)

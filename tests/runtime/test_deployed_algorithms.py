@@ -112,15 +112,11 @@ def test_requests_outside_the_schedule_are_refused_and_charge_nothing(root, over
     assert_refused(server.step(1, "other"), ReleaseError, key="step")
     assert_refused(server.step(4, name), ReleaseError, key="round")
     assert_refused(server.send(3, 1), ReleaseError, key="round")
-    assert_refused(server.step(0, "class_sums"), ReleaseError, key="step")
     assert_refused(server.ask(SEND, **FINAL_STUDENT), ReleaseError, key="round")
-    old = ["train.teacher", "query.secagg_masked"]
+    for other in ("class_sums", "train", "predict_transfer", "evaluate"):
+        assert_refused(server.ask(other), ReleaseError, key="step")
     if SECURE in overrides:
         assert_refused(server.step(1, name), ReleaseError, key="query")
-    else:
-        old += ["query.predict", "evaluate.teacher"]
-    for message_type in old:
-        assert_refused(server.ask(message_type), PolicyError, key="request")
     assert (server.spent, server.ledger.samples_released) == (0, 0)
 
 

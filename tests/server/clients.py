@@ -7,10 +7,12 @@ from pathlib import Path
 
 from flwr.app import Context, Message, RecordDict
 
+from fedkd.algorithms import Facts
+from fedkd.algorithms.one_shot import OneShot, TeacherRequests
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.federation.protocol.messages import parse_request
 from fedkd.federation.run_directory import RunDirectory
-from server.requests import RequestDispatcher
+from server.requests import Request, RequestDispatcher
 from tests.errors import events
 
 Reply = Callable[[str, dict[str, object]], RecordDict]
@@ -32,3 +34,9 @@ def dispatcher(tmp_path: Path, reply: Reply, retries: int = 2) -> RequestDispatc
 def failures(server: RequestDispatcher, field: str = "key") -> list[str | None]:
     """Return one field of every failed reply in the event log."""
     return [event[field] for event in events(server.folder, event="unusable reply")]
+
+
+def step_request(client: str, name: str, request_id: str, **options: int) -> Request:
+    """Return a request for one of the steps of independent teachers."""
+    schedule = OneShot(teachers=TeacherRequests(5, evaluates=True)).checked_schedule(Facts(2, 2))
+    return Request(client, "train.step", request_id, step=schedule.kinds[name], **options)

@@ -14,7 +14,7 @@ from server.store import PublicSet
 from tests.errors import codes
 
 PUBLIC = [PublicSet(name, ["one", "two", "three"], 10) for name in ("transfer", "test")]
-SETTINGS = ProtocolSettings(("a", "b"), 2, ("no", "yes"), *PUBLIC, num_bias_inputs=None)
+SETTINGS = ProtocolSettings(("no", "yes"), *PUBLIC, num_bias_inputs=None)
 
 
 @pytest.fixture

@@ -19,21 +19,20 @@ from fedkd.federation.protocol.release import PrivacyCost, Release
 from server.classification.store import PredictionStore
 from server.outages import failure_reasons
 from server.requests import (
-    Request,
     RequestDispatcher,
     require_quorum,
     wait_for_nodes,
 )
 from server.store import PublicSet
 from tests.errors import codes, events, raises
-from tests.server.clients import CLIENTS, dispatcher, failures
+from tests.server.clients import CLIENTS, dispatcher, failures, step_request
 
 PUBLIC = PublicSet("transfer", ["one", "two"], 2)
 VALID_REPLY = metrics_content({"num_samples": 3})
 
 
-def broadcast(server: RequestDispatcher, message_type: str = "train.teacher") -> list[str]:
-    requests = [Request(client, message_type, f"{message_type}/{client}") for client in CLIENTS]
+def broadcast(server: RequestDispatcher, name: str = "train") -> list[str]:
+    requests = [step_request(client, name, f"{name}/{client}") for client in CLIENTS]
     return server.send(requests, lambda request, content: None)
 
 
@@ -51,7 +50,7 @@ def test_rejected_reply_is_retried_with_the_reason(tmp_path):
             raise ReleaseError("Negative sample count.", key="num_samples")
 
     server = dispatcher(tmp_path, reply)
-    requests = [Request(client, "train.teacher", f"train/{client}") for client in CLIENTS]
+    requests = [step_request(client, "train", f"train/{client}") for client in CLIENTS]
     assert server.send(requests, accept) == ["a", "b", "c"]
     assert failures(server) == ["num_samples"] * 2
     reason = failures(server, "reason")[0]
@@ -81,7 +80,7 @@ def test_client_is_excluded_after_exhausting_retries(tmp_path):
 
 def test_oversized_reply_is_rejected(tmp_path):
     server = dispatcher(tmp_path, lambda client, fields: VALID_REPLY, retries=0)
-    requests = [Request(client, "train.teacher", client, max_reply_bytes=4) for client in CLIENTS]
+    requests = [step_request(client, "train", client, max_reply_bytes=4) for client in CLIENTS]
     assert server.send(requests, lambda request, content: None) == []
     assert failures(server) == ["bytes"] * 3
 
@@ -99,7 +98,7 @@ def test_client_out_of_budget_only_receives_requests_without_privacy_cost(tmp_pa
 
     def reply(client, fields):
         received.append((client, fields["request_id"]))
-        spends_budget = str(fields["request_id"]).startswith("query")
+        spends_budget = str(fields["request_id"]).startswith(("predict", "bias"))
         return (
             refusal_content(Failure("BudgetError: spent", "BudgetError"))
             if client == "a" and spends_budget
@@ -107,11 +106,11 @@ def test_client_out_of_budget_only_receives_requests_without_privacy_cost(tmp_pa
         )
 
     server = dispatcher(tmp_path, reply)
-    assert broadcast(server, "query.predict") == ["b", "c"]
+    assert broadcast(server, "predict_transfer") == ["b", "c"]
     received.clear()
-    assert broadcast(server, "query.bias") == ["b", "c"]
-    assert broadcast(server, "evaluate.teacher") == ["a", "b", "c"]
-    assert [request for client, request in received if client == "a"] == ["evaluate.teacher/a"]
+    assert broadcast(server, "bias") == ["b", "c"]
+    assert broadcast(server, "evaluate") == ["a", "b", "c"]
+    assert [request for client, request in received if client == "a"] == ["evaluate/a"]
     assert codes(server.folder.warnings()) == ["budget_exhausted"]
 
 
@@ -164,7 +163,7 @@ def test_malformed_privacy_cost_excludes_only_its_sender(cost, tmp_path):
 
     server = dispatcher(tmp_path, reply, retries=0)
     store = PredictionStore(tmp_path / "teacher_predictions", PUBLIC, "l", 2)
-    requests = [Request(client, "query.predict", client) for client in CLIENTS]
+    requests = [step_request(client, "predict_transfer", client) for client in CLIENTS]
     server.request_chunk(store, (0, 2), requests, "predictions")
     assert [client for client in CLIENTS if store.received_chunks(client)] == ["b", "c"]
     assert [entry["client"] for entry in server.folder.records("ledger")] == ["b", "c"]
@@ -187,7 +186,7 @@ def test_failure_reasons_summarize_latest_request_per_client(tmp_path):
         tmp_path,
         lambda client, fields: refusal_content(Failure(f"ValueError: no {client}", "ValueError")),
     )
-    broadcast(server, "query.bias")
+    broadcast(server, "bias")
     broadcast(server)
     lines = failure_reasons(server.folder)
     assert [line.partition(": ")[0] for line in lines] == list(CLIENTS)
@@ -203,7 +202,7 @@ def test_reply_that_would_expand_beyond_its_limit_is_rejected(tmp_path):
         return compress_reply(release_content(release, fields["request_id"]))
 
     server = dispatcher(tmp_path, reply, retries=0)
-    assert broadcast(server, "query.predict") == ["b", "c"]
+    assert broadcast(server, "predict_transfer") == ["b", "c"]
     assert failures(server, "code") == ["message_too_large"]
     assert all(record["bytes"] < 1000 for record in server.folder.records("wire"))
     assert all(entry["wire_bytes"] > 8000 for entry in server.folder.records("ledger"))
@@ -212,6 +211,6 @@ def test_reply_that_would_expand_beyond_its_limit_is_rejected(tmp_path):
 def test_each_reply_is_handled_before_the_next_is_computed(tmp_path):
     order = []
     server = dispatcher(tmp_path, lambda client, fields: order.append(client) or VALID_REPLY)
-    requests = [Request(client, "train.teacher", client) for client in CLIENTS]
+    requests = [step_request(client, "train", client) for client in CLIENTS]
     server.send(requests, lambda request, content: order.append(request.client))
     assert order == list("aabbcc")

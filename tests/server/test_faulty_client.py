@@ -97,11 +97,11 @@ class Federation:
         dispatcher.registry = ClientRegistry(keys, self.root / "server")
         arguments = dispatcher, public, self.names, {"noise_multiplier": 1}, PrivacyPolicy(), 3
         server = SecureAggregationServer(
-            *arguments, num_spare=1, is_noisy=True, message_type="query.secagg_masked"
+            *arguments, num_spare=1, is_noisy=True, fields={"step": "predict_transfer"}
         )
         methods = {method: faulty(method) for method in METHODS.values()}
         with (
-            patch("clients.app.release_masked", upload),
+            patch("clients.app.serve_step", upload),
             patch.multiple(Session, _adds_noise=True, **methods),
         ):
             total, survivors = server.run("", 1)

@@ -6,9 +6,9 @@ import pytest
 
 from fedkd._utils.files import write_json
 from fedkd.errors import QuorumError, ReleaseError
-from fedkd.federation.protocol.messages import description_content, metrics_content
+from fedkd.federation.protocol.messages import description_content
+from fedkd.federation.releases.replies import check_scores
 from fedkd.federation.run_directory import RunDirectory
-from server.classification.protocol import parse_local_metrics
 from server.protocol import cap_sample_counts, discover_clients
 from tests.errors import events, raises
 from tests.server.clients import CLIENTS, dispatcher, failures
@@ -66,10 +66,10 @@ def test_local_metrics_with_invalid_names_or_values_are_rejected(change, key):
     metrics = {"num_samples": 3, "accuracy": 1.0, "nll": 10.0}
     personal = {f"personal_{name}": 0.5 for name in metrics if name != "num_samples"}
     for valid in ({"num_samples": 0}, metrics, metrics | personal):
-        assert parse_local_metrics(metrics_content(valid)) == valid
+        check_scores(valid)
     invalid = {name: value for name, value in (metrics | change).items() if value is not None}
     with raises(ReleaseError, key=key):
-        parse_local_metrics(metrics_content(invalid))
+        check_scores(invalid)
 
 
 def test_reported_sample_count_is_capped_by_deployment_config(tmp_path):

@@ -27,9 +27,8 @@ from fedkd.federation.protocol.messages import (
 from fedkd.federation.protocol.receipts import attach_receipt, read_client_registry, receipt_signer
 from fedkd.federation.run_directory import RunDirectory, run_name
 from server.protocol import accept_metrics, discover_clients
-from server.requests import Request
 from tests.errors import raises
-from tests.server.clients import CLIENTS, Reply, dispatcher, failures
+from tests.server.clients import CLIENTS, Reply, dispatcher, failures, step_request
 
 
 @pytest.fixture
@@ -71,7 +70,7 @@ def signing_clients(
 
 
 def train(server, clients=CLIENTS) -> list[str]:
-    requests = [Request(client, "train.teacher", f"train/{client}") for client in clients]
+    requests = [step_request(client, "train", f"train/{client}") for client in clients]
     return server.send(requests, accept_metrics)
 
 

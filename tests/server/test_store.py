@@ -14,9 +14,11 @@ from fedkd.aggregation.chunks import read_teachers
 from fedkd.errors import ReleaseError
 from fedkd.federation.protocol.encoding import encode
 from fedkd.federation.protocol.release import Release, RowRange
+from fedkd.federation.releases.predictions import Bias
+from fedkd.federation.releases.steps import Outputs
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods.subclass.query import FollowUpQuery
-from server.classification.store import FollowUpStore, PredictionStore
+from server.classification.store import OutputStore, PredictionStore
 from server.store import PublicSet, ReleaseStore
 from tests.errors import raises
 
@@ -30,10 +32,14 @@ def probability_store(folder: Path) -> PredictionStore:
     return PredictionStore(folder, PUBLIC, "l", NUM_CLASSES)
 
 
-def follow_up_store(folder: Path, kind: Any = "subclasses") -> FollowUpStore:
+def follow_up_store(folder: Path, kind: Any = "subclasses") -> OutputStore:
     membership = np.full((10, NUM_CLASSES), 0.5, np.float16)
     query = FollowUpQuery(kind, SubclassConfig(subclasses=NUM_SUBCLASSES), membership)
-    return FollowUpStore(folder, PUBLIC, "l", NUM_CLASSES, query)
+    return OutputStore.for_query(PredictionStore(folder, PUBLIC, "l", NUM_CLASSES), query)
+
+
+def bias_store(store: PredictionStore, num_inputs: int) -> OutputStore:
+    return OutputStore.beside(store, Outputs(Bias(num_classes=NUM_CLASSES), range(num_inputs)))
 
 
 def release(kind: Any, row_range: RowRange, **arrays: np.ndarray[Any, Any]) -> Release:
@@ -109,8 +115,8 @@ def test_teacher_class_bias_estimates_are_validated_and_loaded_in_client_order(t
         accept(store, client, probabilities(CHUNKS[0]))
         bias = release("bias", (0, 50), bias=PROBS[ord(client) - ord("a")])
         with raises(ReleaseError, key="row_range"):
-            store.bias_store(60).check(client, bias, (0, 60))
-        accept(store.bias_store(50), client, bias)
+            bias_store(store, 60).check(client, bias, (0, 60))
+        accept(bias_store(store, 50), client, bias)
     np.testing.assert_array_equal(store.load_predictions({"a": 1, "b": 1}).bias, PROBS[:2])
 
 
@@ -121,10 +127,10 @@ def test_missing_pseudo_subclass_predictions_are_nan(tmp_path):
     store.fill_missing("a")
     store.fill_missing("silent")
     predictions = probability_store(tmp_path).load_predictions({})
-    stored = predictions.read_follow_up("a", store.query.name)
+    stored = predictions.read_follow_up("a", store.name)
     np.testing.assert_array_equal(stored[4:8], values)
     assert np.isnan(stored[:4]).all() and np.isnan(stored[8:]).all()
-    assert np.isnan(predictions.read_follow_up("silent", store.query.name)).all()
+    assert np.isnan(predictions.read_follow_up("silent", store.name)).all()
     assert follow_up_store(tmp_path).missing_chunks("a") == (CHUNKS[0], CHUNKS[2])
     assert probability_store(tmp_path).missing_chunks("a") == CHUNKS
 

@@ -4,19 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 
-from fedkd.errors import ReleaseError
 from fedkd.losses.subclass.assignment import SubclassConfig
-from fedkd.methods.subclass.query import decode_membership, encode_membership, query_name
-from tests.errors import raises
+from fedkd.methods.subclass.query import query_name
 
 MEMBERSHIP = np.random.default_rng(0).random((5, 2)).astype(np.float16)
-
-
-def test_lelp_soft_class_assignments_round_trip_and_reject_corrupt_encoding():
-    np.testing.assert_array_equal(decode_membership(encode_membership(MEMBERSHIP), 2), MEMBERSHIP)
-    for broken in ("?", encode_membership(MEMBERSHIP)[:-4]):
-        with raises(ReleaseError, key="membership"):
-            decode_membership(broken, 2)
 
 
 def test_lelp_request_name_depends_on_output_kind_config_and_soft_class_assignments():

@@ -18,6 +18,7 @@ from fedkd.app.scenario.load import dump_scenario, parse_scenario
 from fedkd.data.generated import generate_moods
 from fedkd.data.readers.tables import ColumnNames
 from fedkd.federation.run_directory import RunDirectory
+from tests.runtime.requests import request_stage
 
 BRIEF_TEACHER = {"model": "bow", "max_steps": 20}  # Anchored teachers ignore `epochs`.
 MIXED_TEACHERS = {
@@ -114,15 +115,18 @@ class PowerCutError(BaseException):
 
 
 class Recorder:
-    """A message hook that records (direction, message type, client node ID, payload) tuples."""
+    """A message hook that records (direction, step or message type, client node ID, payload)."""
 
     def __init__(self) -> None:
         self.messages: list[tuple[str, str, int, bytes]] = []
+        self._asked: dict[int, str] = {}
 
     def __call__(self, direction: str, message: Message, data: bytes) -> None:
         metadata = message.metadata
         client = metadata.dst_node_id if direction == "down" else metadata.src_node_id
-        self.messages.append((direction, metadata.message_type, client, data))
+        if direction == "down":
+            self._asked[client], _ = request_stage(message)
+        self.messages.append((direction, self._asked[client], client, data))
 
 
 def power_cut(after: int) -> MessageHook:

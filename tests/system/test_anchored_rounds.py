@@ -41,7 +41,7 @@ from tests.system.small import PowerCutError, run, same_result
 
 NAMES = [f"client-{index}" for index in range(4)]
 GAIN = 0.05  # in accuracy over student 0, about half of what two rounds give
-RELEASES = (*STATISTICS.built_in(), "query.secagg_masked", VALIDATION, TEACHING)
+RELEASES = (*STATISTICS.built_in(), VALIDATION, TEACHING)
 STAGES = (SEND, *RELEASES)
 
 
@@ -262,7 +262,7 @@ def test_secure_rounds_on_public_queries_go_on_without_a_client_that_the_first_s
         rounds={"count": 2, "protocol": "anchored"},
         privacy=SECURE,
     )
-    folder = run(scenario, client_app=FaultyClient(4, lambda name, _: name == "train.teacher"))
+    folder = run(scenario, client_app=FaultyClient(4, lambda name, _: name == "train"))
     assert None not in held_out_losses(folder) and len(held_out_losses(folder)) > 1
     assert all(e["clients"] == NAMES for e in events(folder, event="secure aggregation"))
 

@@ -29,6 +29,7 @@ from fedkd.federation.run_directory import RunDirectory
 from tests.classification.scenarios import build, hospitals
 from tests.deploy.reviews import reviews, write_csv
 from tests.patients import patients
+from tests.runtime.requests import request_stage
 from tests.system.small import Recorder, run
 from tests.wire import expand, expand_bytes
 
@@ -62,12 +63,13 @@ COMMON_REPLIES = {
     "train.send": {"bytes"},
 }
 TRAINING_REPLIES = COMMON_REPLIES | {
-    "train.teacher": {"num_samples", "epochs"},
+    "train": {"num_samples", "epochs"},
 }
 PLAIN_REPLIES = TRAINING_REPLIES | {
-    "train.step": VALIDATION_FIELDS,
-    "query.predict": {"probs", "log_odds", "class_prior"},
-    "evaluate.teacher": {"num_samples", "accuracy", "nll"},
+    "validation": VALIDATION_FIELDS,
+    "predict_transfer": {"probs", "log_odds", "class_prior"},
+    "predict_test": {"probs", "log_odds", "class_prior"},
+    "evaluate": {"num_samples", "accuracy", "nll"},
 }
 ANCHORED_REPLIES = COMMON_REPLIES | {
     "query.describe": COMMON_REPLIES["query.describe"] | {"student_architecture"}
@@ -77,19 +79,31 @@ MASKED_REPLIES = {
     "query.secagg_shares": {"dealings", "messages"},
     "query.secagg_verify": {"complaints"},
     "query.secagg_confirm": {"signature"},
-    "train.step": {"masked"},
+    "validation": {"masked"},
     "query.secagg_unmask": {"messages"},
 }
+MASKED_TEACHERS = {"predict_transfer": {"masked"}, "predict_test": {"masked"}}
 EXPECTED_REPLIES = {
-    "text": PLAIN_REPLIES | {"train.step": {*VALIDATION_FIELDS, "sketch", "counts"}},
-    "table": PLAIN_REPLIES | {"train.step": {*VALIDATION_FIELDS, "histograms", "sums", "moments"}},
-    "secure text": TRAINING_REPLIES | MASKED_REPLIES | {"query.secagg_masked": {"masked"}},
-    "secure table": TRAINING_REPLIES | MASKED_REPLIES | {"query.secagg_masked": {"masked"}},
+    "text": PLAIN_REPLIES | {"words": {"sketch"}, "text_statistics": {"counts"}},
+    "table": PLAIN_REPLIES | {"table_statistics": {"histograms", "sums", "moments"}},
+    "secure text": TRAINING_REPLIES
+    | MASKED_REPLIES
+    | MASKED_TEACHERS
+    | {"words": {"masked"}, "text_statistics": {"masked"}},
+    "secure table": TRAINING_REPLIES
+    | MASKED_REPLIES
+    | MASKED_TEACHERS
+    | {"table_statistics": {"masked"}},
     "anchored text": ANCHORED_REPLIES
     | {
-        "train.step": {"sketch", "counts", "probs", *VALIDATION_FIELDS},
+        "words": {"sketch"},
+        "text_statistics": {"counts"},
+        "validation": VALIDATION_FIELDS,
+        "anchored_teacher": {"probs"},
     },
-    "anchored secure table": ANCHORED_REPLIES | MASKED_REPLIES,
+    "anchored secure table": ANCHORED_REPLIES
+    | MASKED_REPLIES
+    | {"anchored_teacher": {"masked"}, "table_statistics": {"masked"}},
 }
 
 
@@ -199,7 +213,7 @@ def leaky_client(message: Message, context: Context) -> Message:
     """Attach private content to the first attempt at training, each kind in another encoding."""
     reply = app(message, context)
     is_first_attempt = not parse_request(message.content).get("attempt")
-    if message.metadata.message_type == "train.teacher" and is_first_attempt:
+    if request_stage(message)[0] == "train" and is_first_attempt:
         folder = RunDirectory(Path(str(context.run_config["run-folder"])))
         arrays = {
             "name": np.array([*NAMES[0].encode()], np.int64),
@@ -244,8 +258,8 @@ def test_messages_about_public_samples_contain_only_expected_fields(record):
         content, fields = expand(decode_content(data)), names[direction, message_type]
         if direction == "down":
             assert set(content) == {"request"}
-            fields |= set(parse_request(content)) - {"request_id", "attempt", "limit"}
-        elif message_type in ("query.predict", "query.bias"):
+            fields |= set(parse_request(content)) - {"request_id", "attempt", "limit", "step"}
+        elif message_type in ("predict_transfer", "predict_test", "bias"):
             identifier = str(content.config_records["release.metadata"]["request_id"])
             release = parse_release(content, identifier)
             fields |= set(release.arrays)
@@ -256,15 +270,17 @@ def test_messages_about_public_samples_contain_only_expected_fields(record):
             fields |= set(record)
     assert names == {
         ("down", "query.describe"): set(),
-        ("up", "query.describe"): {"client", "num_samples", "label_id", "teacher"},
-        ("down", "train.teacher"): set(),
-        ("up", "train.teacher"): {"num_samples", "epochs"},
-        ("down", "query.predict"): {"set", "start", "stop", "transfer_id"},
-        ("up", "query.predict"): {"probs", "log_odds", "class_prior"},
-        ("down", "query.bias"): {"transfer_id"},
-        ("up", "query.bias"): {"bias"},
-        ("down", "evaluate.teacher"): set(),
-        ("up", "evaluate.teacher"): {"num_samples", "accuracy", "nll"},
+        ("up", "query.describe"): {"client", "num_samples", "label_id", "teacher", "steps"},
+        ("down", "train"): set(),
+        ("up", "train"): {"num_samples", "epochs"},
+        ("down", "predict_transfer"): {"start", "stop", "transfer_id"},
+        ("down", "predict_test"): {"start", "stop", "transfer_id"},
+        ("up", "predict_test"): {"probs", "log_odds", "class_prior"},
+        ("up", "predict_transfer"): {"probs", "log_odds", "class_prior"},
+        ("down", "bias"): {"transfer_id"},
+        ("up", "bias"): {"bias"},
+        ("down", "evaluate"): set(),
+        ("up", "evaluate"): {"num_samples", "accuracy", "nll"},
     }
 
 
@@ -311,6 +327,8 @@ def test_plan_estimates_upload_size(record):
         sent = sum(
             len(expand_bytes(data))
             for direction, kind, client, data in messages
-            if direction == "up" and client == node and kind in ("query.predict", "query.bias")
+            if direction == "up"
+            and client == node
+            and kind in ("predict_transfer", "predict_test", "bias")
         )
         assert abs(sent - planned.sent_bytes) <= 0.02 * sent

@@ -14,6 +14,7 @@ from fedkd._utils.files import read_json
 from fedkd.errors import QuorumError
 from fedkd.federation.run_directory import RunDirectory
 from tests.errors import events, raises
+from tests.runtime.requests import request_stage
 from tests.system.small import run, same_result, small
 from tests.wire import expand
 
@@ -33,7 +34,7 @@ class FaultyClients(ClientApp):
     def __call__(self, message: Message, context: Context) -> Message:
         reply = app(message, context)
         bad = context.node_config["partition-id"] == BAD_NODE
-        if bad and message.metadata.message_type == "query.predict":
+        if bad and request_stage(message)[0] == "predict_transfer":
             request = message.content.config_records["request"]
             self.rejections.append(str(request.get("rejected", "")))
             if self._attempts is None or int(str(request["attempt"])) < self._attempts:

@@ -85,7 +85,7 @@ def test_hostile_predictions_do_not_block_storing_valid_ones(tmp_path):
     server = dispatcher(tmp_path, reply, retries=len(hostile) - 1)
     store = PredictionStore(tmp_path / "teacher_predictions", public, "l", 4)
     requests = [
-        Request(client, "query.predict", client, max_reply_bytes=100_000) for client in CLIENTS
+        Request(client, "train.step", client, max_reply_bytes=100_000) for client in CLIENTS
     ]
     server.request_chunk(store, (0, num_samples), requests, "predictions")
     assert [client for client in CLIENTS if store.received_chunks(client)] == ["a", "c"]

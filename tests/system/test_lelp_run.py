@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 from flwr.app import Message
 
-from clients.classification.client import ClassifierClient
 from clients.client import load_client
+from clients.runtime import serve_step
 from fedkd._utils import registry
 from fedkd._utils.files import read_json, read_jsonl, read_rows
 from fedkd.app.experiment.predictions import predict_arguments
@@ -46,18 +46,19 @@ FOLLOW_UP_FIELDS = {
     "attempt",
     "limit",
     "rejected",
-    "name",
+    "step",
     "start",
     "stop",
-    "membership",
-    "kind",
     "transfer_id",
-    "subclasses",
-    "beta",
-    "splitter",
-    "null_projection",
-    "rotation",
+    "input",
+    "input_round",
+    "block",
+    "size",
+    "sha256",
 }
+
+
+FOLLOW_UPS = ("subclasses_", "embeddings_")
 
 
 def lelp_scenario(out: Path, **changes):
@@ -91,12 +92,12 @@ def test_lelp_replies_contain_only_requested_arrays_and_no_head_weights(traffic)
     folder, messages = traffic
     kinds = set()
     for direction, kind, _, data in messages:
-        if kind not in ("query.follow_up", "query.send_consensus"):
+        if not kind.startswith((*FOLLOW_UPS, "train.send")):
             continue
         content = expand(decode_content(data))
         if direction == "down":
             assert set(parse_request(content)) <= FOLLOW_UP_FIELDS
-        elif kind == "query.send_consensus":
+        elif kind == "train.send":
             assert set(content) == {"metrics"}
         else:
             identifier = str(content.config_records["release.metadata"]["request_id"])
@@ -138,7 +139,7 @@ def test_privacy_ledgers_and_byte_counts_include_embedding_and_lelp_requests(tra
         "describe",
         "train",
         "probabilities",
-        "send_consensus",
+        "send",
         "subclasses",
         "embeddings",
         "evaluate",
@@ -167,26 +168,21 @@ def test_pseudo_subclass_requests_are_idempotent_and_validated(traffic):
     folder, _ = traffic
     client = load_client(folder.client(0))
     (entry,) = {
-        e["request"].split("/")[1]
+        e["request"].split("/")[0]
         for e in folder.records("ledger")
         if e["kind"] == "subclasses" and e["client"] == client.config.name
     }
-    files = sorted((client.folder / "consensus" / entry).glob("*.npy"))
-    membership = np.concatenate([np.load(file) for file in files])
-    split = SubclassConfig(3, 0.25, "pca", True, "random", 0)
-    assert query_name("subclasses", split, membership) == entry
-    fields = {**split.to_fields(), "kind": "subclasses", "name": entry}
+    membership = np.fromfile(client.folder / "inputs/0" / entry / "arrays.bin", np.float16)
+    name = query_name("subclasses", SubclassConfig(3, 0.25, "pca", True, "random", 0), membership)
+    stored = np.load(folder.transfer_predictions / client.config.name / f"{name}.npy")
     texts = read_rows(folder.public / "transfer.jsonl")["text"]
-    transfer_id = fingerprint(texts)
-    first, again = (
-        ClassifierClient(client).release_follow_up(fields, (0, 5), transfer_id) for _ in range(2)
-    )
-    assert first.arrays["subclasses"].tobytes() == again.arrays["subclasses"].tobytes()
-    for wrong in ({"beta": 0.5}, {"subclasses": 0}, {"name": "../x"}, {"kind": "topics"}):
+    fields = {"step": entry, "start": 0, "stop": 5, "transfer_id": fingerprint(texts)}
+    for ignored in ({}, {"beta": 0.5}, {"subclasses": 0}, {"kind": "embeddings"}):
+        arrays = serve_step(client, fields | ignored).arrays
+        assert arrays["subclasses"].tobytes() == stored[:5].tobytes()
+    for wrong in ({"step": "../x"}, {"stop": 151}, {"transfer_id": "0" * 64}):
         with pytest.raises(ReleaseError):
-            ClassifierClient(client).release_follow_up(fields | wrong, (0, 5), transfer_id)
-    with pytest.raises(ReleaseError):
-        ClassifierClient(client).release_follow_up(fields, (0, 5), "0" * 64)
+            serve_step(client, fields | wrong)
 
 
 @pytest.mark.slow
@@ -204,7 +200,7 @@ def test_repeated_and_resumed_lelp_runs_are_bit_identical(traffic, tmp_path):
 
     run_scenario(lelp_scenario(tmp_path), on_message=tap)
     assert read_json(again.result)["hashes"] == first
-    assert "query.follow_up" not in requests and "query.send_consensus" not in requests
+    assert "train.step" not in requests and "train.send" not in requests
 
 
 def test_lelp_run_warns_and_continues_if_a_teacher_has_no_pseudo_subclasses(tmp_path):
@@ -234,7 +230,7 @@ def test_plan_estimates_upload_size_of_lelp_pseudo_subclass_probabilities(traffi
         sent = sum(
             len(expand_bytes(data))
             for direction, kind, client, data in messages
-            if direction == "up" and client == node and kind in ("query.predict", "query.follow_up")
+            if direction == "up" and client == node and kind.startswith(("predict_", *FOLLOW_UPS))
         )
         assert abs(sent - planned.sent_bytes) <= 0.05 * sent
 
@@ -289,7 +285,7 @@ def test_feature_distillation_methods_fetch_embeddings_once_and_save_no_extra_la
     folder = run(scenario)
     assert set(read_json(folder.result)["methods"]) == {"kd", *names}
     requests = {e["request"] for e in folder.records("ledger") if e["kind"] == "embeddings"}
-    assert len({request.split("/")[1] for request in requests}) == 1
+    assert len({request.split("/")[0] for request in requests}) == 1
     plain = classifier.load_classifier(folder.student("kd")).module.state_dict()
     for name in names:
         state = classifier.load_classifier(folder.student(name)).module.state_dict()

@@ -143,7 +143,7 @@ def test_clients_send_only_predictions_and_metrics_under_every_mechanism(tmp_pat
     mechanism_of = {client_name(folder, i): spec["name"] for i, spec in enumerate(mechanisms)}
     used = set()
     for kind, content in up:
-        if kind == "query.predict" and "refusal" not in content:
+        if kind == "train.step" and "release.arrays" in content:
             identifier = str(content.config_records["release.metadata"]["request_id"])
             release = parse_release(content, identifier)
             unprotected = mechanism_of[identifier.split("/")[2]] == "none"

@@ -30,6 +30,7 @@ from tests.errors import raises
 from tests.inputs.customers import customers
 from tests.inputs.pictures import scenario as image_scenario
 from tests.inputs.pictures import write_folder
+from tests.runtime.requests import request_stage
 from tests.system.film_reviews import generate_reviews
 from tests.system.ray_nodes import HAS_JOB_SERVER, ROOT, RUN, SUBMIT, Cluster, wait_until
 from tests.system.small import MIXED_TEACHERS, run, same_result, small, write_scenario
@@ -262,7 +263,7 @@ def test_teacher_that_trains_for_five_times_the_timeout_finishes(out, tmp_path):
     scenario = with_plugin(out, tmp_path, slow, run=options(out, timeout=1))
 
     def delay_training(direction, message, data):
-        if direction == "down" and message.metadata.message_type == "train.teacher":
+        if direction == "down" and request_stage(message)[0] == "train":
             (tmp_path / "delay").write_text("5")
 
     folder = run(scenario, tap=delay_training)

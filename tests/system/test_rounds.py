@@ -10,7 +10,7 @@ import torch
 from flwr.app import Context, Message
 
 from clients.app import app
-from clients.classification.codistillation import train_on_consensus
+from clients.classification.retraining import train_on_soft_labels
 from fedkd._utils.files import read_json
 from fedkd.app.report.page import write_report
 from fedkd.app.tasks.task_type import make_plan
@@ -90,7 +90,7 @@ def test_report_includes_gain_per_client(three_rounds):
 
 def test_codistillation_replies_contain_only_sample_count(three_rounds):
     kinds = {entry["kind"] for entry in three_rounds.records("ledger")}
-    assert kinds == {"describe", "train", "codistill", "probabilities", "evaluate"}
+    assert kinds == {"describe", "train", "send", "codistill", "probabilities", "evaluate"}
     entries = [entry for entry in three_rounds.records("ledger") if entry["kind"] == "codistill"]
     assert len(entries) == 8 and all(entry["metric_names"] == ["num_samples"] for entry in entries)
 
@@ -133,9 +133,9 @@ def test_rounds_match_reference_fedmd_implementation(tmp_path, monkeypatch):
 
     def record_consensus(client, samples, consensus):
         sent[client.round] = torch.tensor(consensus)
-        return train_on_consensus(client, samples, consensus)
+        return train_on_soft_labels(client, samples, consensus)
 
-    monkeypatch.setattr("clients.classification.client.train_on_consensus", record_consensus)
+    monkeypatch.setattr("clients.classification.client.train_on_soft_labels", record_consensus)
     settings = {"model": "mlp", "hidden_sizes": [8], "epochs": 3}
     settings |= {"batch_size": 64, "learning_rate": 0.005}
     scenario = small(
@@ -240,7 +240,11 @@ def test_late_client_joins_next_round(tmp_path):
     (name,) = present[1] - present[0]
     assert name == "work" and len(present[1]) == 4
     requests = [e["request"] for e in folder.records("ledger") if e["client"] == name]
-    assert requests[1:3] == [f"train/{name}/round-1", f"digest/{name}/0/round-1"]
+    assert requests[1:4] == [
+        f"train/{name}/round-1",
+        f"send/consensus-1/{name}/0/round-1",
+        f"codistill/{name}/round-1",
+    ]
 
 
 @pytest.mark.parametrize(

@@ -33,7 +33,7 @@ def three_rounds(out: Path) -> Scenario:
             "pretrain_teachers": True,
         },
         privacy={"override": [{"clients": ["work"], "allow": ["defaults", "-codistillation"]}]},
-        chunk_size=128,  # The consensus is sent in two chunks.
+        chunk_size=128,  # The predictions are sent in two chunks.
     )
 
 
@@ -47,6 +47,6 @@ def test_client_declining_codistillation_keeps_teacher_while_others_train(
 ) -> None:
     metrics = [round_["clients"] for round_ in read_json(inline.result)["rounds"]]
     assert metrics[0]["work"] == metrics[2]["work"] and metrics[0]["food"] != metrics[2]["food"]
-    refused = [e["client"] for e in inline.records("ledger") if "refused" in e["metric_names"]]
-    assert refused == ["work", "work"]
-    assert events(inline, code="consensus_refused", key="allow.codistillation")
+    trained = [e["client"] for e in inline.records("ledger") if e["kind"] == "codistill"]
+    assert len(trained) == 6 and "work" not in trained
+    assert events(inline, code="consensus_refused", clients=["work"])

@@ -21,9 +21,10 @@ from fedkd.federation.faults import FaultKind, FaultsConfig
 from fedkd.federation.misbehavior import Misbehavior
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.pipeline.queries import Queries
-from server.classification.protocol import ClientReplies, run_protocol
+from server.classification.protocol import ClientReplies
 from server.classification.run import protocol_settings
 from server.requests import RequestDispatcher
+from server.runtime import GridFederation
 from server.task import RunContext
 from tests.system.small import small
 
@@ -49,7 +50,11 @@ def collect_replies(
     grid = InlineGrid(app, 4, {"seed": 0, "run-folder": str(folder.root.resolve())})
     context = RunContext(grid, plan.plan, 0, folder)
     settings = protocol_settings(context, Queries(context.transfer.inputs))
-    return run_protocol(RequestDispatcher(grid, folder, retries, timeout), settings)
+    context.dispatcher = RequestDispatcher(grid, folder, retries, timeout)
+    algorithm = plan.plan.algorithm
+    replies = algorithm.independent_teachers(GridFederation(context, algorithm, {})).predict()
+    sizes = dict.fromkeys(replies.clients, 1)
+    return ClientReplies.read(*settings.stores(folder), sizes=sizes, teacher_metrics={})
 
 
 @pytest.fixture(scope="module")

@@ -8,10 +8,11 @@ import numpy as np
 import pytest
 
 from fedkd._utils.files import read_json
+from fedkd.algorithms import Total
 from fedkd.errors import QuorumError
 from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
 from fedkd.federation.run_directory import RunDirectory
-from server.classification import protocol
+from server import runtime
 from server.classification.run import ClassificationServer
 from server.secure_aggregation import SecureAggregationServer
 from tests.errors import codes, events, raises
@@ -48,20 +49,20 @@ def rounds(count=2, **settings):
 @pytest.fixture
 def soft_labels(monkeypatch, unlimited_mean_weights):
     """Return a function that runs a scenario and returns the soft labels of each round."""
-    run_round, labels = ClassificationServer.run_round, []
+    distill, labels = ClassificationServer.distill, []
 
-    def record(server, *arguments):
-        outcome, method = run_round(server, *arguments), server.methods[0]
-        labels.append(method.ensemble(outcome.method_predictions[method.key], server.space))
+    def record(*arguments, **options):
+        outcome = distill(*arguments, **options)
+        labels.append(outcome.soft_labels())
         return outcome
 
     def run_and_record(scenario, **options):
         labels.clear()
         return run(scenario, **options), np.array(labels)
 
-    monkeypatch.setattr(ClassificationServer, "run_round", record)
+    monkeypatch.setattr(ClassificationServer, "distill", record)
     # Unmasked runs are the oracle, so their teachers must train by the same rule.
-    monkeypatch.setattr("clients.classification.codistillation.must_change_teacher", lambda _: True)
+    monkeypatch.setattr("clients.classification.retraining.must_change_teacher", lambda _: True)
     return run_and_record
 
 
@@ -122,7 +123,7 @@ def test_rounds_keep_the_first_survivors_and_wait_for_them(tmp_path):
     aggregation = CAPPED | {"instance_weights": "none"}
     scenario = five_clients(tmp_path, rounds=rounds(), privacy=SECURE, aggregation=aggregation)
     # Client 0 misses the first sum. Client 1 uploads both sets, and then fails in the next round.
-    app = DropoutClients({(0, "query.secagg_masked"): 0, (1, "query.secagg_masked"): 2})
+    app = DropoutClients({(0, "predict_transfer"): 0, (1, "predict_transfer"): 1})
     with raises(QuorumError, code="too_few_survivors", value=3):
         run(scenario, client_app=app)
     sums = events(run(scenario), event="secure aggregation", set="transfer")
@@ -157,18 +158,24 @@ def refusals(scenario, num_opened):
     return {event["client"]: event["key"] for event in events(folder, event="unusable reply")}
 
 
-@pytest.mark.parametrize(("attack", "key"), [("other-labels", "consensus"), ("skip", "session")])
+@pytest.mark.parametrize(("attack", "key"), [("other-labels", "history"), ("skip", "session")])
 def test_server_cannot_treat_one_teacher_differently(attack, key, tmp_path, monkeypatch):
-    honest = protocol.send_consensus
+    honest_send, honest_sum = runtime.send_value, runtime.GridFederation.sum
 
-    def hostile(dispatcher, consensus, public, clients):
-        if attack == "skip":
-            return [clients[0], *honest(dispatcher, consensus, public, clients[1:])]
-        crafted = replace(consensus, probs=np.full_like(consensus.probs, 1 / 7))
-        victims = honest(dispatcher, crafted, public, clients[:1])
-        return [*victims, *honest(dispatcher, consensus, public, clients[1:])]
+    def send_other_labels(dispatcher, requests, data, title):
+        crafted = np.full(len(data) // 2, 1 / 7, np.float16).tobytes()
+        victims = honest_send(dispatcher, requests[:1], crafted, title)
+        return [*victims, *honest_send(dispatcher, requests[1:], data, title)]
 
-    monkeypatch.setattr(protocol, "send_consensus", hostile)
+    def skip(federation, name, index, among=None):
+        if name != "codistill":
+            return honest_sum(federation, name, index, among)
+        return Total((among[0], *honest_sum(federation, name, index, among[1:]).clients))
+
+    if attack == "skip":
+        monkeypatch.setattr(runtime.GridFederation, "sum", skip)
+    else:
+        monkeypatch.setattr(runtime, "send_value", send_other_labels)
     scenario = five_clients(tmp_path, rounds=rounds(), privacy=SECURE)
     assert refusals(scenario, num_opened=1) == {"client-0": key}
 

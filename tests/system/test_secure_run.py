@@ -8,8 +8,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from clients.classification.secure_aggregation import release_masked
 from clients.client import load_client
+from clients.runtime import serve_step
 from fedkd._utils.files import read_json, read_jsonl
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import PROB_FLOOR
@@ -130,8 +130,8 @@ def test_class_prior_correction_is_applied_before_secure_aggregation(plain, tmp_
 @pytest.mark.parametrize(
     ("reply_limits", "num_dropped"),
     [
-        ({(2, "query.secagg_masked"): 0}, 1),
-        ({(2, "query.secagg_masked"): 1, (5, "query.secagg_masked"): 2}, 2),
+        ({(2, "predict_transfer"): 0}, 1),
+        ({(2, "predict_transfer"): 1, (5, "predict_transfer"): 2}, 2),
         ({(2, "query.secagg_unmask"): 0, (5, "query.secagg_unmask"): 0}, 0),
         ({(4, "query.secagg_shares"): 0}, 1),
     ],
@@ -158,12 +158,11 @@ def test_secure_aggregation_messages_contain_no_individual_predictions_or_secret
     kinds = {metadata.message_type for _, metadata, _ in messages}
     assert kinds == {
         "query.describe",
-        "train.teacher",
         "query.secagg_keys",
         "query.secagg_shares",
         "query.secagg_verify",
         "query.secagg_confirm",
-        "query.secagg_masked",
+        "train.step",
         "query.secagg_unmask",
     }
     stream = b"\0".join(expand_bytes(data) for _, _, data in messages)
@@ -198,14 +197,14 @@ def test_secure_aggregation_is_idempotent_and_rejects_changed_weights_or_partici
             request = parse_request(decode_content(data))
             if request.get("set") == "transfer":
                 fields.setdefault(metadata.message_type, request)
-    client, masked = load_client(folder.client(0)), fields["query.secagg_masked"]
-    one, two = release_masked(client, masked), release_masked(client, masked)
+    client, masked = load_client(folder.client(0)), fields["train.step"]
+    one, two = serve_step(client, masked), serve_step(client, masked)
     assert (one.arrays["masked"] == two.arrays["masked"]).all()
     terms = json.loads(masked["terms"])
     uniform = terms["settings"] | {"weights": "uniform"}
     for change in ({"settings": uniform}, {"members": terms["members"][:-1]}):
         with raises(ReleaseError, key="terms"):
-            release_masked(client, masked | {"terms": json.dumps(terms | change)})
+            serve_step(client, masked | {"terms": json.dumps(terms | change)})
 
 
 def test_simulation_without_masks_gives_the_same_integers(secure, tmp_path, monkeypatch):
@@ -226,7 +225,7 @@ def test_run_stops_below_reconstruction_threshold_and_resumes(plain, secure, tmp
     fresh, *_ = secure
     # The result is independent of the random keys and of the interruption.
     assert read_json(fresh.result)["hashes"] == read_json(folder.result)["hashes"]
-    app = DropoutClients({(index, "query.secagg_masked"): 1 for index in range(5)})
+    app = DropoutClients({(index, "predict_transfer"): 1 for index in range(5)})
     with raises(QuorumError, code="too_few_survivors", value=5):
         run_scenario(ten_clients(tmp_path / "few", 64, privacy=SECURE), client_app=app)
     assert all(kind != "query.secagg_unmask" for _, kind in app.seen)
@@ -319,7 +318,7 @@ def test_plan_estimates_masked_upload_size(secure):
         len(data)
         for direction, metadata, data in messages
         if direction == "up"
-        and metadata.message_type == "query.secagg_masked"
+        and metadata.message_type == "train.step"
         and metadata.src_node_id == 10
     )
     assert abs(sent - plan.clients[0].sent_bytes) <= 0.05 * sent

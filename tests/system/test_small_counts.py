@@ -113,7 +113,7 @@ def test_no_field_gives_the_number_of_ill_patients(traffic):
 
 def test_teacher_accuracy_does_not_count_its_errors(traffic):
     _, replies = traffic
-    (metrics,) = (fields for kind, fields in replies if kind == "evaluate.teacher")
+    (metrics,) = (fields for kind, fields in replies if kind == "evaluate")
     num_correct = metrics["accuracy"] * metrics["num_samples"]
     assert abs(num_correct - round(num_correct)) > TOLERANCE
 

@@ -121,7 +121,7 @@ class ClientAudit:
         config = self.config
         known = {*_STATISTICS, WORDS, EVALUATION}
         gaps = [f"the statistic {n!r}" for n in self.policy.released_statistics if n not in known]
-        for name, step in client_schedule(config, self.policy).kinds.items():
+        for name, step in client_schedule(config, self.policy).on_samples.kinds.items():
             if step.release and step.compute not in (teach, validate):
                 gaps.append(f"the step {name!r}")
         if self.anchors and not self.attacks_anchored_teachers:

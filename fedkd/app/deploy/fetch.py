@@ -101,7 +101,7 @@ def read_student_chunk(root: Path, index: int) -> Fields:
         hint = f"Any model of this client is in {STATE_DIR}/JOB/SEED/{MODEL_DIR}."
         raise DeployError("This job has no global student.", code="no_student", hint=hint)
     is_shared = isinstance(scenario, Scenario) and (
-        scenario.plan.clients.evaluate_student or scenario.plan.algorithm
+        scenario.plan.clients.evaluate_student or scenario.plan.algorithm.shares_student
     )
     if not is_shared:
         message = "This job sends no students to clients."

@@ -27,7 +27,7 @@ _SERVER_NODE = 1
 _FIRST_NODE = 10
 _CLIENT_EXCEPTION = 2
 # These requests use no model, so sending them to a worker would cost more than handling them.
-_LIGHT_REQUESTS = ("query.describe", "query.secagg_keys", "query.send_consensus")
+_LIGHT_REQUESTS = ("query.describe", "query.secagg_keys")
 
 
 class InlineGrid(Grid):

@@ -17,6 +17,7 @@ from fedkd._utils.columns import release_memory
 from fedkd._utils.files import write_arrays, write_json, write_text
 from fedkd._utils.format_version import write_marker
 from fedkd._utils.runtime import RuntimeConfig, default_device
+from fedkd.algorithms.one_shot import OneShot
 from fedkd.app.report.seed_warnings import warning_code
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.load import dump_scenario
@@ -40,6 +41,7 @@ from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.protocol.client_config import (
     AlgorithmJob,
     ClientConfig,
+    Facts,
 )
 from fedkd.federation.protocol.config import ReleaseConfig
 from fedkd.federation.protocol.sampling import Template
@@ -94,6 +96,7 @@ def write_federation(
     people = count_people(scenario, federation) if isinstance(scenario, Scenario) else {}
     label_sets = resolve_label_sets(labels, federation, names)
     total_samples = sum(len(client.train) for client in federation.clients)
+    num_test = sum(len(client.test) for client in federation.clients)
     for index, client in enumerate(federation.clients):
         client_dir = folder.client(index)
         client_dir.mkdir(parents=True, exist_ok=True)
@@ -107,6 +110,7 @@ def write_federation(
             class_names=federation.class_names,
             teacher=teachers.for_client(index, client.name),
             num_augmented=federation.num_augmented,
+            num_test=num_test,
             public_dir=SHARED_TEXTS_DIR,
             plugins=scenario.plugins,
             transfer=federation.transfer.inputs,
@@ -221,6 +225,7 @@ def build_client_config(
     transfer: Inputs,
     total_samples: int | None,
     num_augmented: int = 0,
+    num_test: int = 0,
     deployed: bool = False,
 ) -> ClientConfig:
     """Build a client's configuration for one seed of a scenario.
@@ -237,6 +242,7 @@ def build_client_config(
         total_samples: The size of all clients together, if known. If it is too small to validate,
             the client holds nothing out and takes no step of an algorithm that needs it to.
         num_augmented: Number of augmented samples at the end of the transfer set.
+        num_test: Size of the test set that the client can be asked to predict.
         deployed: Whether the client is deployed. It then draws unpredictable noise and ignores the
             scenario's hardware settings.
     """
@@ -267,10 +273,13 @@ def build_client_config(
     )
     if isinstance(scenario, TopicScenario):
         return config
+    facts = scenario.plan.facts(
+        class_names, transfer, num_augmented=num_augmented, num_test=num_test
+    )
     secure_plan = scenario.plan.secure_sum
     return replace(
         config,
-        algorithm=_algorithm_job(scenario, class_names, transfer, total_samples),
+        algorithm=_algorithm_job(scenario, facts, total_samples),
         sum_weighting=secure_plan.weighting if secure_plan else SumWeighting(),
         instance_weights=scenario.plan.instance_weights,
         pretrain_teacher=scenario.server is not None and scenario.server.pretrain_teachers,
@@ -278,16 +287,11 @@ def build_client_config(
     )
 
 
-def _algorithm_job(
-    scenario: Scenario, class_names: Sequence[str], transfer: Inputs, total_samples: int | None
-) -> AlgorithmJob | None:
+def _algorithm_job(scenario: Scenario, facts: Facts, total_samples: int | None) -> AlgorithmJob:
     algorithm = scenario.plan.algorithm
-    if algorithm is None:
-        return None
-    facts = scenario.plan.facts(class_names, transfer)
     is_small = total_samples is not None and not can_validate(total_samples)
-    if is_small and algorithm.has_student and algorithm.checked_schedule(facts).holds_out:
-        return None
+    if is_small and isinstance(algorithm, OneShot) and algorithm.checked_schedule(facts).holds_out:
+        algorithm = OneShot(teachers=algorithm.teachers)
     return AlgorithmJob(algorithm.model_dump(mode="json"), facts, scenario.student)
 
 

@@ -10,6 +10,8 @@ from typing import Any, Generic, TypeVar
 
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.algorithms.anchored import AnchoredRounds
+from fedkd.algorithms.consensus import ConsensusRounds
+from fedkd.algorithms.one_shot import OneShot, TeacherRequests
 from fedkd.algorithms.votes import PrivateVotes
 from fedkd.app.scenario.algorithm import parse_algorithm
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
@@ -19,6 +21,7 @@ from fedkd.app.scenario.tables import BaseScenario, ClassificationTables, TopicT
 from fedkd.data.clients_config import NATURAL_PARTITIONS, ClientsConfig
 from fedkd.data.config import SAMPLED_ORIGINS, DataConfig
 from fedkd.errors import ScenarioError
+from fedkd.federation.algorithm import Algorithm
 from fedkd.federation.plan import Choice, Plan, RequestSettings, TopicPlan
 from fedkd.federation.privacy.config import MechanismSpec, PrivacyConfig, sends_only_statistics
 from fedkd.federation.protocol.client_config import Sampling
@@ -26,7 +29,7 @@ from fedkd.federation.releases import CLASS_SUMS, TOPIC_STATISTICS, WORD_ANSWERS
 from fedkd.federation.requests import step_requests
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.generators import GENERATORS
-from fedkd.methods import parse_methods
+from fedkd.methods import needs_bias, parse_methods
 from fedkd.models import can_anchor, is_deep, is_pretrained
 from fedkd.models.spec import ModelSpec, TeacherSpec
 
@@ -128,7 +131,6 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
         for step in _CLASSIFICATION_STEPS:
             step(draft)
     anchored = draft.tables.rounds if draft.is_anchored else None
-    algorithm = _anchored_rounds(anchored, scenario.clients.count) if anchored else custom
     return Plan(
         **draft.shared_settings(),
         labels=scenario.labels,
@@ -137,7 +139,7 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
         server=scenario.server,
         release=scenario.release,
         sampling=Sampling(0) if custom and not custom.needs_queries else _sampling(draft),
-        algorithm=_private_votes(draft) if draft.is_private else algorithm,
+        algorithm=custom or _built_in_algorithm(draft),
         anchored=anchored,
         private_rounds=draft.tables.rounds if draft.is_private else None,
         requires_rounds=draft.is_private and bool(_key_asking_for_rounds(scenario)),
@@ -517,10 +519,40 @@ def _choose_documents(draft: _Draft[TopicTables]) -> None:
         draft.choose("data.transfer.from_", "synthetic", "word queries need no public document")
 
 
-def _anchored_rounds(rounds: RoundsConfig, num_clients: int) -> AnchoredRounds:
-    num_sampled = rounds.num_sampled(num_clients)
-    return AnchoredRounds(
-        count=rounds.count, bounded=bool(rounds.bounded), clients_per_round=num_sampled
+def _built_in_algorithm(draft: _Draft[ClassificationTables]) -> Algorithm:
+    """Return the algorithm of the chosen protocol."""
+    tables = draft.tables
+    rounds = tables.rounds
+    if draft.is_private:
+        return _private_votes(draft)
+    if sends_only_statistics(draft.privacy):
+        return OneShot()
+    teachers = _teacher_requests(draft)
+    if rounds and draft.is_anchored:
+        return AnchoredRounds(
+            teachers=teachers,
+            count=rounds.count,
+            bounded=bool(rounds.bounded),
+            clients_per_round=rounds.num_sampled(tables.clients.count),
+        )
+    if rounds and rounds.count > 1:
+        has_test_set = tables.data.has_test_set
+        return ConsensusRounds(teachers=teachers, rounds=rounds, has_test_set=has_test_set)
+    return OneShot(teachers=teachers)
+
+
+def _teacher_requests(draft: _Draft[ClassificationTables]) -> TeacherRequests:
+    """Ask independent teachers for all that the methods and baselines need."""
+    tables = draft.tables
+    if draft.privacy.secure_aggregation:  # Clients apply their own weights, and send nothing else.
+        return TeacherRequests(predicts_test=tables.data.has_test_set)
+    methods = parse_methods(tables.method)
+    has_baselines = tables.run.has_baselines and tables.data.has_test_set
+    return TeacherRequests(
+        num_bias_inputs=tables.release.num_bias_inputs if needs_bias(methods) else 0,
+        follow_ups=tuple(asked for method in methods for asked in method.requirements.follow_ups),
+        predicts_test=has_baselines,
+        evaluates=has_baselines,
     )
 
 

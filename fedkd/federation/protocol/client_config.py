@@ -58,11 +58,15 @@ class Facts:
         num_classes: The number of classes.
         num_queries: The number of public or synthetic samples that clients can be asked about.
         schema_json: The :attr:`schema` as text, or "".
+        num_augmented: How many of the queries, at their end, are augmented copies of the others.
+        num_test: The size of the test set that the clients have. Deployed ones have none.
     """
 
     num_classes: int
     num_queries: int
     schema_json: str = ""
+    num_augmented: int = 0
+    num_test: int = 0
 
     @classmethod
     def of(cls, class_names: Sequence[str], inputs: object, num_queries: int) -> Self:

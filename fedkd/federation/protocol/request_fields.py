@@ -42,31 +42,18 @@ REQUEST_FIELDS: Mapping[str, RequestField] = {
     "ledger_hash": RequestField(str, "derived", "the hash of that entry"),
     "round_number": RequestField(int, "selector", "a round of the job"),
     # Predictions.
-    "set": RequestField(str, "selector", "a public set of the job"),
     "transfer_id": RequestField(str, "derived", "the fingerprint of the client's copy of the set"),
     "start": RequestField(int, "selector", "within the set; noisy ranges cannot overlap"),
     "stop": RequestField(int, "selector", "as for start"),
     "generator": RequestField(str, "pinned", "one per run; it cannot choose its own draws"),
     # Statistics. Their parameters are pinned too; see `Statistic.parameter_names`.
     "budget_share": RequestField(float, "pinned", "one split per run; all cost the same"),
-    # Co-distillation.
-    "first": RequestField(int, "derived", "the first sample of the previous round"),
-    "last": RequestField(int, "derived", "the end of that round's samples"),
-    "probs": RequestField(str, "pinned", "one consensus per round; an opt-in"),
     # Steps. Their inputs arrive in chunks, like the student for federated evaluation.
     "step": RequestField(str, "selector", "a step of the schedule that the client's policy admits"),
     "input": RequestField(str, "selector", "an input of such a step"),
     "input_round": RequestField(int, "selector", "as for input"),
     "inputs": RequestField(str, "derived", "the hash of the step, its inputs, queries and total"),
     "total_samples": RequestField(int, "pinned", "one per round; derived in a secure sum"),
-    # Follow-up queries.
-    "kind": RequestField(str, "derived", "a query of the job's methods"),
-    "subclasses": RequestField(int, "derived", "as for kind"),
-    "splitter": RequestField(str, "derived", "as for kind"),
-    "null_projection": RequestField(int, "derived", "as for kind"),
-    "rotation": RequestField(str, "derived", "as for kind"),
-    "name": RequestField(str, "derived", "the hash of the query and its consensus"),
-    "membership": RequestField(str, "pinned", "at most three versions per query"),
     # Federated evaluation.
     "block": RequestField(str, "pinned", "one student per run, and one value per input"),
     "size": RequestField(int, "pinned", "as for block, and bounded"),
@@ -86,7 +73,6 @@ REQUEST_FIELDS: Mapping[str, RequestField] = {
     "soft_label": RequestField(str, "derived", "as for temperature"),
     "vocabulary": RequestField(str, "pinned", "at most three per run; rare words are ignored"),
     "vocabulary_id": RequestField(str, "derived", "the hash of the vocabulary"),
-    # Under this name, LELP sends a setting of its query, which is derived like the others.
     "beta": RequestField(object, "pinned", "one set of topics per round; an opt-in"),
 }
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import ClassVar
 
 from fedkd.errors import ReleaseError
@@ -14,9 +14,13 @@ from fedkd.federation.releases.base import (
     Declaration,
     Protection,
 )
-from fedkd.federation.releases.predictions import Embeddings, Probabilities
+from fedkd.federation.releases.predictions import Probabilities
+from fedkd.metrics.additive import MAX_NLL
 
 SCORES = ("accuracy", "nll")
+MAX_SAMPLES = 10**12
+_SCORE_LIMITS = {"accuracy": 1, "nll": MAX_NLL}
+_TOLERANCE = 1e-9
 
 
 class ScalarReply(Declaration):
@@ -98,12 +102,21 @@ class Evaluation(ScalarReply):
     )
 
 
-class ConsensusReceipt(ScalarReply):
-    """Confirms the soft labels that precede a request for embeddings or subclasses."""
-
-    reveals = "number of consensus soft labels received"
-    protected_by = Embeddings.protected_by
-    public_fields = frozenset({"num_samples"})
+def check_scores(metrics: Mapping[str, float]) -> None:
+    """Raise ``ReleaseError`` if a classifier's :class:`Evaluation` has invalid names or values."""
+    if metrics == {"num_samples": 0}:
+        return
+    limits = {"num_samples": MAX_SAMPLES, **_SCORE_LIMITS}
+    personal = {f"personal_{name}": limit for name, limit in _SCORE_LIMITS.items()}
+    if metrics.keys() & personal.keys():
+        limits |= personal
+    if metrics.keys() != limits.keys():
+        message = f"$key must contain exactly {', '.join(limits)}, got $value."
+        raise ReleaseError(message, key="metrics", value=sorted(metrics)[:20])
+    for name, value in metrics.items():
+        if not 0 <= value <= limits[name] + _TOLERANCE:
+            message = f"$key must be between 0 and {limits[name]:g}, got $value."
+            raise ReleaseError(message, key=name, value=value)
 
 
 class StudentReceipt(ScalarReply):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass
+from typing import Literal
 
 import numpy as np
 from pydantic import InstanceOf
@@ -65,10 +66,12 @@ class Outputs(StepRelease):
     Attributes:
         declared: The kind, with the sizes that are known in advance.
         rows: The queries that the arrays describe.
+        processing: How they are computed, for the ledger.
     """
 
     declared: ArrayRelease
     rows: range
+    processing: str = "none"
 
     @property
     def is_chunked(self) -> bool:
@@ -131,6 +134,33 @@ class Predictions(StepRelease):
     def replies(self) -> tuple[type[Declaration], ...]:
         """Plain or masked probabilities."""
         return Probabilities, MaskedPredictions
+
+
+@dataclass(frozen=True)
+class TeacherProbabilities(StepRelease):
+    """The class probabilities of the client's teacher, which the runtime computes.
+
+    They have any noise that the policy's mechanism adds, and any instance weights. With secure
+    aggregation, each client applies the job's teacher weights before it masks them.
+
+    Attributes:
+        rows: The consecutive samples that the teacher predicts.
+        public_set: The set that they are from.
+    """
+
+    rows: range
+    public_set: Literal["transfer", "test"] = "transfer"
+
+    @property
+    def replies(self) -> tuple[type[Declaration], ...]:
+        """Plain or masked probabilities."""
+        return Probabilities, MaskedPredictions
+
+    @property
+    def protections(self) -> Protections:
+        """Only baselines use the test set, so noisy labels for it would waste privacy budget."""
+        allowed = Probabilities.protected_by
+        return allowed - {"noisy-labels"} if self.public_set == "test" else allowed
 
 
 @dataclass(frozen=True)

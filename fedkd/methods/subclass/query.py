@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import hashlib
 import json
 from dataclasses import dataclass, replace
@@ -12,7 +11,6 @@ import numpy as np
 
 from fedkd._utils.arrays import Float16Array, Float64Array, FloatArray
 from fedkd._utils.seeds import derive_seed
-from fedkd.errors import ReleaseError
 from fedkd.losses.subclass.assignment import (
     SubclassConfig,
     project_embeddings,
@@ -91,22 +89,3 @@ def query_name(kind: str, split: SubclassConfig, membership: Float16Array) -> st
     hasher = hashlib.sha256(json.dumps(split.to_fields(), sort_keys=True).encode())
     hasher.update(np.ascontiguousarray(membership, np.float16).tobytes())
     return f"{kind}-{hasher.hexdigest()[:12]}"
-
-
-def encode_membership(membership: Float16Array) -> str:
-    """Encode the soft class labels for LELP clustering as a base64 string of float16 values.
-
-    Args:
-        membership: Soft class labels, shape (chunk_size, num_classes).
-    """
-    return base64.b64encode(np.ascontiguousarray(membership, np.float16).tobytes()).decode("ascii")
-
-
-def decode_membership(text: str, num_classes: int) -> Float16Array:
-    """Decode the soft class labels used for LELP clustering, or raise :class:`ReleaseError`."""
-    try:
-        values = np.frombuffer(base64.b64decode(text, validate=True), np.float16)
-        return values.reshape(-1, num_classes)
-    except ValueError as error:
-        message = f"$key must be a base64-encoded float16 matrix with {num_classes} columns."
-        raise ReleaseError(message, key="membership", value=len(text)) from error

@@ -105,7 +105,9 @@ def estimate_cost(
         else:
             secure = scenario.plan.privacy.secure_aggregation
             admission = Admission(policy, settings.teacher, deployed=True, secure=secure)
-            steps = scenario.plan.schedule(public.class_names, public.transfer).admitted(admission)
+            steps = scenario.plan.schedule(public.class_names, public.transfer).on_samples.admitted(
+                admission
+            )
             seeds.append([*_ClassifierJob(scenario, public, policy, size, steps).demands()])
     return JobCost(seeds)
 

@@ -215,7 +215,7 @@ class JobPlan:
     @property
     def schedule(self) -> Schedule:
         """The steps that the client would take in the first seed."""
-        return client_schedule(self.seeds[0].config, self.policy)
+        return client_schedule(self.seeds[0].config, self.policy).on_samples
 
     @property
     def shares_budget(self) -> bool:
@@ -430,13 +430,13 @@ class JobPlan:
             plugins=settings.plugins,
             transfer=public.transfer,
             total_samples=self._agreed_total(),
+            num_augmented=public.num_augmented,
             deployed=True,
         )
         config = replace(
             config,
             declared_samples=getattr(settings.data, size_key(self.policy)),
             label_set=public.label_sets.get(settings.name),
-            num_augmented=public.num_augmented,
         )
         if config.has_transport_loss:
             cost = public.ground_cost or (1 - np.eye(len(public.class_names))).tolist()

@@ -146,7 +146,7 @@ def _describe_steps(plan: JobPlan) -> Iterator[str]:
         yield Notice(f"  {notice}", code=notice.code, **notice.details)
     config = plan.seeds[0].config
     admission = client_admission(config, plan.policy)
-    for name, step in job_schedule(config).kinds.items():
+    for name, step in job_schedule(config).on_samples.kinds.items():
         if error := admission.refusal(step):
             text = f"  {name}: declined. {error}"
             yield Notice(text, code="step_declined", kind=name, key=error.key)

@@ -101,7 +101,7 @@ class Usage:
     def _schedule(self, index: int) -> Schedule:
         data = self.federation
         if self._is_deployed:
-            return self.scenario.plan.schedule(data.class_names, data.transfer.inputs)
+            return self.scenario.plan.schedule(data.class_names, data.transfer.inputs).on_samples
         member = self.forecast.members.get(data.clients[index].name)
         return self.forecast.schedule.named(member.steps if member else ())
 
@@ -166,7 +166,7 @@ def count_job_queries(
     plan = scenario.plan
     predicted = [plan.rounds.num_queries(num_transfer)] if plan.has_teachers else []
     first = _first_sizes(scenario, policy, predicted)
-    return sum(first) + schedule.num_queries + _adds_evaluation(scenario, policy)
+    return sum(first) + schedule.on_samples.num_queries + _adds_evaluation(scenario, policy)
 
 
 def _first_sizes(scenario: Scenario, policy: PrivacyPolicy, predicted: list[int]) -> list[int]:

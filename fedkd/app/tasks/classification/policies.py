@@ -304,7 +304,7 @@ def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:
     optional: tuple[RequestKind, ...] = ("predict_test", "evaluate")  # for baselines
     if not scenario.plan.has_teachers:  # There is no teacher to compare with.
         optional = ()
-    if scenario.plan.algorithm:
+    if scenario.plan.anchored or scenario.plan.shares_budget or not scenario.plan.has_student:
         optional = (*optional, "send", "step")
     if scenario.plan.clients.evaluate_student:
         optional = (*optional, "send_student", "evaluate")
@@ -343,7 +343,7 @@ def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[Re
         kinds["bias"] = "weights = 'bias'"
     for method in methods:
         if method.requirements.follow_ups and not scenario.plan.shares_budget:
-            kinds |= {"send_consensus": repr(method.key), "follow_up": repr(method.key)}
+            kinds["follow_up"] = repr(method.key)
     return kinds
 
 

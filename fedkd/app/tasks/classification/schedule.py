@@ -42,14 +42,14 @@ class RoundsForecast:
         """Decide as the server would."""
         plan = scenario.plan
         split = forecast_split(scenario, federation)
-        if plan.algorithm is None or (plan.shares_budget and not split.num_rounds):
+        if plan.shares_budget and not split.num_rounds:
             return cls(plan.has_teachers)
         shared = (
             check_shared_labels(plan.methods, has_teachers=plan.has_teachers)
             if plan.has_student
             else ()
         )
-        schedule = plan.schedule(federation.class_names, federation.transfer.inputs)
+        schedule = plan.schedule(federation.class_names, federation.transfer.inputs).on_samples
         members = {
             client.name: _member(scenario, schedule, index, client.name, len(client.train))
             for index, client in enumerate(federation.clients)

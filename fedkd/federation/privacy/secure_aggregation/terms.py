@@ -6,7 +6,6 @@ keys. The package's docstring has the security argument.
 
 from __future__ import annotations
 
-import hashlib
 import json
 import math
 from collections.abc import Collection, Mapping
@@ -17,7 +16,6 @@ from pathlib import Path
 import numpy as np
 from pydantic import BaseModel, ConfigDict, ValidationError
 
-from fedkd._utils.arrays import FloatArray
 from fedkd._utils.files import hash_file
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import PolicyError, ReleaseError
@@ -203,26 +201,23 @@ def signed_keys(context: str, client: str, keys: Mapping[str, str]) -> bytes:
     return json.dumps(["fedkd secure aggregation", *values]).encode()
 
 
-def session_name(set_name: str, public_id: str, round_index: int) -> str:
-    """Name the sum over a public set in a zero-based round. Each session has its own masks."""
-    name = f"{set_name}-{public_id[:12]}"
-    return f"{name}-round-{round_index}" if round_index else name
-
-
-def consensus_digest(previous: str, round_index: int, start: int, probs: FloatArray) -> str:
-    """Hash all soft labels that a teacher has been co-distilled on.
+def extend_history(previous: str, digest: str) -> str:
+    """Hash all that the server has had a teacher learn.
 
     It is part of the terms of later rounds. A server that sent different soft labels to different
     clients could otherwise control or freeze all teachers but one (Pasquini et al., 2022).
 
     Args:
-        previous: Digest of the teacher that this round starts from; "" for the first teacher.
-        round_index: Zero-based round in which the teacher trains on ``probs``.
-        start: Transfer set index of the first row.
-        probs: The consensus, shape (num_samples, num_classes), which is sent as float16.
+        previous: The history of the teacher that a step starts from; "" for the first teacher.
+        digest: The hash of that step's round, queries and inputs.
     """
-    content = hashlib.sha256(np.ascontiguousarray(probs, "<f2").tobytes()).hexdigest()
-    return fingerprint([previous, str(round_index), str(start), content])
+    return fingerprint([previous, digest])
+
+
+def session_name(set_name: str, public_id: str, round_index: int) -> str:
+    """Name the sum over a public set in a zero-based round. Each session has its own masks."""
+    name = f"{set_name}-{public_id[:12]}"
+    return f"{name}-round-{round_index}" if round_index else name
 
 
 def committee_size(num_members: int, tolerance: Tolerance) -> tuple[int, int]:

@@ -1,4 +1,4 @@
-"""Co-distillation: train a client's teacher on the consensus predictions of all clients."""
+"""Train a client's teacher further on soft labels from the server, and keep its best version."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import os
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -18,15 +17,11 @@ from fedkd._utils.arrays import Float32Array, Int64Array
 from fedkd._utils.files import read_json_or_none, write_json
 from fedkd._utils.seeds import derive_seed
 from fedkd.aggregation.label_sets import merge_groups
-from fedkd.data.transfer import held_out_start
-from fedkd.errors import ModelError, PolicyError, ReleaseError
+from fedkd.errors import ModelError
 from fedkd.federation.privacy.config import get_mechanism
-from fedkd.federation.privacy.secure_aggregation.terms import consensus_digest
-from fedkd.federation.protocol.fields import Fields
-from fedkd.federation.protocol.release import RowRange
+from fedkd.federation.privacy.secure_aggregation.terms import extend_history
 from fedkd.federation.rounds import RoundsConfig
-from fedkd.methods.subclass.query import decode_membership
-from fedkd.models import Classifier, TrainableModel, classifier, is_trainable, parse_model
+from fedkd.models import Classifier, TrainableModel, classifier, parse_model
 from fedkd.models.determinism import single_thread
 from fedkd.models.inputs import Subset, take_rows
 from fedkd.models.training import trainer
@@ -35,76 +30,22 @@ from fedkd.models.training.trainer import LossFunction
 
 from ..client import Client
 from ..gate import charge_training
-from ..public_sets import store_array_chunk
 from .pretraining import load_with_extended_vocab
 
-CONSENSUS_FILE = "consensus.json"
+HISTORY_FILE = "history.json"
 PERSONALIZED_FILE = "personal.json"
 PERSONALIZED_LINK = "personal"  # Symlink in the client's directory.
-TOLERANCE = 0.01  # Allowed error in the sum of float16 probabilities.
 
 
-def check_consensus_request(client: Client, fields: Fields) -> Sequence[str]:
-    """Validate a co-distillation request and return the transfer samples that it refers to.
-
-    Raises:
-        PolicyError: If the client's policy, mechanism or teacher rules out co-distillation.
-        ReleaseError: If the round or the samples do not match the accepted scenario.
-    """
-    client.check_codistillation(client.round)
-    mechanism = get_mechanism(client.policy)
-    is_ensemble = mechanism.trains_teacher and mechanism.spends_per_release
-    if not is_trainable(client.config.teacher.model) or is_ensemble:
-        raise PolicyError("Co-distillation needs a single, locally trained network.", key="teacher")
-    if not (client.at_round(client.round - 1).round_dir / "teacher.json").is_file():
-        raise ReleaseError("The teacher must be trained before co-distillation.", key="teacher")
-    row_range = int(fields["first"]), int(fields["last"])
-    if client.config.deployed:
-        _check_row_range(client, row_range)
-    return client.check_public_set("transfer", str(fields["transfer_id"]), row_range)[
-        slice(*row_range)
-    ]
+def record_history(client: Client, digest: str) -> None:
+    """Add the hash of the step that trains this round's teacher to those of its ancestors."""
+    previous = teacher_history(client.at_round(client.round - 1))
+    write_json(client.round_dir / HISTORY_FILE, extend_history(previous, digest))
 
 
-def _check_row_range(client: Client, row_range: RowRange) -> None:
-    """Refuse soft labels for other samples than the last round's, such as a few chosen ones."""
-    rounds = client.config.rounds or RoundsConfig()
-    size = len(client.public_inputs("transfer"))
-    first, last = rounds.get_row_range(client.round - 1, size)
-    # Without a test set, the server keeps the end of the range to evaluate its students.
-    held_out = first + held_out_start(last - first - client.config.num_augmented)
-    if row_range not in ((first, last), (first, held_out)):
-        message = f"This round's soft labels are for samples {first}–{last}, not $value."
-        raise ReleaseError(message, key="row_range", value=row_range)
-
-
-def store_consensus_chunk(folder: Path, num_classes: int, fields: Fields) -> Float32Array | None:
-    """Store a chunk of soft labels, returning all of them once complete and None until then.
-
-    The result has shape (num_samples, num_classes), and is not normalized.
-    ``fields`` has the chunk's ``probs`` and ``start`` index, and the half-open sample range
-    (``first``, ``last``) of the full consensus. Invalid chunks raise :class:`ReleaseError`.
-    """
-    chunk = decode_membership(str(fields["probs"]), num_classes).astype(np.float32)
-    start, first, last = (int(fields[name]) for name in ("start", "first", "last"))
-    sums = chunk.sum(axis=1)
-    if not (np.isfinite(chunk).all() and (chunk >= 0).all() and (abs(sums - 1) < TOLERANCE).all()):
-        raise ReleaseError("Each row of $key must be a probability distribution.", key="probs")
-    stored = store_array_chunk(folder / "digest", chunk, start, (first, last))
-    parts = [part for begin, part in stored.items() if first <= begin <= last - len(part)]
-    return None if sum(map(len, parts)) < last - first else np.concatenate(parts)
-
-
-def record_consensus(client: Client, start: int, consensus: Float32Array) -> None:
-    """Add this round's soft labels, shape (num_samples, num_classes), to the teacher's history."""
-    previous = consensus_history(client.at_round(client.round - 1))
-    digest = consensus_digest(previous, client.round, start, consensus)
-    write_json(client.round_dir / CONSENSUS_FILE, {"digest": digest})
-
-
-def consensus_history(client: Client) -> str:
-    """Return the digest of all soft labels that this round's teacher trained on, or "" if none."""
-    return str((read_json_or_none(client.round_dir / CONSENSUS_FILE) or {"digest": ""})["digest"])
+def teacher_history(client: Client) -> str:
+    """Return the hash of all soft labels that this round's teacher trained on, or "" if none."""
+    return str(read_json_or_none(client.round_dir / HISTORY_FILE) or "")
 
 
 def must_change_teacher(client: Client) -> bool:
@@ -116,12 +57,12 @@ def must_change_teacher(client: Client) -> bool:
     return client.config.secure_aggregation
 
 
-def train_on_consensus(
-    client: Client, samples: Sequence[Any], consensus: Float32Array
+def train_on_soft_labels(
+    client: Client, samples: Sequence[Any], targets: Float32Array
 ) -> Classifier | None:
-    """Train the previous round's teacher on consensus soft labels, then on private data if enabled.
+    """Train the previous round's teacher on public soft labels, then on private data if enabled.
 
-    These are FedMD's digest and revisit phases. ``consensus`` has shape (num_samples, num_classes).
+    These are FedMD's digest and revisit phases. ``targets`` has shape (num_samples, num_classes).
 
     Returns:
         The updated teacher, or None if the privacy mechanism has already trained and saved it.
@@ -135,7 +76,7 @@ def train_on_consensus(
     teacher = load_with_extended_vocab(last.round_dir / "teacher", samples, cache_dir)
     seed = derive_seed(config.seed, config.name, client.round, "digest")
     settings = _with_epochs(model, rounds.digest_epochs)
-    digest = partial(trainer.fit, teacher, samples, soft_label_loss(consensus), seed=seed)
+    digest = partial(trainer.fit, teacher, samples, soft_label_loss(targets), seed=seed)
     try:
         history = digest(settings)
         if must_change_teacher(client) and not history.best_epoch:

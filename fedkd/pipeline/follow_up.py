@@ -1,0 +1,34 @@
+"""Compute a teacher's embeddings or LELP pseudo-subclass probabilities."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from fedkd._utils.arrays import Float64Array
+from fedkd.methods.subclass.query import FollowUpQuery, follow_up_response
+from fedkd.models.base import Classifier
+from fedkd.models.training.embeddings import embed, head_weights
+from fedkd.models.training.subclass_distillation import learned_conditionals
+
+
+def compute_follow_up(
+    teacher: Classifier, inputs: Sequence[Any], query: FollowUpQuery, name: str, seed: int
+) -> Float64Array:
+    """Answer a query. All fitting uses public samples, so this is post-processing of the teacher.
+
+    Args:
+        teacher: The trained teacher.
+        inputs: Samples of the transfer set.
+        query: The kind of output, its settings and the ensemble's soft labels.
+        name: The teacher's name, which seeds its rotation of the subclass axes.
+        seed: The seed of the run.
+
+    Returns:
+        Subclass probabilities of shape (num_samples, num_classes, num_subclasses), or embeddings
+        of shape (num_samples, embedding_dim).
+    """
+    split = query.split
+    if query.kind == "subclasses" and split.splitter == "learned":
+        return learned_conditionals(teacher, inputs, split.subclasses, split.beta)
+    return follow_up_response(query, embed(teacher, inputs), head_weights(teacher), name, seed)
