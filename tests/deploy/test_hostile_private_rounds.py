@@ -6,7 +6,6 @@ import json
 import shutil
 from pathlib import Path
 
-import dp_accounting
 import numpy as np
 import pytest
 import torch
@@ -17,6 +16,7 @@ from clients.public_sets import accept_generator, public_fingerprint
 from fedkd.algorithms.votes import STATISTICS_SHARE
 from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.data.types.storage import fingerprint
+from fedkd.errors import DeployError
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.secure_aggregation.terms import session_name
 from fedkd.federation.protocol.messages import read_refusal
@@ -30,6 +30,7 @@ from tests.deploy.coordinator import ask
 from tests.deploy.jobs import approve, submit
 from tests.deploy.reviews import configure
 from tests.deploy.sequences import SECURE, Session
+from tests.errors import raises
 from tests.patients import patients
 from tests.runtime.requests import FINAL_STUDENT, SEND, STEP, StepRequest, array_fields
 
@@ -185,7 +186,6 @@ def test_second_approval_counts_what_the_job_can_still_spend(tmp_path):
     server = Coordinator.start(hospitals.deploy(tmp_path, POLICY), "a")
     folder = server.root / "clients/a"
     assert JobPlan(folder, server.job).epsilon == pytest.approx(4, rel=1e-3)
-    shutil.rmtree(server.client("a").folder)  # The job can now start over.
-    noise = dp_accounting.get_sigma_gaussian(4, 1e-5) / (1 + STATISTICS_SHARE) ** 0.5
-    expected = dp_accounting.get_epsilon_gaussian(noise, 1e-5)
-    assert JobPlan(folder, server.job).epsilon == pytest.approx(expected, rel=1e-3)
+    shutil.rmtree(server.client("a").folder)  # The job could now start over.
+    with raises(DeployError, code="deleted_job"):
+        JobPlan(folder, server.job)

@@ -39,6 +39,7 @@ from tests.deploy.coordinator import ask, forge
 from tests.deploy.federation import set_policy
 from tests.deploy.hospitals import NAMES, deploy
 from tests.deploy.jobs import approve, details, review, run_job, server_run, submit
+from tests.deploy.outages import CONSENT, SMALL
 from tests.deploy.sequences import Session
 from tests.errors import assert_refused, events, raises
 from tests.patients import patients
@@ -214,6 +215,13 @@ def test_client_in_an_earlier_exact_sum_is_named_but_never_left_out(root):
     with raises(QuorumError):
         run_job(root, job)
     assert events(server_run(root, job), code="declined_steps", clients=["d"])
+
+
+@pytest.mark.usefixtures("client_without_steps")
+def test_client_that_describes_no_steps_cannot_prevent_a_student(tmp_path):
+    root = deploy(tmp_path, CONSENT)
+    run = run_job(root, submit(root, *SMALL, SECURE, "rounds.count=2"))
+    assert run.done and events(run, code="declined_steps", clients=["d"])
 
 
 def test_client_with_another_history_than_the_signed_one_does_not_mask(root, monkeypatch):
