@@ -47,7 +47,6 @@ from fedkd.distillation.inputs import (
 )
 from fedkd.distillation.options import FollowUp, label_space, local_follow_up, parse_method
 from fedkd.distillation.querying import query_teachers
-from fedkd.distillation.rounds import FederatedRounds, run_locally
 from fedkd.distillation.students import (
     ModuleClassifier,
     parse_student,
@@ -73,7 +72,7 @@ from fedkd.models.subclass_head import LAYOUT_FILE
 from fedkd.models.training.trainer import History
 from fedkd.pipeline.fitting import StudentSetup
 from fedkd.pipeline.queries import Queries, QuerySource
-from fedkd.pipeline.run import Collector
+from fedkd.pipeline.run import Collector, LocalTrainer, run_pipeline
 from fedkd.pipeline.settings import PipelineSettings
 from fedkd.pipeline.student import TrainedStudent, check_student_loss, student_seed
 from fedkd.pipeline.targets import Replies
@@ -91,17 +90,12 @@ class DistillResult(TrainedClassifier):
         history: The ``val_loss`` before training and after each epoch, and the ``best_epoch``.
         method: The distillation method, with the hyperparameters that tuning selected.
         calibration: The temperature and intercepts that the student includes, and their sources.
-        held_out_losses: With anchored rounds, the clients' validation loss of student 0 and of each
-            later one, in nats per sample, or None where no client reported it.
-        best_round: The index of the one that was kept, or 0 without rounds.
     """
 
     soft_labels: Float32Array = field(repr=False)
     history: History = field(repr=False)
     method: Method = field(repr=False)
     calibration: Calibration = field(repr=False)
-    held_out_losses: tuple[float | None, ...] = field(default=(), repr=False)
-    best_round: int = field(default=0, repr=False)
 
     @property
     def student(self) -> Any:
@@ -166,8 +160,6 @@ def distill(
     cost: Any = None,
     embeddings: Any = None,
     head_weights: Any = None,
-    follow_up: FollowUp | None = None,
-    rounds: FederatedRounds | None = None,
     num_augmented: int = 0,
     epochs: int | None = None,
     learning_rate: float | None = None,
@@ -225,9 +217,6 @@ def distill(
             shape (num_samples, dim).
         head_weights: For LELP's null-space projection, the weight of each teacher's output layer,
             shape (num_classes, dim).
-        follow_up: Instead of ``embeddings``, a function that maps a ``FollowUpQuery`` to a list of
-            the teachers' responses. The Flower strategy uses it to leave embeddings on the clients.
-        rounds: Clients that correct the student in anchored rounds. The Flower strategy sets this.
         num_augmented: Number of samples that ``augment`` adds before the teachers predict.
         epochs: Maximum number of epochs. Training stops early based on held-out soft labels.
         learning_rate: Initial learning rate. Training defaults depend on the student.
@@ -256,7 +245,7 @@ def distill(
     method, aggregation = parse_method(
         method, options, plugins=plugins, other_names=getfullargspec(distill).kwonlyargs
     )
-    follow_ups = {"embeddings": embeddings, "head_weights": head_weights, "follow_up": follow_up}
+    follow_ups = {"embeddings": embeddings, "head_weights": head_weights}
     _check_arguments(method, {"cost": cost, "bias": bias, **follow_ups})
     teachers = by_teacher(teachers, "teachers")
     transfer, num_given = _unwrap_transfer(transfer)
@@ -278,6 +267,7 @@ def distill(
     reference = _check_transfer(samples[: len(samples) - num_generated], config)
     _warn(check_columns(teachers, transfer, columns))
     method = _adapt_method(method, config, has_cost=cost is not None)
+    follow_up = None
     if embeddings is not None:
         follow_up = local_follow_up(
             teachers, embeddings, head_weights, num_samples=len(inputs), seed=seed
@@ -330,7 +320,7 @@ def distill(
             config, len(classes), samples, student_seed(seed), roles, device=device
         )
         with rescope_error_key("model", "student"):
-            outcome = run_locally(source, settings, collector, setup, rounds)
+            outcome = run_pipeline(source, settings, collector, LocalTrainer(setup))
     trained = outcome.students[method.key]
     result = DistillResult(
         trained.classifier,
@@ -343,8 +333,6 @@ def distill(
         history=trained.history,
         method=trained.method,
         calibration=trained.calibration,
-        held_out_losses=tuple(r.loss for r in outcome.rounds.history) if outcome.rounds else (),
-        best_round=outcome.rounds.best if outcome.rounds else 0,
     )
     _warn([*collector.notices, *trained.warnings, *_check_trained(trained, result, samples)])
     return result
@@ -365,8 +353,8 @@ def _check_arguments(method: Method, values: Mapping[str, Any]) -> None:
     for key in given:
         if key != "bias" and not (needs.ground_cost if key == "cost" else needs.follow_ups):
             raise ArgumentError(f"$key does not apply to `method={method.name!r}`.", key=key)
-    if needs.follow_ups and ("embeddings" in given) == ("follow_up" in given):
-        message = f"`method={method.name!r}` requires either $key or `follow_up`."
+    if needs.follow_ups and "embeddings" not in given:
+        message = f"`method={method.name!r}` requires $key."
         hint = "Pass each teacher's hidden features of `transfer`, or use 'knot' or 'kd'."
         raise ArgumentError(message, key="embeddings", hint=hint)
     if "bias" not in given and method.weights == "bias":

@@ -44,9 +44,9 @@ def augment(
 ) -> AugmentedSet:
     """Append generated samples to a transfer set, like ``data.transfer.num_augmented``.
 
-    Pass the result as ``transfer`` to ``distill``, ``open_set_odds`` or the Flower strategy and its
-    clients. They then estimate priors and stop early on original samples only. The result depends
-    only on the arguments, so the server and each client can compute their own copy.
+    Pass the result as ``transfer`` to ``distill`` or ``open_set_odds``. They then estimate priors
+    and stop early on original samples only. The result depends only on the arguments, so the server
+    and each client can compute their own copy.
 
     Args:
         transfer: Texts, PIL images, a DataFrame or an array of shape (num_samples, num_features).

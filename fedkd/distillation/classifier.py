@@ -326,7 +326,7 @@ class TrainedClassifier:
     @property
     def _takes_raw_inputs(self) -> bool:
         """Whether the model is a user's module, which does its own preprocessing."""
-        return isinstance(self._unwrapped, ModuleClassifier)
+        return type(self._unwrapped) is ModuleClassifier  # A subclass reads typed inputs.
 
     @property
     def _unwrapped(self) -> Classifier:

@@ -55,6 +55,9 @@ def parse_method(
         kind, settings = _method_class(method)
         valid = {*kind.model_fields, *AggregationConfig.model_fields}
         for key in options:
+            if key in ("rounds", "follow_up"):
+                hint = "To query clients, use `fedkd.flower.run_server`. LELP takes `embeddings`."
+                raise ArgumentTypeError("$key was removed.", key=key, code="removed", hint=hint)
             if key not in valid:
                 message = f"$key is not an argument of `distill` or an option of {kind.__name__}."
                 suggestion = suggest(key, [*sorted(valid), *other_names])
@@ -127,7 +130,7 @@ def local_follow_up(
     heads = {} if head_weights is None else by_teacher(head_weights, "head_weights", teachers)
     handlers = []
     for name, values in by_teacher(embeddings, "embeddings", teachers).items():
-        features, head = check_embeddings(values, heads.get(name), num_samples)
+        features, head = _check_embeddings(values, heads.get(name), num_samples)
         handlers.append(
             partial(
                 follow_up_response, embeddings=features, head=head, teacher=str(name), seed=seed
@@ -136,7 +139,7 @@ def local_follow_up(
     return lambda query: [handler(query) for handler in handlers]
 
 
-def check_embeddings(
+def _check_embeddings(
     embeddings: Any, head_weights: Any, num_samples: int
 ) -> tuple[AnyArray, AnyArray | None]:
     """Validate a teacher's embeddings, (num_samples, dim), and any head, (num_classes, dim)."""

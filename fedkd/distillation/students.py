@@ -38,16 +38,6 @@ class RawInputs:
     def __len__(self) -> int:
         return len(self.values)
 
-    def __getitem__(self, rows: slice | Int64Array) -> RawInputs:
-        return RawInputs(self.batch(np.arange(len(self))[rows]))
-
-    def concat(self, others: Sequence[RawInputs]) -> RawInputs:
-        """Append other samples of the same form."""
-        parts = [part.values for part in (self, *others)]
-        if isinstance(self.values, list):
-            return RawInputs([sample for part in parts for sample in part])
-        return RawInputs(np.concatenate(parts))
-
     def batch(self, indices: Int64Array) -> Any:
         """Return a copy of the samples at ``indices``.
 
@@ -98,6 +88,14 @@ def eval_logits(module: nn.Module, inputs: Any, key: str) -> Tensor:
         message = "$key must return logits, but it returns probabilities. Remove its softmax."
         raise ArgumentError(message, key=key, code="not_logits")
     return logits
+
+
+def check_outputs(student: nn.Module, inputs: Any, num_classes: int) -> None:
+    """Raise :class:`ArgumentError` unless a module returns ``num_classes`` logits per sample."""
+    width = eval_logits(student, inputs, "student").shape[1]
+    if width != num_classes:
+        message = f"$key must have {num_classes} outputs, but it has $value."
+        raise ArgumentError(message, key="student", value=width)
 
 
 @dataclass(frozen=True)
@@ -158,10 +156,7 @@ class ModuleConfig(TrainableModel):
 
     def build(self, num_classes: int, *, fit_inputs: Any, **_: Any) -> Classifier:
         """Wrap the module after checking its outputs on a few samples."""
-        width = eval_logits(self.model, fit_inputs[:8], "student").shape[1]
-        if width != num_classes:
-            message = f"$key must have {num_classes} outputs, but it has $value."
-            raise ArgumentError(message, key="student", value=width)
+        check_outputs(self.model, fit_inputs[:8], num_classes)
         return ModuleClassifier(num_classes, self.model)
 
     @classmethod

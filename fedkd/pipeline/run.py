@@ -88,7 +88,7 @@ class Trainer(Protocol[EnsembleT_contra, StudentT_co]):
 
 @dataclass(frozen=True)
 class LocalTrainer:
-    """A :class:`Trainer` in this process. It can only warm-start from a directory."""
+    """A :class:`Trainer` in this process. Its students start from scratch."""
 
     setup: StudentSetup
 
@@ -108,12 +108,10 @@ class LocalTrainer:
             views: Each one's ensemble, by its key.
             spaces: Each one's classes and ground cost.
             positive: Index of the positive class.
-            start: The directory of the rounds' student, if any.
+            start: Must be None.
         """
-        assert start is None or isinstance(start, Path), "only a scenario has class prototypes"
+        assert start is None, "only a scenario has rounds or class prototypes"
         setup = replace(self.setup, positive=positive)
-        if start is not None:
-            setup = replace(setup, init_from=start, is_continued=True)
         return {m.key: train_student(m, views[m.key], spaces[m.key], setup) for m in methods}
 
 
@@ -169,7 +167,7 @@ def run_pipeline(
 ) -> Outcome[EnsembleT, StudentT]:
     """Run statistics, generator, queries, predictions, targets, rounds, student and calibration.
 
-    The server, ``fedkd.distill`` and through it the Flower strategy all call this function.
+    The server and ``fedkd.distill`` both call this function.
 
     Args:
         source: Where the queries come from. Statistics are released only once, so for consensus

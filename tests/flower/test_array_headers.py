@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import io
 import tracemalloc
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from flwr.app import Array, ArrayRecord, RecordDict
+from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
 from fedkd.errors import ReleaseError
-from fedkd.flower.replies import read_array
+from fedkd.federation.protocol.messages import ARRAYS, METADATA, check_reply
 from tests.errors import raises
 
 
@@ -23,11 +22,11 @@ def test_oversized_header_is_refused_before_any_allocation(dtype, shape):
     header = {"descr": dtype, "fortran_order": False, "shape": shape}
     np.lib.format.write_array_header_1_0(stream, header)
     array = Array("float64", (2, 2), "numpy.ndarray", stream.getvalue())
-    message = SimpleNamespace(content=RecordDict({"arrays": ArrayRecord({"probs": array})}))
+    content = RecordDict({ARRAYS: ArrayRecord({"probs": array}), METADATA: ConfigRecord()})
     tracemalloc.start()
     try:
         with raises(ReleaseError, key="probs"):
-            read_array(message, "probs", (2, 2))
+            check_reply(content)
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

@@ -15,17 +15,21 @@ import pytest
 import torch
 
 from fedkd._utils.processes import terminate_tree
+from fedkd.federation.run_directory import RunDirectory
+from tests.errors import events
+from tests.system.anchored import held_out_losses
 from tests.system.deployment import free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
 APP = ROOT / "examples" / "flower_app"
-TIMEOUT = 400
+TIMEOUT = 900
 
 
 @pytest.fixture
 def start(tmp_path):
     """Return a function that starts a Flower command, which is stopped after the test."""
     environment = os.environ | {
+        "HOME": str(tmp_path),
         "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
         "PYTHONPATH": f"{ROOT}{os.pathsep}{os.environ['PYTHONPATH']}",
     }
@@ -70,16 +74,18 @@ def test_example_app_trains_an_accurate_student(runtime, start, tmp_path, monkey
         start(
             f"node-{index}",
             *("flower-supernode", "--insecure", f"--superlink={address}", f"--port={node_port}"),
-            f"--node-config=partition-id={index} num-partitions=2",
+            f"--node-config=partition-id={index}",
         )
-    command = ["flwr", "run", APP, "loopback", "--stream", "--run-config=num-rounds=2"]
+    command = ["flwr", "run", APP, "loopback", "--stream"]
     assert start(".", *command).wait(TIMEOUT) == 0
 
     monkeypatch.syspath_prepend(APP)
     from digits.data import load_test
-    from digits.student import build_student
+    from digits.scenario import build_student
 
     student = build_student()
     student.load_state_dict(torch.load(tmp_path / "student.pt"))
     images, labels = load_test()
     assert (student(torch.from_numpy(images)).argmax(dim=1).numpy() == labels).mean() > 0.9
+    (run,) = map(RunDirectory, tmp_path.glob(".fedkd-digits/server/work/runs/digits/*/0"))
+    assert len(held_out_losses(run)) == 2 and not events(run, event="unusable reply")

@@ -1,9 +1,8 @@
-"""Every built-in method gives the same student in a scenario, ``distill`` and the strategy."""
+"""Every built-in method gives the same student in a scenario and in ``distill``."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -14,12 +13,10 @@ from fedkd._utils.files import read_arrays
 from fedkd.app.report.results import read_result
 from fedkd.distillation.augmentation import AugmentedSet
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.flower import DistillationStrategy, reply_to_follow_up, reply_with_predictions
 from fedkd.methods import METHODS
 from fedkd.models.classifier import load_classifier
 from fedkd.models.training.embeddings import embed, head_weights
 from server.classification import distill as server
-from tests.flower.grids import make_grid
 from tests.system.small import run, small
 
 NAMES = list(METHODS.built_in())
@@ -115,33 +112,3 @@ def test_distill_matches_a_scenario_on_non_iid_clients(name, scenario):
     np.testing.assert_allclose(result.soft_labels, scenario.targets[name], atol=1e-5, rtol=0)
     expected = read_result(scenario.folder).methods[name]["accuracy"]
     assert scenario.accuracy(result) == pytest.approx(expected, abs=0.01)
-
-
-@pytest.mark.parametrize("name", NAMES)
-@pytest.mark.slow
-def test_strategy_matches_a_scenario_on_non_iid_clients(name, scenario, monkeypatch):
-    # The scenario's counts already have their noise.
-    monkeypatch.setattr("fedkd.flower.replies._hide_counts", lambda counts, _: counts)
-    train, query = [], []
-    for client in scenario.clients.values():
-        sent = {
-            "num_examples": client["size"],
-            "odds": client["odds"],
-            "class_counts": client["counts"],
-        }
-        train.append(
-            partial(reply_with_predictions, model=client["probs"], **sent, **scenario.task)
-        )
-        kept = {"embeddings": client["embeddings"], "head_weights": client["head"]}
-        query.append(
-            partial(reply_to_follow_up, allow_embeddings=name != "lelp", **kept, **scenario.task)
-        )
-    strategy = DistillationStrategy(student=MODEL, method=name, **scenario.task)
-    strategy.start(make_grid(train, queries=query))
-    assert not strategy.failures
-    result = strategy.distilled
-    np.testing.assert_allclose(result.soft_labels, scenario.targets[name], atol=1e-5, rtol=0)
-    # Each teacher's head is initialized by its position, and the strategy orders them differently.
-    tolerance = 0.05 if name in FOLLOW_UPS else 0.01
-    expected = read_result(scenario.folder).methods[name]["accuracy"]
-    assert scenario.accuracy(result) == pytest.approx(expected, abs=tolerance)

@@ -2,34 +2,26 @@
 
 All runs use the default settings without public data, but stop after two rounds, which are short
 for the table. A simulation derives each client's noise from the seed, and the Flower nodes get the
-same keys. ``fedkd.distill`` and nodes that only predict have no rounds, so they are compared with a
-one-shot run. For ``AnchoredNode``, see ``tests/flower/test_anchored_rounds.py``.
+same keys. ``fedkd.distill`` has no rounds, so it is compared with a one-shot run.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import partial
 
 import numpy as np
 import pandas as pd
 import pytest
 
 import fedkd
-from clients.classification.client import ClassifierClient
-from clients.classification.open_set import open_set_odds
 from clients.client import load_client
+from fedkd._utils.files import write_secret
 from fedkd.app.scenario.load import parse_scenario
+from fedkd.federation.privacy.keystream import PERTURBATION_KEY_FILE
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.flower import (
-    DistillationStrategy,
-    reply_with_predictions,
-    reply_with_statistics,
-    sample_transfer_set,
-)
 from fedkd.generators import load_generator
 from tests.classification.scenarios import hospitals
-from tests.flower.grids import make_grid
+from tests.flower.apps import App
 from tests.system.small import run
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::RuntimeWarning")]
@@ -127,36 +119,22 @@ def test_distill_gives_the_servers_student(one_shot):
     assert one_shot.distance(student) <= TOLERANCE
 
 
-def test_flower_strategy_gives_the_servers_student(one_shot):
-    kind = one_shot.generator.kind
-    names = one_shot.class_names
-    samples = one_shot.folder.public_inputs("transfer")
-    expected = pd.DataFrame(samples.to_python())
-
-    def describe(client, message):
-        data = client.load_private_data("private")
-        labels = np.take(names, data["label"])
-        options = {"class_names": names, "perturbation": client.perturbation}
-        return reply_with_statistics(message, kind, data["inputs"].to_python(), labels, **options)
-
-    def predict(client, message):
-        assert pd.DataFrame(sample_transfer_set(message, kind)).equals(expected)
-        labels = client.load_private_data("private")["label"]
-        return reply_with_predictions(
-            message,
-            ClassifierClient(client).predict(samples),
-            kind,
-            class_names=names,
-            num_examples=len(labels),
-            odds=open_set_odds(client, samples),
-            class_counts=np.bincount(labels, minlength=len(names)),
-            perturbation=client.perturbation,
-        )
-
-    nodes = [partial(predict, client) for client in one_shot.clients]
-    statistics = [partial(describe, client) for client in one_shot.clients]
-    strategy = DistillationStrategy(kind, class_names=names, num_samples=NUM_SAMPLES)
-    strategy.start(make_grid(nodes, statistics=statistics))
-    assert not strategy.failures
-    assert strategy.generator.to_bytes() == one_shot.generator.to_bytes()
-    assert one_shot.distance(strategy.distilled) <= TOLERANCE
+def test_own_flower_app_gives_the_simulations_student(tmp_path):
+    settings = {"clients.count": NUM_CLIENTS, "rounds.count": 2, "rounds.bounded": False}
+    # Like the app's server, this one has no test set, and holds out some queries instead.
+    data = {"source": "generated:moods", "max_samples": 1200, "test_size": 0}
+    data["transfer"] = {"max_samples": NUM_SAMPLES}
+    reference = Reference("texts", run(scenario("texts", tmp_path, data=data)))
+    names = reference.class_names
+    settings |= {"labels.keep": names, "data.transfer.from": "synthetic"}
+    app = App(tmp_path, settings | {"data.transfer.max_samples": NUM_SAMPLES}, [None] * NUM_CLIENTS)
+    for index, client in enumerate(reference.clients):
+        own = client.local_data()
+        rows = pd.DataFrame({"text": own.inputs.to_python(), "label": np.take(names, own.labels)})
+        app.change(index, name=client.config.name, data=rows, num_samples=len(rows))
+        key = app.nodes[index].folder / "state" / PERTURBATION_KEY_FILE
+        write_secret(key, own.perturbation.key)
+    result = app.run()
+    assert result.seeds[0].generator.read_bytes() == reference.folder.generator.read_bytes()
+    expected = fedkd.load_student(reference.folder.root).predict_proba(rows.text)
+    np.testing.assert_allclose(result.student.predict_proba(rows.text), expected, atol=1e-6)

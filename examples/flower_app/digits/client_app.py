@@ -1,45 +1,27 @@
 """Each client teaches with its own kind of model, and then corrects the student."""
 
-from flwr.app import Context, Message
-from flwr.clientapp import ClientApp
+from flwr.app import Context
 from sklearn.linear_model import LogisticRegression
-from sklearn.neighbors import KNeighborsClassifier
 
-from digits.data import CLASS_NAMES, load_private, load_transfer
-from digits.student import build_student
-from fedkd.flower import AnchoredNode
-from fedkd.generators import Perturbation
-
-app = ClientApp()
+from digits.data import load_private
+from digits.scenario import NUM_CLIENTS, build_scenario, build_student
+from fedkd.flower import Node, client_app
 
 
-def load_node(context: Context) -> AnchoredNode:
-    """Return this client's private data, a tenth of which is held out for validation."""
-    partition_id = int(context.node_config["partition-id"])
-    images, labels = load_private(partition_id, int(context.node_config["num-partitions"]))
-    # With real data, use 32 random bytes that never leave the client and are the same in all runs.
-    key = f"demo {partition_id}".encode()
-    return AnchoredNode(
-        load_transfer(),
-        images,
-        labels,
-        build_student(),
-        class_names=CLASS_NAMES,
-        perturbation=Perturbation(key),
+def load_node(context: Context) -> Node:
+    """Describe this client. Its operator sets `node_config`, and the server cannot."""
+    index = int(context.node_config["partition-id"])
+    rows = load_private(index, NUM_CLIENTS)
+    return Node(
+        build_scenario(build_student()),
+        rows,
+        name=f"client-{index}",
+        folder=f"~/.fedkd-digits/client-{index}",
+        num_samples=len(rows),
+        policy={"allow_without_dp": True, "allow": ["defaults", "validation", "anchored_rounds"]},
+        # Without a teacher, the client trains a copy of the student.
+        teacher=LogisticRegression(max_iter=300) if index % 2 else None,
     )
 
 
-@app.train()
-def train(message: Message, context: Context) -> Message:
-    """Train an independent teacher, and predict on the transfer set."""
-    node = load_node(context)
-    is_odd = int(context.node_config["partition-id"]) % 2
-    teacher = KNeighborsClassifier() if is_odd else LogisticRegression(max_iter=300)
-    teacher.fit(node.inputs[node.train_indices], node.labels[node.train_indices])
-    return node.reply(message, context, teacher)
-
-
-@app.train("anchored")
-def anchored(message: Message, context: Context) -> Message:
-    """Validate the server's student, or train a teacher that starts from it."""
-    return load_node(context).reply(message, context)
+app = client_app(load_node)

@@ -99,8 +99,8 @@ class AccessControl:
             raise DeployError(
                 "A stock Flower SuperNode cannot join a fedkd server.",
                 code="stock_supernode",
-                hint="Run `fedkd deploy serve` on the client. To keep your SuperNodes, use the "
-                "strategy in `fedkd.flower` with a stock SuperLink (see docs/own-code.md).",
+                hint="Run `fedkd deploy serve` on the client. To keep your SuperNodes, use "
+                "`fedkd.flower` with a stock SuperLink (see docs/own-code.md).",
             )
         check_protocol(headers[PROTOCOL_HEADER])
         key = signing_key(headers) if len(headers.getlist(NODE_KEY)) == 1 else None

@@ -5,10 +5,11 @@ from __future__ import annotations
 import contextlib
 import os
 import tomllib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -17,6 +18,7 @@ from fedkd.app.deploy.settings import STATE_DIR, WORK_DIR
 from fedkd.app.experiment.prepare import write_scenario, write_server_files
 from fedkd.app.scenario.config import AnyScenario, TopicScenario
 from fedkd.app.scenario.load import dump_scenario
+from fedkd.app.tasks.deployment import ServerSetup
 from fedkd.app.tasks.task_type import get_task
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import DataError, DeployError
@@ -66,39 +68,66 @@ def create_job(folder: Path, scenario: AnyScenario) -> Job:
     roster = read_roster(folder)
     folder = folder.resolve()
     clients = tuple(roster.active)
-    # The clients derive their plan from these values, however the job was submitted.
-    run = scenario.run.model_copy(
-        update={"backend": "remote", "num_workers": 1, "output_dir": "runs"}
-    )
-    scenario = scenario.model_copy(update={"run": run})
+    scenario = as_remote(scenario)
     check_deployable(scenario, clients)
     with contextlib.chdir(folder):
-        setups = {seed: get_task(scenario).server_setup(scenario, seed) for seed in scenario.seeds}
+        setups = load_setups(scenario)
         public = {seed: setup.public_data() for seed, setup in setups.items()}
+    submitted = datetime.now(UTC).isoformat()
+    job = Job(submitted=submitted, scenario=job_settings(scenario), clients=clients, public=public)
+    write_job(folder, job, setups, roster)
+    return job
+
+
+def as_remote(scenario: AnyScenario) -> AnyScenario:
+    """Set the values from which clients derive their plan, however the job was submitted."""
+    update = {"backend": "remote", "num_workers": 1, "output_dir": "runs"}
+    return scenario.model_copy(update={"run": scenario.run.model_copy(update=update)})
+
+
+def load_setups(scenario: AnyScenario) -> dict[int, ServerSetup[Any]]:
+    """Load each seed's public data. Raise :class:`DataError` if clients would refuse its size."""
+    setups = {seed: get_task(scenario).server_setup(scenario, seed) for seed in scenario.seeds}
     if scenario.plan.queries_transfer_set:
         for setup in setups.values():
             check_transfer_size(len(setup.public.transfer) - setup.public.num_augmented)
+    return setups
+
+
+def job_settings(scenario: AnyScenario) -> dict[str, Any]:
+    """Return a scenario's tables as a job carries them."""
     values = tomllib.loads(dump_scenario(scenario))
     values["run"].pop("input_dir", None)
-    submitted = datetime.now(UTC).isoformat()
-    job = Job(submitted=submitted, scenario=values, clients=clients, public=public)
-    job_dir = (folder / WORK_DIR / job.runs[scenario.seeds[0]]).parent
+    return values
+
+
+def write_job(
+    folder: Path, job: Job, setups: Mapping[int, ServerSetup[Any]], roster: Roster
+) -> None:
+    """Write each seed's run directory, and then ``job.json``.
+
+    Args:
+        folder: Absolute path of the server's directory.
+        job: The job.
+        setups: The server's data, by seed.
+        roster: The clients' keys and sizes.
+    """
+    job_dir = (folder / WORK_DIR / job.runs[min(setups)]).parent
     for seed, setup in setups.items():
         run_dir = RunDirectory(job_dir / str(seed))
         sets = setup.public
         with contextlib.chdir(folder):
             warnings = setup.prepare(run_dir)
-        write_scenario(run_dir, scenario)
+        write_scenario(run_dir, setup.scenario)
         write_server_files(
             run_dir,
             replace(sets, warnings=(*sets.warnings, *warnings)),
             [sets.test],
             truth={"client": np.full(len(sets.test), -1, np.int64)},
-            clients={name: {"teacher": "chosen by the client"} for name in clients},
+            clients={name: {"teacher": "chosen by the client"} for name in job.clients},
         )
         _write_client_list(folder, run_dir, roster)
     write_text(job_dir / JOB_FILE, job.to_bytes().decode())
-    return job
 
 
 def count_shared_samples(job: Job, scenario: AnyScenario) -> dict[str, int]:

@@ -47,13 +47,13 @@ def open_scenario(
     values = merge_settings(source, overrides)
     resolve_plugins(values, import_plugins=True)
     with open_session() as session:
-        has_functions = _bind_teachers(values, session)
-        _bind_methods(values, session)
+        has_functions = bind_teachers(values, session)
+        bind_methods(values, session)
         _bind_partitioner(values, session)
         if has_functions or session.classes or session.partition:
             # No hash covers all that code depends on (globals, files, services), so never reuse.
             subtable(values, "run").setdefault("code_version", uuid.uuid4().hex)
-        files = _save_frames(values)
+        files = save_frames(values)
         scenario = parse_scenario(values)
         _check_backend(scenario.run, session)
         for plugin in scenario.plugins:
@@ -174,7 +174,7 @@ def _method_table(method: Any, key: str) -> Table:
     raise ArgumentError(message, key=key, hint="Keep other objects outside the instance.")
 
 
-def _bind_teachers(values: Table, session: Session) -> bool:
+def bind_teachers(values: Table, session: Session) -> bool:
     """Replace teacher functions with references, and return whether any teacher is a function."""
     common = subtable(values, "teacher") if "teacher" in values else {}
     for table in (common, *common.get("override", ())):
@@ -202,7 +202,7 @@ def _is_fitted(classifier: object) -> bool:
     return hasattr(classifier, "classes_")
 
 
-def _bind_methods(values: Table, session: Session) -> None:
+def bind_methods(values: Table, session: Session) -> None:
     """Replace method classes with names, and register those that are not built in."""
     names: dict[type, str] = {}
     for table in values.get("method", ()):
@@ -253,7 +253,7 @@ def snapshot_dir(values: Table) -> Path:
     return Path(output_dir).resolve() / ".data"
 
 
-def _save_frames(values: Table) -> dict[str, str]:
+def save_frames(values: Table) -> dict[str, str]:
     """Replace in-memory datasets and schemas with paths, and return the key of each saved file."""
     data = subtable(values, "data")
     clients = subtable(values, "clients")
