@@ -12,7 +12,6 @@ from contextlib import nullcontext
 from dataclasses import replace
 from functools import lru_cache, wraps
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
@@ -22,14 +21,11 @@ from fedkd._utils.heartbeat import ACTIVITY
 from fedkd._utils.runtime import use_runtime
 from fedkd.app.deploy.approval.ledger_entries import record_request_refusal
 from fedkd.app.scenario.load import run_dir_from_run_config
-from fedkd.errors import LedgerError, PolicyError, ReleaseError, rescope_error_key
+from fedkd.errors import LedgerError, rescope_error_key
 from fedkd.federation.protocol.client_config import check_agreement
 from fedkd.federation.protocol.compression import compress_reply
 from fedkd.federation.protocol.fields import (
     GENERATOR_FIELD,
-    REFUSED,
-    REFUSED_CODE,
-    REFUSED_KEY,
     Fields,
 )
 from fedkd.federation.protocol.messages import (
@@ -42,7 +38,7 @@ from fedkd.federation.protocol.messages import (
 )
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.protocol.request_fields import CheckedFields
-from fedkd.federation.requests import REQUESTS, request_kind
+from fedkd.federation.requests import request_kind
 from fedkd.federation.schedule import Step
 from fedkd.models.training.checkpoints import checkpointing
 
@@ -53,9 +49,6 @@ from .public_sets import accept_generator
 from .refusals import check_refusals, refusal_message, step_id
 from .runtime import requested_step, serve_step
 from .secure_aggregation import SecureAggregationClient
-
-if TYPE_CHECKING:
-    from .topics.client import TopicClient
 
 app = ClientApp()
 Handler = Callable[[Client, Fields], Release | RecordDict]
@@ -121,17 +114,10 @@ def _record_refusal(context: Context, message: Message, failure: Failure) -> Non
 def _reply(handler: Handler, client: Client, message: Message) -> RecordDict:
     message_type = message.metadata.message_type
     fields = CheckedFields(parse_request(message.content))
-    spec = REQUESTS[request_kind(message_type)]
-    if client.config.secure_aggregation and spec.is_individual:
-        raise ReleaseError(
-            "This client requires secure aggregation and refuses individual $value requests.",
-            key="query",
-            value=message_type,
-        )
     kind = request_kind(message_type)
     index = int(fields.get(ROUND, 0))
     asked = requested_step(client, fields) if kind == "step" else kind
-    has_new_teacher = asked == "codistill" or (isinstance(asked, Step) and asked.changes_teacher)
+    has_new_teacher = isinstance(asked, Step) and asked.changes_teacher
     client = replace(client, round=index) if has_new_teacher else client.at_round(index)
     activity = ACTIVITY.busy() if message_type.startswith("train.") else nullcontext()
     with activity, open_gate(client, fields) as gate:
@@ -145,15 +131,14 @@ def _handle(handler: Handler, client: Client, fields: Fields) -> Release | Recor
     """Call a handler on the client's hardware, resuming any interrupted training."""
 
     def inputs() -> object:
-        vocabulary = fields.get("vocabulary_id")
-        return client.config, client.policy, client.round, client.data_hash, vocabulary
+        return client.config, client.policy, client.round, client.data_hash
 
     hides_timing = client.config.deployed and client.policy.protected_unit
     with (
         bypass_memory_caches() if hides_timing else nullcontext(),
         use_runtime(client.config.runtime),
         checkpointing(client.folder, inputs),
-        rescope_error_key("model", "topics.teacher" if "vocabulary_id" in fields else "teacher"),
+        rescope_error_key("model", "teacher"),
     ):
         return handler(client, fields)
 
@@ -177,27 +162,6 @@ def send(client: Client, fields: Fields) -> RecordDict:
 def step(client: Client, fields: Fields) -> Release | RecordDict:
     """Take a step of the algorithm's schedule, and return its release."""
     return serve_step(client, fields)
-
-
-@app.train("codistill")
-@gated
-def learn_from_consensus(client: Client, fields: Fields) -> RecordDict:
-    """Retrain the teacher on the clients' aggregated soft labels or the student's topics.
-
-    Declining is not a failure: the client reports why and continues with its previous teacher.
-    """
-    try:
-        teacher = _topic_client(client)
-        return metrics_content(teacher.learn_from_consensus(fields))
-    except (PolicyError, ReleaseError) as error:
-        refusal = {
-            REFUSED: str(error.without_paths()),
-            REFUSED_KEY: error.key,
-            REFUSED_CODE: error.code,
-        }
-        return description_content(
-            {name: " ".join(text.split()) for name, text in refusal.items() if text}
-        )
 
 
 @app.query("secagg_keys")
@@ -245,40 +209,3 @@ def reveal_shares(client: Client, fields: Fields) -> RecordDict:
     """Reveal the secret shares that the server needs to unmask the aggregate."""
     session = SecureAggregationClient.from_request(client, fields)
     return description_content(session.reveal_shares(fields))
-
-
-@app.query("vocabulary")
-@gated
-def release_words(client: Client, fields: Fields) -> Release:
-    """Release the frequent words of the private documents, with their document frequencies."""
-    return _topic_client(client).release_word_counts(fields)
-
-
-@app.train("topics")
-@gated
-def train_topics(client: Client, fields: Fields) -> RecordDict:
-    """Train the local topic model on the shared vocabulary."""
-    return metrics_content(_topic_client(client).train(fields))
-
-
-@app.query("topics")
-@gated
-def predict_topics(client: Client, fields: Fields) -> Release:
-    """Release the topic model's summary, or its predictions for a chunk of public documents."""
-    topics = _topic_client(client)
-    if fields["part"] == "summary":
-        return topics.release_summary(fields)
-    return topics.release_predictions(fields)
-
-
-@app.evaluate("topics")
-@gated
-def evaluate_topics(client: Client, fields: Fields) -> RecordDict:
-    """Evaluate the topic model on test documents."""
-    return metrics_content(_topic_client(client).evaluate(fields))
-
-
-def _topic_client(client: Client) -> TopicClient:
-    from .topics.client import load_topic_client  # noqa: PLC0415  # imports the text encoders
-
-    return load_topic_client(client)

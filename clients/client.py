@@ -36,7 +36,6 @@ from fedkd.federation.privacy.keystream import (
 )
 from fedkd.federation.privacy.mechanisms.base import TeacherSetup
 from fedkd.federation.privacy.policy import (
-    check_accepts,
     read_policy,
 )
 from fedkd.federation.protocol.client_config import ClientConfig, read_client_config
@@ -387,12 +386,6 @@ class Client:
             return self.public_inputs(name)
         columns = self.load_private_data("test" if name == "own-test" else name)
         return columns["inputs"]
-
-    def check_codistillation(self, index: int) -> None:
-        """Check that the accepted scenario and the policy allow co-distillation in a round."""
-        if self.config.rounds is None or not 0 < index < self.config.rounds.count:
-            raise ReleaseError("Co-distillation is off in round $value.", key="round", value=index)
-        check_accepts(self.policy, "codistillation", deployed=self.config.deployed)
 
     def check_public_set(
         self, name: str, public_id: str, row_range: RowRange | None = None

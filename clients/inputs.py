@@ -7,7 +7,6 @@ from fedkd.algorithms import client_admission
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.algorithm import ReceivedStudent
 from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields
-from fedkd.federation.protocol.inputs import unpack_arrays
 from fedkd.federation.protocol.messages import Metrics
 from fedkd.federation.releases.steps import Values
 from fedkd.federation.schedule import Input
@@ -45,14 +44,13 @@ def receive_input(client: Client, fields: Fields) -> Metrics:
             "This client declines all steps that read $value.", key="input", value=name
         )
     download = _download(client, slot)
-    shapes = slot.shapes
-    if shapes is None:
+    if slot.is_student:
         earlier = next((client.folder / INPUTS_DIR).glob(f"*/*/{STUDENT_DIR}"), None)
         model = _student_settings(client)
         return receive_student(client, fields, download.folder, model, dict, template=earlier)
 
     def store(data: bytes) -> dict[str, object]:
-        arrays = unpack_arrays(data, shapes, slot.dtype)
+        arrays = slot.decode(data)
         if slot.check:
             slot.check(arrays)
         with atomic_open(download.folder / _ARRAYS_FILE) as file:
@@ -75,7 +73,7 @@ def load_input(client: Client, slot: Input) -> Values | ReceivedStudent:
     """Return a received input as a step gets it. Arrays are read-only."""
     folder = _download(client, slot).folder
     if slot.shapes is not None:
-        return unpack_arrays((folder / _ARRAYS_FILE).read_bytes(), slot.shapes, slot.dtype)
+        return slot.decode((folder / _ARRAYS_FILE).read_bytes())
     sha256 = input_hash(client, slot)
     return ReceivedStudent(
         _student_settings(client), sha256, folder / STUDENT_DIR, client.cache_dir

@@ -42,6 +42,7 @@ from .classification.client import ClassifierClient
 from .classification.steps import is_masked, requested_rows, serve_teacher_step
 from .client import Client
 from .gate import get_gate
+from .outputs import release_outputs
 from .secure_aggregation import SecureAggregationClient
 from .site import LocalSite
 from .statistics import StatisticRequest
@@ -88,10 +89,13 @@ def serve_step(
         raise ReleaseError("$key must be positive, not $value.", key="total_samples", value=total)
     site = site_type(client, step, total)
     check_field("transfer_id", fields["transfer_id"], site.queries_id)
-    session = _open_session(site, fields) if step.release else None
+    session = _open_session(site, fields) if step.release and not step.has_outputs else None
     if fields["inputs"] != site.digest:
         raise ReleaseError("This client received other $key for the step.", key="inputs")
+    site.check_ready()
     site.pin()
+    if step.has_outputs:
+        return release_outputs(site, fields)
     if isinstance(step.release, Predictions):
         return _release_predictions(site, step.release.rows, fields, session)
     if isinstance(step.release, Sums):

@@ -8,12 +8,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property, partial
 from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.disk import is_disk_error
-from fedkd._utils.files import read_json, write_array, write_json
+from fedkd._utils.files import read_arrays, read_json, write_array, write_arrays, write_json
 from fedkd._utils.seeds import derive_seed
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
@@ -24,6 +25,7 @@ from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.protocol.client_config import Facts
 from fedkd.federation.protocol.inputs import flatten_arrays
 from fedkd.federation.protocol.messages import DISCLOSED_ERRORS
+from fedkd.federation.releases.base import Arrays
 from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.releases.statistic import PrivateData
 from fedkd.federation.releases.steps import ClippedSums, Predictions, Sums
@@ -42,9 +44,13 @@ from .inputs import input_hash, load_input
 from .public_sets import public_fingerprint, read_template
 from .refusals import ERROR_LOG_FILE, log_error
 
+if TYPE_CHECKING:
+    from .topics.client import TopicClient
+
 STEPS_DIR = "steps"
 _REQUEST_FILE = "request.json"
 _VALUES_FILE = "values.npy"  # It is written last, and so marks a finished step.
+_OUTPUTS_FILE = "outputs.npz"
 _STATE_DIR = "state"
 _NORM_SLACK = 2  # as on the server, for noise that a step adds itself
 
@@ -107,6 +113,13 @@ class LocalSite:
         )
 
     @property
+    def topic_model(self) -> TopicClient:
+        """The client's topic model of this round."""
+        from .topics.client import load_topic_client  # noqa: PLC0415  # imports the text encoders
+
+        return load_topic_client(self.client, self.step.round)
+
+    @property
     def share(self) -> float:
         """The client's fraction of the samples."""
         self._require("weighted", self.step.weighted)
@@ -145,7 +158,7 @@ class LocalSite:
     def queries_id(self) -> str:
         """The fingerprint of the queries, or of their type and schema if there are none."""
         client = self.client
-        if self.facts.num_queries:
+        if self.facts.num_queries or not client.config.sampling:
             return public_fingerprint(client.folder, client.config, "transfer")
         return read_template(client.folder, client.config).id
 
@@ -159,6 +172,20 @@ class LocalSite:
     def history(self) -> str:
         """The hash of all that the server chose for the steps whose state this one inherits."""
         return fingerprint([read_json(folder / _REQUEST_FILE) for folder in self._ancestors])
+
+    def check_ready(self) -> None:
+        """Raise ``ReleaseError`` if the step comes too early, or its inputs do not fit together."""
+        step = self.step
+        if step.after and not (self._folder(step).with_name(step.after) / _VALUES_FILE).is_file():
+            message = "This client must first take the step $value."
+            raise ReleaseError(message, key="step", value=step.after, code="out_of_order")
+        if step.check:
+            step.check(**self._load_inputs())
+
+    def outputs(self) -> Arrays:
+        """Like :meth:`values` for a step that ``has_outputs``, but return its arrays by name."""
+        self.values()
+        return read_arrays(self._folder(self.step) / _OUTPUTS_FILE)
 
     def pin(self) -> None:
         """Fix the step's inputs, or raise ``PolicyError`` if it was asked with others."""
@@ -189,7 +216,7 @@ class LocalSite:
         if not file.is_file():
             if step.keeps_state:
                 self._continue_state(compute)
-            elif step.trains:
+            elif step.trains and not step.has_outputs:
                 cached_step(self.client, file, compute, self.digest)
             else:
                 compute()
@@ -232,9 +259,11 @@ class LocalSite:
         features = frozen_features(sampling.encoder, inputs[:0], inputs, self.cache_dir)
         return self._query_weights.of(features)
 
-    def _bind_inputs(self) -> Callable[[object], object]:
-        inputs = {name: load_input(self.client, slot) for name, slot in self.step.inputs.items()}
-        return partial(self.step.compute, **inputs)
+    def _load_inputs(self) -> dict[str, object]:
+        return {name: load_input(self.client, slot) for name, slot in self.step.inputs.items()}
+
+    def _bind_inputs(self) -> Callable[[object], Any]:
+        return partial(self.step.compute, **self._load_inputs())
 
     @single_thread()
     def _compute(self) -> Float64Array:
@@ -243,7 +272,9 @@ class LocalSite:
             arrays = self._bind_inputs()(self)
             if isinstance(release, Sums):
                 return self._bounded(flatten_arrays(arrays, release.shapes), release)
-            if release is None:
+            if self.step.has_outputs:  # The gate checks them against their declaration.
+                write_arrays(self._folder(self.step) / _OUTPUTS_FILE, arrays)
+            if not isinstance(release, Predictions):
                 return np.empty(0)
             shape = (len(release.rows), self.facts.num_classes)
             probs = flatten_arrays(arrays, {"probs": shape})

@@ -187,5 +187,4 @@ def _topic_teacher(client: Client) -> TopicTeacher | None:
         return None
     from .topics.client import load_topic_client  # noqa: PLC0415  # imports the text encoders
 
-    topic_client = load_topic_client(client)
-    return topic_client if topic_client.config.queries_words else None
+    return load_topic_client(client)

@@ -12,9 +12,9 @@ from flwr.app import RecordDict
 
 from fedkd._utils.files import read_json_or_none
 from fedkd.errors import Notice, ReleaseError
-from fedkd.federation.protocol.fields import REFUSED, REFUSED_CODE, REFUSED_KEY, Fields, Scalar
+from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.protocol.inputs import chunk_bytes, iter_chunks
-from fedkd.federation.protocol.messages import Failure, Metrics, parse_description, parse_metrics
+from fedkd.federation.protocol.messages import parse_description, parse_metrics
 from fedkd.federation.protocol.release import check_field
 from fedkd.federation.releases.replies import MAX_SAMPLES
 from fedkd.federation.run_directory import RunDirectory
@@ -22,7 +22,6 @@ from fedkd.federation.run_directory import RunDirectory
 from .requests import Request, RequestDispatcher, require_quorum, wait_for_nodes
 from .store import ReleaseStore
 
-_MAX_REASON_LENGTH = 300
 Parsed = TypeVar("Parsed")
 
 
@@ -210,43 +209,6 @@ def collect_replies(
         replies[request.client] = parse(content)
 
     return {client: replies[client] for client in dispatcher.send(requests, accept, title)}
-
-
-def offer_consensus(
-    dispatcher: RequestDispatcher,
-    requests: Sequence[Request],
-    parse: Callable[[RecordDict], Metrics],
-    title: str,
-) -> tuple[dict[str, Metrics], list[str]]:
-    """Ask clients to co-distill their teachers; return metrics and the clients that declined.
-
-    Args:
-        dispatcher: Sends the requests.
-        requests: One request per client.
-        parse: Validates the metrics of a client that accepted.
-        title: Progress label.
-    """
-
-    def metrics_or_reason(content: RecordDict) -> Metrics | Failure:
-        fields = {
-            name: str(v)[:_MAX_REASON_LENGTH] for name, v in parse_description(content).items()
-        }
-        if REFUSED not in fields:
-            return parse(content)
-        return Failure(fields[REFUSED], key=fields.get(REFUSED_KEY), code=fields.get(REFUSED_CODE))
-
-    metrics = {}
-    declined = []
-    for client, reply in collect_replies(dispatcher, requests, metrics_or_reason, title).items():
-        if isinstance(reply, Failure):
-            text = f"{client} declined to train on the consensus: {reply.reason}"
-            dispatcher.folder.warn(
-                Notice(text, code="consensus_refused", key=reply.key, refusal_code=reply.code)
-            )
-            declined.append(client)
-        else:
-            metrics[client] = reply
-    return metrics, declined
 
 
 def accept_metrics(request: Request, content: RecordDict) -> None:

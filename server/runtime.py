@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, FloatArray
-from fedkd._utils.files import atomic_open, read_arrays, write_arrays
+from fedkd._utils.files import atomic_open, read_arrays, read_json, write_arrays, write_json
 from fedkd._utils.spool import LazySequence
 from fedkd.callbacks import RoundMetrics
 from fedkd.data.samples import format_truncated
@@ -28,10 +28,10 @@ from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.privacy.secure_aggregation.sizes import size_settings
 from fedkd.federation.privacy.secure_aggregation.terms import extend_history, session_name
+from fedkd.federation.protocol.client_config import Facts
 from fedkd.federation.protocol.encoding import probability_dtype, round_trip
 from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields, Scalar
-from fedkd.federation.protocol.inputs import flatten_arrays, unpack_arrays
-from fedkd.federation.releases.base import Arrays
+from fedkd.federation.releases.base import ArrayRelease, Arrays
 from fedkd.federation.releases.statistic import Query, Statistic
 from fedkd.federation.releases.steps import (
     IntegerSums,
@@ -46,19 +46,22 @@ from fedkd.federation.requests import SEND, STEP
 from fedkd.federation.run_directory import ROUNDS_DIR
 from fedkd.federation.schedule import Input, Step
 from fedkd.federation.teachers import Students
+from fedkd.federation.topics.algorithm import TopicStudents
 from fedkd.models.safe_load import architecture_hash, pack_weights, weights_hash
 from fedkd.pipeline.rounds import Distiller, RoundsResult, RoundStudent
 
 from .classification.secure_aggregation import eligible_members, eligible_teachers, store_aggregate
 from .classification.store import PredictionStore
 from .classification.teachers import TeacherStep
+from .outputs import collect_outputs, collect_scalars
 from .protocol import accept_metrics, collect_chunks, discover_clients, send_value
 from .requests import Request, require_quorum
 from .secure_aggregation import SecureAggregationServer, unmasked_sums
 from .secure_protocol import checkpoint
 from .statistics import collect, discover_contributors, sum_statistic
-from .task import RunContext
+from .task import Context, RunContext
 
+_EXHAUSTED_FILE = "out_of_budget.json"
 _SUMS_FILE = "sums.npz"
 
 
@@ -70,14 +73,17 @@ class GridFederation:
         algorithm: The algorithm.
         generator: Request fields with the generator of the queries, if clients need one.
         students: Trains the global students, if the algorithm has any.
+        topic_students: The same for topic models.
     """
 
     def __init__(
         self,
-        context: RunContext,
+        context: Context[Any],
         algorithm: Algorithm,
         generator: Fields,
         students: Students | None = None,
+        *,
+        topic_students: TopicStudents | None = None,
     ) -> None:
         self.algorithm = algorithm
         self.seed = context.seed
@@ -85,16 +91,18 @@ class GridFederation:
         self.quorum = context.quorum
         self.folder = context.folder  # that of the current round
         self._sampled = frozenset(context.clients)
-        self.facts = context.plan.facts(
+        self.facts: Facts = context.plan.facts(
             context.manifest.class_names,
             context.transfer.inputs,
             num_augmented=context.manifest.num_augmented,
             num_test=0 if context.is_deployed else len(context.test),
         )
-        self._context = context
+        # Only the steps of classifiers read more than what all plans have.
+        self._context: RunContext = context
         self._schedule = algorithm.checked_schedule(self.facts)
         self._generator = generator
         self._students = students
+        self._topic_students = topic_students
         self._distiller: Distiller | None = None
         self._is_secure = context.plan.privacy.secure_aggregation
         self._journal = context.folder.root / ROUNDS_DIR
@@ -113,6 +121,13 @@ class GridFederation:
         if self._students is None:
             raise ReleaseError("This run has no global student.", key="students")
         return self._students
+
+    @property
+    def topic_students(self) -> TopicStudents:
+        """Trains the global topic models."""
+        if self._topic_students is None:
+            raise ReleaseError("This run has no topic models.", key="topic_students")
+        return self._topic_students
 
     @property
     def distiller(self) -> Distiller:
@@ -140,13 +155,18 @@ class GridFederation:
         context.dispatcher.title_prefix = f"round {index + 1}: "
         context.progress.start()
 
-    def present(self) -> dict[str, Member]:
+    def present(self, *, sampled_only: bool = True) -> dict[str, Member]:
         """Ask who is there now."""
         context = self._context
         sizes = discover_clients(context.dispatcher, self.clients, self.quorum, context.label_id)
         if self._is_secure and any(step.on_teacher for step in self._schedule):
             sizes = eligible_teachers(context, sizes)
-        return {c: self._member(c, size) for c, size in sizes.items() if c in self._sampled}
+        among = self._sampled if sampled_only else sizes
+        return {c: self._member(c, size) for c, size in sizes.items() if c in among}
+
+    def require_quorum(self, stage: str, clients: Collection[str]) -> None:
+        """Raise ``QuorumError`` if these clients are too few for the round."""
+        require_quorum(stage, len(clients), self.quorum)
 
     def lacks_budget(self, error: QuorumError) -> bool:
         """Return whether exhausted privacy budgets caused the error."""
@@ -158,15 +178,13 @@ class GridFederation:
     def send(self, name: str, index: int, value: Mapping[str, Any] | RoundStudent) -> None:
         """Check and store an input."""
         slot = self._schedule.input(name, index)
-        shapes = slot.shapes
-        if shapes is None:
+        if slot.is_student:
             if not isinstance(value, RoundStudent):
                 message = "The input $value declares no $key, so it must be a student."
                 raise ReleaseError(message, key="shapes", value=name)
             self._sent[name, index] = (value.folder, weights_hash(value.folder))
             return
-        data = flatten_arrays(value, shapes).astype(slot.dtype).tobytes()
-        unpack_arrays(data, shapes, slot.dtype)  # Every client would refuse what this does.
+        data = slot.encode(value)
         file = self._journal / str(index) / "inputs" / f"{name}.bin"
         if not file.is_file():
             with atomic_open(file) as stream:
@@ -196,6 +214,8 @@ class GridFederation:
         step = self._schedule.step(name, index)
         if step.on_teacher:
             return self._ask_teachers(step, among)
+        if step.has_outputs:
+            return self._ask_sites(step, among)
         sizes = {
             client: member.num_samples
             for client, member in self.members.items()
@@ -213,7 +233,14 @@ class GridFederation:
         return self._read_total(step, clients)
 
     def gather(
-        self, name: str, index: int, among: Collection[str] | None = None, *, save_as: str = ""
+        self,
+        name: str,
+        index: int,
+        among: Collection[str] | None = None,
+        *,
+        save_as: str = "",
+        expect: Callable[[str], ArrayRelease] | None = None,
+        check: Callable[[Mapping[str, float]], None] | None = None,
     ) -> Mapping[str, Values]:
         """Take an individual step, and return each client's arrays."""
         step = self._schedule.step(name, index)
@@ -222,6 +249,8 @@ class GridFederation:
             raise ReleaseError(message, key="individual", value=name)
         if step.on_teacher:
             return _ByClient(self._ask_teachers(step, among, save_as))
+        if step.has_outputs:
+            return _ByClient(self._ask_sites(step, among, save_as, expect, check))
         return _ByClient(self.sum(name, index, among))
 
     def once(self, key: str, compute: Callable[[], Arrays]) -> Arrays:
@@ -241,7 +270,8 @@ class GridFederation:
     def _member(self, client: str, size: int) -> Member:
         fields = self._context.dispatcher.descriptions[client]
         steps = str(fields.get("steps", "")).split()
-        return Member(size, steps, bool(fields.get("student_architecture")))
+        uncapped = self._context.dispatcher.outgrown.get(client, size)
+        return Member(size, steps, bool(fields.get("student_architecture")), uncapped)
 
     def _discover(self) -> dict[str, Any]:
         context = self._context
@@ -304,6 +334,42 @@ class GridFederation:
         assert isinstance(step.release, Scalars), "the schedule allows no other release"
         is_first = step.trains and not step.changes_teacher
         return asked.scalars(step.release, clients, self._generator if is_first else {})
+
+    def _ask_sites(
+        self,
+        step: Step,
+        among: Collection[str] | None,
+        save_as: str = "",
+        expect: Callable[[str], ArrayRelease] | None = None,
+        check: Callable[[Mapping[str, float]], None] | None = None,
+    ) -> Total:
+        """Take a step with outputs of the samples, as :mod:`server.outputs` describes."""
+        context = self._context
+        exhausted = context.dispatcher.out_of_budget
+        record = self._folder(step) / _EXHAUSTED_FILE
+        # A resumed run may skip the step in which a client's budget ran out.
+        for file in set(self._journal.glob(f"*/steps/*/{_EXHAUSTED_FILE}")) - {record}:
+            exhausted.update(read_json(file))
+        clients = [c for c in (self.present() if among is None else among) if c not in exhausted]
+        quorum = self.quorum if step.required and step.round == (self.folder.round or 0) else 0
+        digest = step.digest(self._hash_of, context.transfer.id, 0)
+        fields: dict[str, Scalar] = {"step": step.name, "inputs": digest}
+        fields["transfer_id"] = context.transfer.id
+        with context.in_round(step.round, step.name):
+            ready = self._deliver_inputs(step, dict.fromkeys(clients, 0), quorum)
+            requests = [Request(c, STEP, f"{step.name}/{c}", fields, step=step) for c in ready]
+            release = step.release
+            if isinstance(release, Scalars):
+                total = collect_scalars(
+                    context.dispatcher, requests, step.name, release.check, check
+                )
+            else:
+                assert isinstance(release, Outputs)
+                name = save_as or f"round-{step.round}-{step.name}"
+                total = collect_outputs(context, requests, release, name, expect)
+        require_quorum(step.name, len(total.clients), quorum)
+        write_json(record, sorted(exhausted.intersection(clients)))
+        return total
 
     def _take(self, step: Step, sizes: Mapping[str, int], fields: Fields) -> list[str]:
         """Store the clients' releases for a step, and return who completed it."""

@@ -1,15 +1,13 @@
-"""The interface between the run driver and a task (classification or topic modeling)."""
+"""What the server knows about a run, for every task (classification or topic modeling)."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
-from typing import Generic, Protocol, TypeVar
+from typing import Generic, TypeVar
 
 from flwr.serverapp import Grid
 
-from fedkd.app.report.results import SeedResult
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.plan import BasePlan, Plan, TopicPlan
 from fedkd.federation.progress import RoundReporter
@@ -20,7 +18,6 @@ from .protocol import discover_clients
 from .requests import RequestDispatcher
 from .store import PublicSet
 
-OutcomeT = TypeVar("OutcomeT")
 PlanT_co = TypeVar("PlanT_co", bound=BasePlan, covariant=True)
 
 
@@ -82,34 +79,3 @@ class Context(Generic[PlanT_co]):
 AnyContext = Context[BasePlan]
 RunContext = Context[Plan]
 TopicContext = Context[TopicPlan]
-
-
-@dataclass(frozen=True)
-class ClientSample:
-    """The clients sampled for one round, with the round's index, quorum and directory."""
-
-    round_index: int
-    clients: frozenset[str]
-    quorum: int
-    folder: RunDirectory
-
-
-class ServerTask(Protocol[OutcomeT]):
-    """The task-specific steps of a run. ``OutcomeT`` is the task's record of one round."""
-
-    @property
-    def context(self) -> AnyContext:
-        """The run that the task belongs to."""
-
-    def run_round(self, sample: ClientSample, history: Sequence[OutcomeT], /) -> OutcomeT:
-        """Collect predictions and distill one student per method, reusing any work on disk.
-
-        Raises:
-            QuorumError: If too few clients reply.
-        """
-
-    def score(self, outcome: OutcomeT) -> float:
-        """Return a round's early-stopping metric, without using test data. Higher is better."""
-
-    def evaluate(self, history: Sequence[OutcomeT]) -> SeedResult:
-        """Evaluate the last round's models, filling in only the task-specific result fields."""

@@ -4,67 +4,61 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
-from functools import partial
 from pathlib import Path
 
 import numpy as np
-from pydantic import ValidationError
 
 from fedkd._utils.arrays import Float64Array
+from fedkd._utils.cache.keys import digest
 from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
 from fedkd._utils.seeds import derive_seed
-from fedkd.errors import PolicyError, ReleaseError
+from fedkd.errors import PolicyError, ReleaseError, rescope_error_key
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.laplace_threshold import NAME, UNIT, WordNoise
 from fedkd.federation.privacy.policy import check_topic_policy
-from fedkd.federation.protocol.client_config import read_allowed_queries
-from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import Metrics
-from fedkd.federation.protocol.release import PrivacyCost, Release, RowRange
-from fedkd.federation.releases.topics import TopicOutputs, TopicSummary, WordCounts
+from fedkd.federation.protocol.release import PrivacyCost, Release
+from fedkd.federation.releases.topics import WordCounts
 from fedkd.federation.topics.client_config import (
     TopicClientConfig,
     read_topic_client_config,
 )
-from fedkd.federation.topics.encoding import MAX_VOCAB_SIZE, decode_beta, pack_words
+from fedkd.federation.topics.encoding import pack_words
 from fedkd.federation.topics.predictions import NamedArrays, predict_for_query
 from fedkd.federation.topics.vocabulary import release_word_counts
 from fedkd.models.determinism import single_thread
+from fedkd.models.training.checkpoints import checkpointing
 from fedkd.models.training.rare_features import common_terms
-from fedkd.topics.config import MAX_QUERIED_WORDS
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.method import TopicQuery
-from fedkd.topics.model.factory import fit_topic_model, load_embeddings, train_model
+from fedkd.topics.model.factory import load_embeddings
 from fedkd.topics.model.files import load_topic_model, load_topic_network, save_topic_model
 from fedkd.topics.model.inference import evaluate_likelihood
 from fedkd.topics.model.inputs import DocumentInputs
-from fedkd.topics.model.network import TopicNetwork
 from fedkd.topics.model.settings import TopicModelSettings, embeddings_filename, teacher_settings
-from fedkd.topics.word_queries import affordable_topics, assign_words, word_query_responses
+from fedkd.topics.teachers import FitTeacher
+from fedkd.topics.word_queries import assign_words, word_query_responses
 
 from ..client import Client
-
-MAX_VOCABULARIES = 3  # Per configuration and seed in a deployment.
 
 
 @dataclass(frozen=True)
 class TopicClient:
-    """Request handlers for a client with a topic model over whitespace-tokenized documents.
+    """Implements :class:`fedkd.federation.topics.algorithm.LocalTopicModel`, which documents it.
 
-    Models and predictions are cached under ``topics/``, so retries return identical bytes.
+    Documents are tokenized by whitespace. Models and predictions are cached under ``topics/``.
     """
 
     client: Client
     config: TopicClientConfig
+    round: int = 0
 
-    def release_word_counts(self, fields: Fields) -> Release:
+    def release_word_counts(self, public_id: str) -> Release:
         """Release the frequent words of the private documents, with their document frequencies.
 
         The release is empty if the vocabulary is built from public documents only. Raises
         :class:`PolicyError` if the policy requires DP but the configuration does not provide it.
         """
-        public_id = str(fields["transfer_id"])
-        self.client.check_public_set("transfer", public_id)
         texts = self.client.inputs("private")
         min_df = self.config.vocabulary.min_client_df
         mechanism = f"words in at least {min_df} private documents"
@@ -106,24 +100,56 @@ class TopicClient:
             origin=origin,
         )
 
-    def train(self, fields: Fields) -> Metrics:
-        """Train the round 0 topic model on the shared vocabulary, unless it is already saved.
+    def train(self, vocabulary: Vocabulary, fit: FitTeacher, *arguments: Float64Array) -> Metrics:
+        """Fit and save the round's model, unless it is saved, and return its metrics."""
+        folder = self._folder(vocabulary)
+        config = self.client.config
+        settings = self._settings
 
-        Raises:
-            ReleaseError: If the vocabulary does not match its announced hash.
-            DataError: If too few private documents or words remain with this vocabulary.
-        """
-        if int(fields["round"]) or "beta" in fields:
-            raise ReleaseError("Initial training needs $key 0 and no student topics.", key="round")
-        return self._train(fields)
+        def fit_and_save() -> Metrics:
+            title = f"teacher {config.name}"
+            with checkpointing(self.client.folder, lambda: digest(key)):
+                model, metrics = fit(settings, documents, *arguments, seed=seed, progress=title)
+            if model is not None:
+                save_topic_model(model, folder / "model", vocabulary.words, settings.encoder)
+            return {"num_samples": config.declared_samples or len(documents), **metrics}
 
-    def learn_from_consensus(self, fields: Fields) -> Metrics:
-        """Train a later round's local topic model, initialized from the server's student topics.
+        if not (folder / "metrics.json").is_file():
+            with rescope_error_key("model", "topics.teacher"):
+                documents = self._training_documents(vocabulary)
+                seed = derive_seed(config.seed, config.name, self.round, "topics")
+                key = [settings, documents, vocabulary.id, seed, fit.__name__, *arguments]
+                metrics = self.client.cache.run("teachers", key, folder, ["model"], fit_and_save)
+            write_json(folder / "metrics.json", metrics)
+        return dict(read_json(folder / "metrics.json"))
 
-        Earlier local models are not used, so a client that missed a round can rejoin.
-        """
-        self.client.check_codistillation(int(fields["round"]))
-        return self._train(fields)
+    def predict(self, vocabulary: Vocabulary, query: TopicQuery) -> tuple[NamedArrays, NamedArrays]:
+        """Return the model's summary of the public documents, and its outputs for each."""
+        folder = self._folder(vocabulary)
+        public = self.client.inputs("transfer")
+        files = [folder / f"{part}-{query.name}.npz" for part in ("summary", "rows")]
+        upload = self.config.upload
+        config = self.client.config
+
+        def predict() -> None:
+            summary, predictions = predict_for_query(
+                load_topic_network(folder / "model")[0],
+                self._documents("transfer", public, vocabulary),
+                query,
+                samples=upload.num_posterior_samples,
+                top_k=upload.effective_top_k,
+                seed=derive_seed(config.seed, config.name, 0, query.name),
+            )
+            write_arrays(files[0], summary)
+            write_arrays(files[1], predictions)
+
+        vectors = self.client.public_folder / embeddings_filename(
+            "transfer", self._settings.encoder
+        )
+        key = [folder / "model", public, vectors, query, upload, config.seed, config.name]
+        outputs = [file.name for file in files]
+        self.client.cache.run("predictions", key, folder, outputs, predict)
+        return read_arrays(files[0]), read_arrays(files[1])
 
     def frequent_words(self) -> dict[str, int]:
         """Return the exact document frequency of every word that is not too rare to release.
@@ -141,8 +167,9 @@ class TopicClient:
         The responses sum to the number of documents times the fraction of their words that are in
         the vocabulary and not rare. A client with few documents or shared words has a low weight.
         """
-        folder = self._round_folder({"vocabulary_id": vocabulary.id, "round": 0})
-        _check_trained(folder)
+        folder = self._folder(vocabulary)
+        if not (folder / "metrics.json").is_file():
+            raise ReleaseError("No topic model was trained for this $key.", key="vocabulary")
         model = load_topic_model(folder / "model")[0] if (folder / "model").is_dir() else None
         texts = self.client.inputs("private")
         counts = np.asarray(vocabulary.to_bow(texts).sum(axis=0), np.float64)
@@ -153,38 +180,14 @@ class TopicClient:
         with single_thread():
             return word_query_responses(assign_words(model, weights), weights)
 
-    def release_summary(self, fields: Fields) -> Release:
-        """Release the mean word distribution and each topic's top words and proportion."""
-        public = self.client.check_public_set("transfer", str(fields["transfer_id"]))
-        summary, _ = self._predict(fields, public)
-        row_range = (0, len(public))
-        return _release(
-            TopicSummary.kind, summary, fields, row_range, "means over public documents"
-        )
-
-    def release_predictions(self, fields: Fields) -> Release:
-        """Release topic posteriors and word distributions for a chunk of public documents."""
-        start = int(fields["start"])
-        stop = int(fields["stop"])
-        public = self.client.check_public_set("transfer", str(fields["transfer_id"]), (start, stop))
-        _, arrays = self._predict(fields, public)
-        chunk = {name: np.ascontiguousarray(array[start:stop]) for name, array in arrays.items()}
-        upload = self.config.upload
-        form = "dense" if upload.encoding == "dense" else f"top {upload.top_k} words and remainder"
-        mechanism = f"word distributions ({form}) at temperature {fields['temperature']}"
-        return _release(TopicOutputs.kind, chunk, fields, (start, stop), mechanism)
-
-    def evaluate(self, fields: Fields) -> Metrics:
+    def evaluate(self, vocabulary: Vocabulary) -> Metrics:
         """Report the topic model's test set log-likelihoods."""
-        folder = self._round_folder(fields)
-        network, words = self._load_network(folder)
+        network, _ = load_topic_network(self._folder(vocabulary) / "model")
         metrics: Metrics = {}
         for name, prefix in (("test", ""), ("own-test", "local_")):
             texts = self.client.inputs(name)
             if texts:
-                with single_thread():
-                    documents = self._documents(name, texts, Vocabulary(words))
-                    likelihood = evaluate_likelihood(network, documents)
+                likelihood = evaluate_likelihood(network, self._documents(name, texts, vocabulary))
                 metrics[f"{prefix}log_likelihood"] = float(likelihood.log_likelihood.sum())
                 metrics[f"{prefix}num_tokens"] = float(likelihood.num_tokens.sum())
         return metrics
@@ -197,40 +200,6 @@ class TopicClient:
         min_df = max(self.config.vocabulary.min_client_df, self.client.min_document_frequency)
         return release_word_counts(self.client.inputs("private"), min_df=min_df)
 
-    def _load_network(self, folder: Path) -> tuple[TopicNetwork, tuple[str, ...]]:
-        """Load the teacher to run it on documents."""
-        self._check_document_queries()
-        _check_trained(folder)
-        return load_topic_network(folder / "model")
-
-    def _check_document_queries(self) -> None:
-        if self.config.queries_words:
-            raise PolicyError("This client only serves word queries.", key="topics.queries")
-
-    def _train(self, fields: Fields) -> Metrics:
-        vocabulary = Vocabulary(tuple(str(fields["vocabulary"]).split("\n")))
-        if vocabulary.id != fields["vocabulary_id"]:
-            raise ReleaseError("$key does not match the vocabulary's hash.", key="vocabulary_id")
-        limit = MAX_QUERIED_WORDS if self.config.queries_words else MAX_VOCAB_SIZE
-        if len(vocabulary.words) > limit:  # Each word adds hundreds of parameters.
-            raise ReleaseError(f"$key has more than {limit} words.", key="vocabulary")
-        if len(set(vocabulary.words)) < len(vocabulary.words):
-            raise ReleaseError("$key repeats a word.", key="vocabulary")
-        folder = self._round_folder(fields)
-        if not (folder / "metrics.json").is_file():
-            self._check_vocabularies(folder)
-            with single_thread():
-                documents = self._training_documents(vocabulary)
-                key = [self._settings, documents, vocabulary.id, fields.get("beta")]
-                key += [self.client.config.seed, self.client.config.name, fields["round"]]
-                key += [self.config.queries_words]
-                fit = partial(self._fit, documents, vocabulary, folder, fields)
-                if self.config.queries_words:
-                    fit = partial(self._fit_for_words, documents, vocabulary, folder)
-                metrics = self.client.cache.run("teachers", key, folder, ["model"], fit)
-            write_json(folder / "metrics.json", metrics)
-        return dict(read_json(folder / "metrics.json"))
-
     def _training_documents(self, vocabulary: Vocabulary) -> DocumentInputs:
         """Return the private documents without rare words, which the server could ask about."""
         data = self.client.load_private_data("private")
@@ -239,24 +208,6 @@ class TopicClient:
         texts = [" ".join(word for word in row if word in common) for row in words]
         documents = self._documents("private", data["inputs"], vocabulary)
         return replace(documents, bags=vocabulary.to_bow(texts))
-
-    def _check_vocabularies(self, folder: Path) -> None:
-        """Limit the number of distinct vocabularies that a deployed client trains on.
-
-        Training reveals how many documents contain any vocabulary word, so unlimited attempts would
-        let the server reconstruct documents. A few are allowed for restarts after client dropouts.
-        """
-        if not self.client.config.deployed:
-            return
-        folder = self.client.folder / "topics" / folder.name  # Count per job, not per teacher.
-        seen = {file.name.partition("-")[0] for file in folder.parent.glob("*-*")}
-        if len(seen | {folder.name.partition("-")[0]}) > MAX_VOCABULARIES:
-            raise PolicyError(
-                f"This client trains on at most {MAX_VOCABULARIES} different vocabularies per run.",
-                key="vocabulary",
-                hint="Submit a new job.",
-            )
-        folder.mkdir(parents=True, exist_ok=True)
 
     def _word_noise(self, num_documents: int) -> WordNoise | None:
         """Return the vocabulary's DP settings, if any, after checking them against the policy."""
@@ -277,83 +228,6 @@ class TopicClient:
             )
         return WordNoise(settings.epsilon, settings.delta, settings.max_words_per_doc)
 
-    def _fit_for_words(
-        self, documents: DocumentInputs, vocabulary: Vocabulary, folder: Path
-    ) -> Metrics:
-        """Train and save a model with as many topics as the documents support, if that is two.
-
-        No data makes this fail, and the reply is public, so only the word queries reveal anything.
-        """
-        config = self.client.config
-        num_topics = affordable_topics(documents.bags, self._settings.num_topics)
-        if num_topics >= 2:
-            settings = replace(self._settings, num_topics=num_topics)
-            seed = derive_seed(config.seed, config.name, 0, "topics")
-            title = f"teacher {config.name}"
-            model = fit_topic_model(settings, documents, seed=seed, progress=title)
-            save_topic_model(model, folder / "model", vocabulary.words, settings.encoder)
-        return {"num_samples": config.declared_samples or len(documents)}
-
-    def _fit(
-        self, documents: DocumentInputs, vocabulary: Vocabulary, folder: Path, fields: Fields
-    ) -> Metrics:
-        """Train and save the topic model, and return the metrics to send to the server."""
-        config = self.client.config
-        beta = None
-        if "beta" in fields:
-            beta = decode_beta(str(fields["beta"]), len(vocabulary.words))
-        network, history = train_model(
-            self._settings,
-            documents,
-            seed=derive_seed(config.seed, config.name, int(fields["round"]), "topics"),
-            support=np.asarray(documents.bags.sum(axis=0)) > 0,
-            beta=beta,
-            progress=f"teacher {config.name}",
-        )
-        save_topic_model(network, folder / "model", vocabulary.words, self._settings.encoder)
-        return {
-            "num_samples": self.client.config.declared_samples or len(documents),
-            "num_empty_docs": int((np.diff(documents.bags.indptr) == 0).sum()),
-            "num_topics": self._settings.num_topics,
-            "vocab_size": int(network.support.sum()),
-            **history[-1],
-        }
-
-    def _predict(self, fields: Fields, public: Sequence[str]) -> tuple[NamedArrays, NamedArrays]:
-        """Return the topic model's corpus-level statistics and per-document outputs (cached)."""
-        self._check_document_queries()
-        folder = self._round_folder(fields)
-        query = _read_query(fields)
-        if self.client.config.deployed:
-            allowed = read_allowed_queries(self.client.folder)
-            if query.model_dump() not in allowed:
-                raise ReleaseError("The approved scenario forbids this topic output.", key="query")
-        files = [folder / f"{part}-{query.name}.npz" for part in ("summary", "rows")]
-        upload = self.config.upload
-        config = self.client.config
-
-        def predict() -> None:
-            network, words = self._load_network(folder)
-            with single_thread():
-                summary, predictions = predict_for_query(
-                    network,
-                    self._documents("transfer", public, Vocabulary(words)),
-                    query,
-                    samples=upload.num_posterior_samples,
-                    top_k=upload.effective_top_k,
-                    seed=derive_seed(config.seed, config.name, 0, query.name),
-                )
-            write_arrays(files[0], summary)
-            write_arrays(files[1], predictions)
-
-        vectors = self.client.public_folder / embeddings_filename(
-            "transfer", self._settings.encoder
-        )
-        key = [folder / "model", public, vectors, query, upload, config.seed, config.name]
-        outputs = [file.name for file in files]
-        self.client.cache.run("predictions", key, folder, outputs, predict)
-        return read_arrays(files[0]), read_arrays(files[1])
-
     def _documents(self, name: str, texts: Sequence[str], vocabulary: Vocabulary) -> DocumentInputs:
         private = name in ("private", "own-test")
         is_own = private or self.client.config.deployed
@@ -363,42 +237,12 @@ class TopicClient:
         )
         return DocumentInputs(vocabulary.to_bow(texts), embeddings)
 
-    def _round_folder(self, fields: Fields) -> Path:
-        vocabulary_id = str(fields["vocabulary_id"])
-        round_index = int(fields["round"])
-        if not vocabulary_id.isalnum():
-            raise ReleaseError("$key must be a hash.", key="vocabulary_id", value=vocabulary_id)
-        root = self.client.folder if round_index else self.client.teacher_dir
-        return root / "topics" / f"{vocabulary_id[:12]}-{round_index}"
+    def _folder(self, vocabulary: Vocabulary) -> Path:
+        root = self.client.folder if self.round else self.client.teacher_dir
+        return root / "topics" / f"{vocabulary.id[:12]}-{self.round}"
 
 
-def load_topic_client(client: Client) -> TopicClient:
-    """Load a client's topic configuration, rejecting policies that require a privacy mechanism."""
+def load_topic_client(client: Client, index: int = 0) -> TopicClient:
+    """Load a client's topic model of a round, rejecting policies that require a mechanism."""
     check_topic_policy(client.policy)
-    return TopicClient(client, read_topic_client_config(client.folder))
-
-
-def _check_trained(folder: Path) -> None:
-    if not (folder / "metrics.json").is_file():
-        raise ReleaseError("No topic model was trained for this vocabulary and round.", key="round")
-
-
-def _read_query(fields: Fields) -> TopicQuery:
-    values = {name: fields[name] for name in ("temperature", "soft_label")}
-    try:
-        return TopicQuery.model_validate(values)
-    except ValidationError as error:
-        raise ReleaseError("Invalid topic query $value.", key="query", value=values) from error
-
-
-def _release(
-    kind: str, arrays: NamedArrays, fields: Fields, row_range: RowRange, mechanism: str
-) -> Release:
-    return Release(
-        kind,
-        arrays,
-        transfer_id=str(fields["transfer_id"]),
-        label_id=str(fields["vocabulary_id"]),
-        row_range=row_range,
-        mechanism=mechanism,
-    )
+    return TopicClient(client, read_topic_client_config(client.folder), index)

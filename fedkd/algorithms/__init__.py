@@ -44,6 +44,8 @@ ALGORITHMS = Registry(
         "anchored": "fedkd.algorithms.anchored:AnchoredRounds",
         "votes": "fedkd.algorithms.votes:PrivateVotes",
         "consensus": "fedkd.algorithms.consensus:ConsensusRounds",
+        "document-queries": "fedkd.algorithms.topic_documents:DocumentQueries",
+        "word-queries": "fedkd.algorithms.topic_words:WordQueries",
         "one-shot": "fedkd.algorithms.one_shot:OneShot",
     },
 )

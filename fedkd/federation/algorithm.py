@@ -24,10 +24,11 @@ from fedkd.data.types.base import Inputs
 from fedkd.errors import Notice, QuorumError, ScenarioError
 from fedkd.federation.protocol.client_config import Facts
 from fedkd.federation.protocol.fields import Fields
-from fedkd.federation.releases.base import Arrays
+from fedkd.federation.releases.base import ArrayRelease, Arrays
 from fedkd.federation.releases.steps import Values
 from fedkd.federation.schedule import Schedule, Step
 from fedkd.federation.teachers import Students
+from fedkd.federation.topics.algorithm import LocalTopicModel, TopicStudents
 from fedkd.methods.base import Method
 from fedkd.models.base import Classifier, ModelConfig, TrainableModel
 from fedkd.pipeline.rounds import Distiller, RoundStudent
@@ -100,6 +101,10 @@ class Site(Protocol):
         """In a step that ``keeps_state``, the client's own model as the last such step left it."""
 
     @property
+    def topic_model(self) -> LocalTopicModel:
+        """In a job with a ``[topics]`` table, the client's topic model."""
+
+    @property
     def share(self) -> float:
         """In a ``weighted`` step, the client's fraction of the samples of all who take it."""
 
@@ -132,11 +137,13 @@ class Member:
         num_samples: Its size, but at most the one agreed for a deployment.
         steps: The names of the steps that it takes.
         has_student_architecture: Whether its own model could start from the student's weights.
+        uncapped_samples: Its size, even if that has outgrown the agreed one.
     """
 
     num_samples: int
     steps: Collection[str] = ()
     has_student_architecture: bool = False
+    uncapped_samples: int = 0
 
 
 def common_steps(members: Mapping[str, Member]) -> dict[str, Member]:
@@ -224,18 +231,25 @@ class Federation(Protocol):
         """Trains the global students, if the algorithm has any."""
 
     @property
+    def topic_students(self) -> TopicStudents:
+        """In a job with a ``[topics]`` table, trains the global topic models."""
+
+    @property
     def distiller(self) -> Distiller:
         """Within the ``rounds`` of ``students.distill``, trains the students of those rounds."""
 
     def begin_round(self, index: int, among: Collection[str]) -> None:
         """Start a round that has its own sample of clients, and its own students."""
 
-    def present(self) -> Mapping[str, Member]:
-        """Ask which of the round's clients are there now. The answer is not journaled.
+    def present(self, *, sampled_only: bool = True) -> Mapping[str, Member]:
+        """Ask which of the round's clients, or of all, are there now. The answer is not journaled.
 
         Raises:
             QuorumError: If they are too few.
         """
+
+    def require_quorum(self, stage: str, clients: Collection[str]) -> None:
+        """Raise ``QuorumError`` if these clients are too few for the round."""
 
     def lacks_budget(self, error: QuorumError) -> bool:
         """Return whether exhausted privacy budgets caused an error, so that no retry can help."""
@@ -270,15 +284,27 @@ class Federation(Protocol):
         """
 
     def gather(
-        self, name: str, index: int, among: Collection[str] | None = None, *, save_as: str = ""
+        self,
+        name: str,
+        index: int,
+        among: Collection[str] | None = None,
+        *,
+        save_as: str = "",
+        expect: Callable[[str], ArrayRelease] | None = None,
+        check: Callable[[Mapping[str, float]], None] | None = None,
     ) -> Mapping[str, Values]:
         """Like :meth:`sum` for an ``individual`` step, but return each client's arrays by name.
+
+        ``Outputs`` and ``Scalars`` come from whoever is there, and need a quorum only in their own
+        round. Whatever they determine must thus be computed in :meth:`once`.
 
         Args:
             name: The step.
             index: Its round.
             among: The clients to ask.
             save_as: The name under which methods find a teacher's outputs; by default, their kind.
+            expect: Declares a client's ``Outputs`` of its samples, with sizes that are known now.
+            check: Likewise rejects its ``Scalars``, by raising ``ReleaseError``.
         """
 
     def once(self, key: str, compute: Callable[[], Arrays]) -> Arrays:

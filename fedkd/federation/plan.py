@@ -89,6 +89,7 @@ class BasePlan:
 
     Attributes:
         name: The scenario's name.
+        algorithm: What the runtime runs.
         rounds: The ``[rounds]`` table of several consensus rounds, or else a single round.
         sampling: How the transfer set is drawn from a generator, or None if it has real samples.
         trains_baselines: Whether a simulation trains the student's architecture again, to compare.
@@ -96,6 +97,7 @@ class BasePlan:
     """
 
     name: str
+    algorithm: Algorithm
     data: DataConfig
     clients: ClientsConfig
     method: tuple[MethodSpec, ...]
@@ -129,8 +131,34 @@ class BasePlan:
 
     @property
     def queries_transfer_set(self) -> bool:
-        """Whether teachers see the transfer set. Topic models are queried with words by default."""
+        """Whether teachers see the transfer set."""
         return True
+
+    def facts(self, class_names: Sequence[str], transfer: Sized, **sizes: Any) -> Facts:
+        """Return what a schedule may depend on.
+
+        Args:
+            class_names: The classes.
+            transfer: The transfer set. A sampled one need not exist yet.
+            sizes: Any ``num_augmented`` and ``num_test``.
+        """
+        num_queries = self.sampling.num_samples if self.sampling else len(transfer)
+        return replace(Facts.of(class_names, transfer, num_queries), **sizes)
+
+    def schedule(self, class_names: Sequence[str], transfer: Sized, **sizes: int) -> Schedule:
+        """Return the steps of the algorithm, for the arguments of :meth:`facts`."""
+        return self.algorithm.checked_schedule(self.facts(class_names, transfer, **sizes))
+
+    def full_schedule(
+        self, policy: PrivacyPolicy, class_names: Sequence[str], transfer: Sized
+    ) -> Schedule:
+        """Add the statistics and the evaluation of a client with ``policy`` to :meth:`schedule`."""
+        return full_schedule(
+            self.schedule(class_names, transfer),
+            policy,
+            secure=self.privacy.secure_aggregation,
+            evaluates_student=self.clients.evaluate_student,
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -141,8 +169,8 @@ class TopicPlan(BasePlan):
 
     @property
     def queries_transfer_set(self) -> bool:
-        """Whether teachers are queried with public documents rather than with words."""
-        return not self.topics.queries_words
+        """Whether teachers are queried with public documents."""
+        return self.algorithm.needs_queries
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -150,7 +178,6 @@ class Plan(BasePlan):
     """The plan of a classification ``Scenario``.
 
     Attributes:
-        algorithm: What the runtime runs.
         anchored: The ``[rounds]`` table if clients validate students, in one or more rounds.
         private_rounds: The same if the algorithm ``shares_budget``.
         requires_rounds: Whether the scenario asks for these rounds, whatever their noise.
@@ -170,7 +197,6 @@ class Plan(BasePlan):
     student: ModelSpec
     server: ServerConfig | None
     release: ReleaseConfig
-    algorithm: Algorithm
     anchored: RoundsConfig | None
     private_rounds: RoundsConfig | None
     requires_rounds: bool
@@ -235,32 +261,6 @@ class Plan(BasePlan):
         if self.secure_sum is None:
             return methods
         return adapt_to_secure_aggregation(methods, self.aggregation, self.secure_sum)
-
-    def facts(self, class_names: Sequence[str], transfer: Sized, **sizes: Any) -> Facts:
-        """Return what a schedule may depend on.
-
-        Args:
-            class_names: The classes.
-            transfer: The transfer set. A sampled one need not exist yet.
-            sizes: Any ``num_augmented`` and ``num_test``.
-        """
-        num_queries = self.sampling.num_samples if self.sampling else len(transfer)
-        return replace(Facts.of(class_names, transfer, num_queries), **sizes)
-
-    def schedule(self, class_names: Sequence[str], transfer: Sized, **sizes: int) -> Schedule:
-        """Return the steps of the algorithm, for the arguments of :meth:`facts`."""
-        return self.algorithm.checked_schedule(self.facts(class_names, transfer, **sizes))
-
-    def full_schedule(
-        self, policy: PrivacyPolicy, class_names: Sequence[str], transfer: Sized
-    ) -> Schedule:
-        """Add the statistics and the evaluation of a client with ``policy`` to :meth:`schedule`."""
-        return full_schedule(
-            self.schedule(class_names, transfer),
-            policy,
-            secure=self.privacy.secure_aggregation,
-            evaluates_student=self.clients.evaluate_student,
-        )
 
     def pipeline(self, spaces: Mapping[str, LabelSpace], positive: int | None) -> PipelineSettings:
         """Return the settings of :func:`fedkd.pipeline.run.run_pipeline`.

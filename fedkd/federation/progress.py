@@ -39,11 +39,7 @@ def watch_rounds(folder: RunDirectory, callback: Callback) -> Iterator[None]:
 
 
 class RoundReporter:
-    """Reports the rounds of one seed on the server.
-
-    Attributes:
-        has_reported: Whether a round has ended since :meth:`start`.
-    """
+    """Reports the rounds of one seed on the server."""
 
     def __init__(self, folder: RunDirectory, seed: int) -> None:
         self._folder = folder
@@ -52,7 +48,6 @@ class RoundReporter:
 
     def start(self) -> None:
         """Start timing a round."""
-        self.has_reported = False
         self._started = time.perf_counter()
 
     def end_round(self, metrics: RoundMetrics) -> None:
@@ -63,5 +58,4 @@ class RoundReporter:
         watched, callback = _WATCHER.get() or (None, Callback())
         if watched == self._folder.root.resolve():
             callback.on_round_end(metrics)
-        self.has_reported = True
         self._started = time.perf_counter()

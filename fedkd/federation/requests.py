@@ -53,15 +53,12 @@ class RequestSpec:
         releases: Declarations of the possible replies. The client refuses to send any other.
         protected_by: The types of privacy mechanism under which a client serves the request.
         public_set: Public set on which the teacher is queried, if any.
-        is_individual: Whether the reply exposes a single client's output. Clients that require
-            secure aggregation refuse such requests.
     """
 
     message_types: tuple[str, ...]
     releases: tuple[type[Declaration], ...] = ()
     protected_by: Protections = frozenset()
     public_set: Literal["transfer", "test"] | None = None
-    is_individual: bool = False
 
     @property
     def scalar_reply(self) -> type[replies.ScalarReply] | None:
@@ -82,13 +79,13 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         protected_by=replies.Description.protected_by,
     ),
     "train": RequestSpec(
-        ("train.topics",),
+        (),
         releases=(replies.TrainingMetrics,),
         protected_by=replies.TrainingMetrics.protected_by,
     ),
     # The reply only counts the public samples, so it is also sent under secure aggregation.
     "codistill": RequestSpec(
-        ("train.codistill",),
+        (),
         releases=(replies.CodistillationMetrics,),
         protected_by=replies.CodistillationMetrics.protected_by,
     ),
@@ -103,11 +100,10 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         public_set="transfer",
     ),
     "predict_transfer": RequestSpec(
-        ("query.topics", "query.vocabulary"),
+        (),
         releases=(Probabilities, TopicOutputs, TopicSummary, WordCounts),
         protected_by=Probabilities.protected_by,
         public_set="transfer",
-        is_individual=True,
     ),
     # Statistics use private data directly, so no mechanism for teachers covers them.
     "statistic": RequestSpec((), protected_by=StatisticSums.protected_by),
@@ -117,21 +113,18 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         releases=(Probabilities, MaskedPredictions),
         protected_by=Probabilities.protected_by - {"noisy-labels"},
         public_set="test",
-        is_individual=True,
     ),
     "bias": RequestSpec(
         (),
         releases=(Bias,),
         protected_by=Bias.protected_by,
         public_set="transfer",
-        is_individual=True,
     ),
     "follow_up": RequestSpec(
         (),
         releases=(Subclasses, Embeddings),
         protected_by=Subclasses.protected_by | Embeddings.protected_by,
         public_set="transfer",
-        is_individual=True,
     ),
     "send_student": RequestSpec(
         (),
@@ -139,10 +132,9 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         protected_by=replies.StudentReceipt.protected_by,
     ),
     "evaluate": RequestSpec(
-        ("evaluate.topics",),
+        (),
         releases=(replies.Evaluation,),
         protected_by=replies.Evaluation.protected_by,
-        is_individual=True,
     ),
     # The steps of the secure aggregation protocol.
     "secagg_keys": RequestSpec(

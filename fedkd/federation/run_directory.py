@@ -282,7 +282,12 @@ class RunDirectory:
         The clients would take no step, and the result would silently be another algorithm's.
         """
         simulated = read_json_or_none(self.client(0) / "client.json") or {}
-        if simulated.get("anchored") or (self.root / ROUNDS_DIR / "roster.json").is_file():
+        has_no_schedule = simulated and not simulated.get("algorithm")
+        if (
+            has_no_schedule
+            or simulated.get("anchored")
+            or (self.root / ROUNDS_DIR / "roster.json").is_file()
+        ):
             raise DataError(
                 "This run was started by fedkd 0.4, whose rounds cannot be resumed.",
                 code="outdated_run",

@@ -28,6 +28,12 @@ from fedkd.federation.privacy.config import (
 from fedkd.federation.privacy.policy import check_accepts, check_requests, check_statistics
 from fedkd.federation.protocol.client_config import Facts
 from fedkd.federation.protocol.fields import GENERATOR_FIELD
+from fedkd.federation.protocol.inputs import (
+    flatten_arrays,
+    pack_shapes,
+    unpack_arrays,
+    unpack_shapes,
+)
 from fedkd.federation.releases import STATISTICS
 from fedkd.federation.releases.base import WITHOUT_MECHANISM, Protections
 from fedkd.federation.releases.replies import StepReceipt
@@ -68,7 +74,8 @@ class Input:
         round: The round in which it does.
         shapes: The shapes of its arrays, whose values must be finite. None stands for the weights
             of the job's student.
-        dtype: The precision in which the arrays are sent.
+        dtype: The precision in which the arrays are sent, or "uint8" for bytes.
+        at_most: Whether ``shapes`` are upper bounds, since the sizes are not known at approval.
         check: Takes the arrays as they arrive, and raises ``ReleaseError`` to refuse them.
     """
 
@@ -76,18 +83,39 @@ class Input:
     round: int
     shapes: Shapes | None = None
     _: KW_ONLY
-    dtype: Literal["float16", "float32", "float64"] = "float64"
+    dtype: Literal["float16", "float32", "float64", "uint8"] = "float64"
+    at_most: bool = False
     check: Callable[[Values], None] | None = None
 
     @property
     def num_bytes(self) -> int:
-        """The size of its arrays, or 0 for the student."""
-        return np.dtype(self.dtype).itemsize * sum(map(math.prod, (self.shapes or {}).values()))
+        """The largest size of its arrays as sent, or 0 for the student."""
+        shapes = self.shapes or {}
+        header = pack_shapes(shapes) if self.at_most else b""
+        return len(header) + np.dtype(self.dtype).itemsize * sum(map(math.prod, shapes.values()))
 
     @property
     def is_student(self) -> bool:
         """Whether it consists of the student's weights."""
         return self.shapes is None
+
+    def encode(self, arrays: Any) -> bytes:
+        """Return its arrays as sent, or raise ``ReleaseError`` if no client could decode them."""
+        shapes = self.shapes or {}
+        header = b""
+        if self.at_most:
+            shapes = {name: np.shape(arrays.get(name)) for name in shapes}
+            header = pack_shapes(shapes)
+        data = header + flatten_arrays(arrays, shapes).astype(self.dtype).tobytes()
+        self.decode(data)
+        return data
+
+    def decode(self, data: bytes) -> Values:
+        """Return the arrays in untrusted bytes, or raise ``ReleaseError`` if they are invalid."""
+        shapes = self.shapes or {}
+        if self.at_most:
+            shapes, data = unpack_shapes(data, shapes)
+        return unpack_arrays(data, shapes, self.dtype)
 
 
 @dataclass(frozen=True)
@@ -102,6 +130,8 @@ class Step:
         release: What leaves the client, or None if only a receipt does.
         reveals: What the release contains and can reveal, as a noun phrase for the operator.
         inputs: The values from the server that ``compute`` gets, by the name of its argument.
+        check: Takes those values alone, and raises ``ReleaseError`` if they do not fit together.
+        after: The name of any step of the same round whose function must have run before.
         individual: Whether the server needs each client's release, which rules out secure
             aggregation. Only such a step can be gathered.
         required: Whether the run stops, to be resumed later, if too few clients reply. Otherwise,
@@ -137,6 +167,8 @@ class Step:
     _: KW_ONLY
     reveals: str = ""
     inputs: Mapping[str, Input] = field(default_factory=dict)
+    check: Callable[..., None] | None = None
+    after: str = ""
     individual: bool = False
     required: bool = True
     weighted: bool = False
@@ -161,7 +193,7 @@ class Step:
         if self.on_teacher and self.release:
             return self.release.protections
         # A function of all samples has no bound. Even its failure or delay could reveal a record.
-        if self.release is None or isinstance(self.release, Outputs | Scalars):
+        if self.release is None or self.has_outputs:
             return WITHOUT_MECHANISM
         return self.release.protections
 
@@ -176,6 +208,11 @@ class Step:
     def num_queries(self) -> int:
         """How much it counts toward ``max_queries``. Sums count as one."""
         return len(self.release.rows) if self.release else 0
+
+    @property
+    def has_outputs(self) -> bool:
+        """Whether it releases ``Outputs`` or ``Scalars``, which are never added or masked."""
+        return isinstance(self.release, Outputs | Scalars)
 
     @property
     def changes_teacher(self) -> bool:
@@ -428,6 +465,8 @@ class Schedule:
             yield "gives an input other shapes than another step does"
         if any(not (slot.is_student or slot.num_bytes) for slot in slots):
             yield "has an input without values"
+        if step.after and step.round not in self.by_name.get(step.after, ()):
+            yield f"comes `after` {step.after!r}, which its round lacks"
         yield from _release_problems(step, facts)
 
 
@@ -444,6 +483,13 @@ def _release_problems(step: Step, facts: Facts) -> Iterator[str]:
         yield "releases the teacher's probabilities, so it must be `on_teacher`"
     if isinstance(release, Outputs) and not step.individual:
         yield "releases arrays that cannot be summed, so it must be `individual`"
+    if step.on_teacher and (step.after or step.check):
+        yield "sees only the teacher, so it cannot use `after` or `check`"
+    if step.has_outputs and not step.on_teacher:
+        if isinstance(release, Scalars) and release.declared.private_fields and not step.individual:
+            yield "releases private numbers without masks, so it must be `individual`"
+        if step.weighted or step.keeps_state:
+            yield "can be asked of any client at any time, so it cannot be weighted or keep state"
     if isinstance(release, ClippedSums) and (step.keeps_state or step.holds_out):
         yield "sees one record at a time, so it cannot keep state or hold out samples"
     if isinstance(release, Predictions):

@@ -28,6 +28,7 @@ DEFAULT_NUM_TOPICS = 20
 # Responses to word queries take 8 bytes per pair of words: 32 MB and 134 MB at these sizes.
 DEFAULT_NUM_QUERIED_WORDS = 2000
 MAX_QUERIED_WORDS = 4096
+MAX_VOCAB_SIZE = 65_535  # Words are sent as 16-bit indices.
 _NEURAL_KEYS = frozenset(
     {"inputs", "hidden_sizes", "arch", "encoder"}
     | {"dropout", "batch_size", "learning_rate", "patience"}
@@ -254,6 +255,11 @@ class TopicsConfig(BaseConfig):
     def queries_words(self) -> bool:
         """Whether teachers are queried with words rather than with public documents."""
         return self.queries == "words" if self.queries else not self.centralized
+
+    @property
+    def max_vocab_size(self) -> int:
+        """The most words that a client accepts as the shared vocabulary."""
+        return MAX_QUERIED_WORDS if self.queries_words else MAX_VOCAB_SIZE
 
     @property
     def effective_baselines(self) -> tuple[TopicBaseline, ...]:

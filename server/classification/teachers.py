@@ -9,19 +9,16 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-import numpy as np
-from flwr.app import RecordDict
-
 from fedkd._utils.spool import LazySequence
 from fedkd.errors import Notice, QuorumError
 from fedkd.federation.algorithm import Part, Total
 from fedkd.federation.protocol.fields import Fields
-from fedkd.federation.protocol.messages import parse_metrics
-from fedkd.federation.releases.steps import Outputs, Scalars, TeacherProbabilities, Values
+from fedkd.federation.releases.steps import Outputs, Scalars, TeacherProbabilities
 from fedkd.federation.requests import STEP
 from fedkd.federation.schedule import Step
 
-from ..protocol import collect_chunks, collect_replies, collect_whole
+from ..outputs import collect_scalars
+from ..protocol import collect_chunks, collect_whole
 from ..requests import Request, require_quorum
 from ..task import RunContext
 from .secure_aggregation import sum_probabilities
@@ -46,17 +43,11 @@ class TeacherStep:
 
     def scalars(self, release: Scalars, ready: Sequence[str], fields: Fields) -> Total:
         """Ask the clients that have the step's inputs. The probabilities decide on the quorum."""
-
-        def parse(content: RecordDict) -> Values:
-            metrics = parse_metrics(content)
-            if release.check:
-                release.check(metrics)
-            return {name: np.array(value) for name, value in metrics.items()}
-
         name = self.step.name
         requests = [r for r in self._requests(name, fields) if r.client in ready]
-        replies = collect_replies(self.context.dispatcher, requests, parse, f"teachers: {name}")
-        return Total(tuple(replies), [Part((c,), values) for c, values in replies.items()])
+        return collect_scalars(
+            self.context.dispatcher, requests, f"teachers: {name}", release.check
+        )
 
     def probabilities(self, release: TeacherProbabilities, history: str) -> Total:
         """Store each teacher's probabilities or, under secure aggregation, their weighted mean.

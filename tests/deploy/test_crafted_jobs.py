@@ -155,9 +155,10 @@ def test_topic_job_does_not_serve_classifier_predictions(topic_deployment):
     client, job = topic_deployment / "clients/client-0", submit(topic_deployment)
     approve(client, job)
     public_id = fingerprint(job.public[0].transfer)
-    for message_type in ("predict_transfer", "train"):
-        reply = ask(client, job.runs[0], message_type, transfer_id=public_id)
-        assert_refused(reply, ReleaseError, key="step")
+    # Its own step "train" is that of the topic model, which needs a vocabulary.
+    for step, key in (("predict_transfer", "step"), ("train", "vocabulary")):
+        reply = ask(client, job.runs[0], step, transfer_id=public_id, inputs="")
+        assert_refused(reply, ReleaseError, key=key)
 
 
 def test_noise_cannot_lift_rare_words_over_the_vocabulary_threshold(topic_deployment):

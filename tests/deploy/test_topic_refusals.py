@@ -5,12 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
-from clients.client import load_client
-from clients.topics.client import TopicClient, load_topic_client
+from clients.topics.client import TopicClient
+from fedkd.app.deploy.settings import read_client_settings
 from fedkd.app.tasks.task_type import make_plan
-from fedkd.data.types.storage import fingerprint
 from fedkd.errors import (
     DataError,
     DeployError,
@@ -19,11 +19,10 @@ from fedkd.errors import (
     PolicyError,
     ReleaseError,
 )
-from fedkd.federation.protocol.fields import Fields
-from fedkd.federation.topics.encoding import MAX_VOCAB_SIZE
-from fedkd.topics.data.vocabulary import Vocabulary
-from tests.deploy.federation import init_deployment, set_policy
-from tests.deploy.jobs import approve, submit
+from fedkd.federation.protocol.messages import parse_metrics
+from fedkd.topics.config import MAX_VOCAB_SIZE
+from tests.deploy.federation import allow, init_deployment, set_policy
+from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.topic_deployment import (
     NAMES,
     make_topic_deployment,
@@ -33,6 +32,7 @@ from tests.deploy.topic_deployment import (
 )
 from tests.errors import codes, raises
 from tests.system.small import write_scenario
+from tests.topics.requests import send_array, send_words, take
 
 DOCUMENTS = ["alpha beta gamma delta epsilon"] * 9
 
@@ -82,36 +82,74 @@ def test_topic_client_rejects_privacy_mechanism_and_teacher_table(
         approve(client)
 
 
-def test_deployed_client_rejects_unapproved_requests_and_limits_vocabularies(
+def test_deployed_client_rejects_unapproved_requests_and_pins_one_vocabulary(
     topic_deployment: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without the limit, a server could count the private documents that contain any word."""
     folder = topic_deployment / "clients" / "client-0"
+    set_policy(folder, allow("exact_statistics") + "\nstatistics = [{ name = 'word_answers' }]")
     approve(folder)
-    client = load_topic_client(load_client(seed_dir(folder)))
-    monkeypatch.setattr(TopicClient, "_fit", lambda *_: {"num_samples": 1.0})
-
-    def fields(word: str, round_: int = 0) -> Fields:
-        words = Vocabulary((*word.split("\n"), "zeta"))
-        return {"vocabulary": f"{word}\nzeta", "vocabulary_id": words.id, "round": round_}
-
-    for request in (fields("a", 1), {**fields("a"), "beta": "server-chosen topics"}):
-        with raises(ReleaseError, key="round"):
-            client.train(request)
-    with raises(ReleaseError, key="round", value=1):
-        client.learn_from_consensus(fields("a", 1))
-    with raises(ReleaseError, key="vocabulary"):
-        client.train(fields("\n".join(map(str, range(MAX_VOCAB_SIZE)))))
-    for word in "abca":
-        assert client.train(fields(word)) == {"num_samples": 1.0}
+    client = seed_dir(folder)
+    monkeypatch.setattr(TopicClient, "train", lambda *_: {"num_samples": 1.0})
+    with raises(ReleaseError, key="vocabulary", value=0):
+        take(client, "train")
+    too_many = "\n".join(map(str, range(MAX_VOCAB_SIZE + 1))).encode()
+    for words in (too_many, b"a\na", b"\xff"):
+        with raises(ReleaseError, key="vocabulary"):
+            send_words(client, words)
+    with raises(ReleaseError, key="words.shape"):
+        send_words(client, b"")
+    with raises(ReleaseError, key="sha256"):
+        send_words(client, b"a\nzeta", sha256="0" * 64)
+    send_words(client, b"a\nzeta")
+    for name in ("topic_summary", "topics", "evaluate"):
+        with raises(ReleaseError, code="out_of_order", value="train"):
+            take(client, name)
+    for _ in range(2):
+        send_words(client, b"a\nzeta")
+        assert parse_metrics(take(client, "train")) == {"num_samples": 1.0}
     with raises(PolicyError, key="vocabulary"):
-        client.train(fields("d"))
-    with raises(ReleaseError, key="query", value=None):
-        client.release_summary(
-            fields("a")
-            | {"temperature": 9.0, "soft_label": "bn"}
-            | {"transfer_id": fingerprint(client.client.public_inputs("transfer"))}
-        )
+        send_words(client, b"b\nzeta")
+    # The job has one round, one set of soft labels and no word queries.
+    with raises(ReleaseError, key="round", value=1):
+        take(client, "train", 1)
+    for index in (0, 1):
+        with raises(ReleaseError, key="round", value=index):
+            send_array(client, "student_topics", index, np.ones((2, 2), np.float16))
+    for name, index in (("codistill", 1), ("topic_summary_2", 0), ("word_answers", 0)):
+        with raises(ReleaseError, key="step", value=name):
+            take(client, name, index)
+
+
+def test_approval_counts_the_queries_of_the_accepted_steps(topic_deployment: Path) -> None:
+    client = topic_deployment / "clients" / "client-0"
+    job = submit(topic_deployment, "rounds.count=2")
+    per_round = 2 * len(job.public[0].transfer)
+    set_policy(client, f"max_queries = {per_round - 1}")
+    with raises(PolicyError, key="max_queries"):
+        approve(client, job)
+    set_policy(client, f"max_queries = {per_round}")
+    notes = [n for n in approve(client, job) if "kind" in getattr(n, "details", ())]
+    state = {note.details["kind"]: note.code for note in notes}
+    assert state["word_counts"] == state["topics"] == "release"
+    assert state["codistill"] == state["codistilled_topics"] == "step_declined"
+
+
+@pytest.mark.slow
+def test_second_job_replays_noisy_word_counts_at_no_cost(topic_deployment: Path) -> None:
+    for name in NAMES:
+        client = topic_deployment / "clients" / name
+        set_policy(client, "vocabulary_epsilon = 40")
+        set_data(client, str(read_client_settings(client).data.path), "num_samples = 500")
+    noise = ["topics.vocabulary.epsilon=40", "topics.vocabulary.max_words_per_doc=20"]
+    sent = []
+    for epochs in (1, 2):
+        job = submit(topic_deployment, *noise, f"topics.student.epochs={epochs}")
+        ledger = run_job(topic_deployment, job).records("ledger")
+        counts = [entry for entry in ledger if entry["kind"] == "word_counts"]
+        assert [entry["epsilon_spent"] for entry in counts] == [40] * 3
+        sent.append({entry["client"]: entry["sha256"] for entry in counts})
+    assert sent[0] == sent[1]
 
 
 def test_job_cannot_lower_the_vocabulary_threshold_of_the_policy(topic_deployment: Path) -> None:
@@ -133,10 +171,9 @@ def test_job_cannot_lower_the_vocabulary_threshold_of_the_policy(topic_deploymen
 def test_unsupported_topic_scenarios_cannot_be_deployed(
     tmp_path: Path, topics: dict[str, Any], method: dict[str, Any], fields: dict[str, str]
 ) -> None:
-    file = write_scenario(
-        tmp_path / "s.toml", topic_scenario(tmp_path / "runs", topics=topics, method=[method])
-    )
     with raises(FedkdError, **fields):
+        scenario = topic_scenario(tmp_path / "runs", topics=topics, method=[method])
+        file = write_scenario(tmp_path / "s.toml", scenario)
         init_deployment(tmp_path / "deployment", NAMES, "localhost", 8443, file)
 
 

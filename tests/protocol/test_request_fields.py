@@ -26,7 +26,7 @@ COMPUTED_KEYS = {
     ("decode_generator", "GENERATOR_FIELD"): ["generator"],
     ("secure_aggregation.py", "step"): ["shares", "participants", "survivors"],
     ("classification/secure_aggregation.py", "key"): ["weights", "prior_strength"],
-    ("topics/client.py", "name"): ["temperature", "soft_label"],
+    ("refusals.py", "ROUND"): ["round_number"],
     # A statistic's parameters and their digests, which are pinned on first use.
     ("statistics.py", "key"): [],
     ("statistics.py", "name"): [],
@@ -85,7 +85,7 @@ def test_requests_cannot_escape_the_scan_under_another_name():
                 assert ast.unparse(node.annotation) != "Fields" or node.arg == "fields", origin
 
 
-@pytest.mark.parametrize(("name", "value"), [("start", "x"), ("stop", 1e300), ("temperature", "")])
+@pytest.mark.parametrize(("name", "value"), [("start", "x"), ("stop", 1e300), ("budget_share", "")])
 def test_field_of_the_wrong_type_is_a_protocol_error(name, value):
     with raises(ReleaseError, key=name, code="invalid_field"):
         CheckedFields({name: value})

@@ -192,12 +192,12 @@ CLASSIFICATION: Table = {
     "further": FOLLOW_UPS,
 }
 TOPICS: Table = {
-    "vocabulary": {
+    "word_counts": {
         "zero document frequencies": edit_array(lambda counts: counts * 0, "frequencies"),
         "control characters in words": edit_array(set_first(27), "words"),
     },
     "train": {"huge topic count": set_fields(METRICS, num_topics=1e9)},
-    "summary": {"word index out of range": edit_array(set_first(65_535), "top_words")},
+    "topic_summary": {"word index out of range": edit_array(set_first(65_535), "top_words")},
     "topics": {"overflowing variance": edit_array(set_first(60_000), "log_variance")},
 }
 SECURE_AGGREGATION: Table = {
@@ -228,7 +228,7 @@ class HostileClients(ClientApp):
     def __call__(self, message: Message, context: Context) -> Message:
         request = message.content.config_records["request"]
         identifier = str(request["request_id"])
-        stage = "summary" if identifier.endswith("/summary") else identifier.partition("/")[0]
+        stage = identifier.partition("/")[0]
         is_hostile = context.node_config["partition-id"] == (
             1 if stage == self.failing_stage else 2
         )

@@ -8,6 +8,7 @@ import pytest
 from flwr.app import Message
 
 from fedkd.app.experiment.runner import RunResults, run_scenario
+from tests.runtime.requests import request_stage
 from tests.tiny_bert import write_tiny_bert
 from tests.topics.small_run import small_topics
 from tests.topics.synthetic import make_sentences
@@ -21,7 +22,7 @@ def tiny_bert(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 @dataclass(frozen=True)
 class RecordedRun:
-    """A completed run and its messages as (direction, message type, content) tuples."""
+    """A completed run and its messages as (direction, step or message type, content) tuples."""
 
     run: RunResults
     messages: list[tuple[str, str, bytes]]
@@ -31,9 +32,12 @@ class RecordedRun:
 def recorded(tmp_path_factory: pytest.TempPathFactory) -> RecordedRun:
     """Run a scenario with every kind of student once. Tests must not modify its files."""
     messages = []
+    stages = []
 
     def record(direction: str, message: Message, data: bytes) -> None:
-        messages.append((direction, message.metadata.message_type, data))
+        if direction == "down":
+            stages.append(request_stage(message)[0])
+        messages.append((direction, stages[-1], data))
 
     latent = {"name": "topics", "latent_weight": 0.1}
     methods = [

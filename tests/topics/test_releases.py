@@ -7,10 +7,12 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from clients.outputs import release_outputs
 from clients.topics.client import TopicClient
 from fedkd._utils.files import read_json
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.errors import ReleaseError
+from fedkd.federation.protocol.messages import metrics_content, parse_metrics
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases.topics import TopicOutputs, TopicSummary, WordCounts
 from fedkd.federation.topics.encoding import pack_words
@@ -166,16 +168,16 @@ def test_invalid_evaluation_metrics_are_rejected(invalid):
         check_evaluation_metrics(invalid)
 
 
-HOSTILE = {  # client: (method to corrupt, corruption, key of the server's error)
+HOSTILE = {  # client: (step to corrupt, corruption, key of the server's error)
     "client-2": (
-        "release_word_counts",
+        "word_counts",
         lambda r: map_arrays(r, frequencies=lambda a: a * 0),
         "frequencies",
     ),
     "client-3": ("train", lambda metrics: metrics | {"num_topics": 10**9}, "num_topics"),
-    "client-4": ("release_summary", lambda r: map_arrays(r, background=lambda a: -a), "background"),
+    "client-4": ("topic_summary", lambda r: map_arrays(r, background=lambda a: -a), "background"),
     "client-5": (
-        "release_predictions",
+        "topics",
         lambda r: map_arrays(r, mean=lambda a: a[:, :-1]),
         "mean.shape",
     ),
@@ -184,19 +186,17 @@ HOSTILE = {  # client: (method to corrupt, corruption, key of the server's error
 
 
 def test_round_completes_without_malicious_clients(tmp_path, monkeypatch):
-    def corrupted(step):
-        original = getattr(TopicClient, step)
-
-        def handler(client, fields):
-            reply = original(client, fields)
-            stage, corrupt, _ = HOSTILE.get(client.client.config.name, ("", None, ""))
-            return corrupt(reply) if stage == step else reply
-
-        return handler
+    def corrupted(site, fields):
+        reply = release_outputs(site, fields)
+        step, corrupt, _ = HOSTILE.get(site.client.config.name, ("", None, ""))
+        if step != site.step.name:
+            return reply
+        if isinstance(reply, Release):
+            return corrupt(reply)
+        return metrics_content(corrupt(parse_metrics(reply)))
 
     monkeypatch.setattr("clients.declarations.check_layout", lambda *_: None)  # They skip it.
-    for step in {step for step, _, _ in HOSTILE.values()}:
-        monkeypatch.setattr(TopicClient, step, corrupted(step))
+    monkeypatch.setattr("clients.runtime.release_outputs", corrupted)
     scenario = small_topics(
         tmp_path,
         clients={"count": 6, "quorum": 2, "partition": {"by": "iid"}},

@@ -5,16 +5,14 @@ from __future__ import annotations
 import pytest
 
 from clients.app import app
-from clients.client import load_client
-from clients.topics.client import load_topic_client
-from fedkd._utils.files import read_json, read_rows
+from fedkd._utils.files import read_json
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.experiment.prepare import prepare_run
 from fedkd.app.experiment.runner import run_scenario
-from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ReleaseError
 from server.run import run_seed
 from tests.errors import raises
+from tests.topics.requests import take
 from tests.topics.small_run import small_topics
 
 
@@ -66,31 +64,17 @@ def test_injected_faults_do_not_change_teacher_predictions(tmp_path):
 
 
 def test_topic_client_predicts_idempotently_and_rejects_invalid_requests(recorded):
-    folder = recorded.run.seeds[0]
-    client, checkpoint = (
-        load_topic_client(load_client(folder.client(0))),
-        read_json(folder.topics_checkpoint(0)),
-    )
-    fields = {
-        "transfer_id": fingerprint(read_rows(folder.public / "transfer.jsonl")["text"]),
-        "vocabulary_id": checkpoint["vocabulary_id"],
-        "round": 0,
-        "temperature": 2.0,
-        "soft_label": "bn",
-        "start": 0,
-        "stop": 50,
-    }
-    first, second = (client.release_predictions(fields) for _ in range(2))
+    client = recorded.run.seeds[0].client(0)
+    rows = {"start": 0, "stop": 50}
+    first = take(client, "topics", **rows)
+    second = take(client, "topics", **rows, temperature=9.0, soft_label="repo")  # They are ignored.
     assert all((first.arrays[k] == second.arrays[k]).all() for k in first.arrays)
     for invalid, key in (
         ({"start": 5, "stop": 5}, "row_range"),
+        ({"stop": 201}, "row_range"),
         ({"transfer_id": "0" * 64}, "transfer_id"),
-        ({"vocabulary_id": "f" * 64}, "round"),
-        ({"vocabulary_id": "../x"}, "vocabulary_id"),
-        ({"soft_label": "other", "temperature": 9.0}, "query"),
+        ({"inputs": "f" * 64}, "inputs"),
+        ({"inputs": "../x"}, "inputs"),
     ):
         with raises(ReleaseError, key=key):
-            client.release_predictions(fields | invalid)
-    words = "\n".join(checkpoint["vocabulary"])
-    with raises(ReleaseError, key="vocabulary_id"):
-        client.train({"vocabulary": words, "vocabulary_id": "0" * 64, "round": 0})
+            take(client, "topics", **rows | invalid)

@@ -12,20 +12,17 @@ import pytest
 from flwr.app import Context, Message
 
 from clients.app import app
-from clients.client import load_client
-from clients.topics.client import load_topic_client
 from fedkd._utils.files import hash_directory, read_json
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import FedkdError, PolicyError, ReleaseError, ScenarioError
-from fedkd.federation._flower.serde import decode_content
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import write_policy
-from fedkd.federation.protocol.fields import REFUSED, Fields
 from fedkd.federation.protocol.messages import (
     Failure,
     description_content,
     metrics_content,
+    parse_description,
     parse_metrics,
     parse_release,
     parse_request,
@@ -35,7 +32,9 @@ from fedkd.federation.protocol.messages import (
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.federation.run_directory import RunDirectory
 from tests.errors import codes, events, raises
+from tests.runtime.requests import request_stage
 from tests.system.small import PowerCutError, power_cut
+from tests.topics.requests import send_array, take
 from tests.topics.small_run import small_topics
 from tests.wire import expand
 
@@ -74,7 +73,7 @@ def test_result_and_report_include_per_round_metrics(two_rounds: RunDirectory) -
 
 
 # These messages fall in the co-distillation, prediction and evaluation stages of round 2.
-@pytest.mark.parametrize("message", [51, 64, pytest.param(75, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("message", [69, 82, pytest.param(93, marks=pytest.mark.slow)])
 @pytest.mark.slow
 def test_run_resumed_in_second_round_matches_uninterrupted_run(
     message: int, two_rounds: RunDirectory, tmp_path: Path
@@ -98,27 +97,15 @@ def test_clients_are_sampled_per_round_from_seed(tmp_path: Path) -> None:
         assert set(metrics["clients"]) == sampled[index]
     assert (folder.root / "student").resolve().is_relative_to(folder.root / "rounds" / "2")
     queried = {
-        e["client"] for e in folder.records("ledger") if e["request"].startswith("vocabulary")
+        e["client"] for e in folder.records("ledger") if e["request"].startswith("word_counts")
     }
     assert queried == set(NAMES), "all clients contribute to the vocabulary"
-
-
-def codistill_request(folder: RunDirectory) -> Fields:
-    """Rerun the scenario and capture the first client's co-distillation request."""
-    requests: list[Fields] = []
-
-    def record(direction: str, message: Message, data: bytes) -> None:
-        if direction == "down" and message.metadata.message_type == "train.codistill":
-            requests.append(parse_request(decode_content(data)))
-
-    run(folder.root.parents[2] / "again", {"count": 2}, on_message=record)
-    return requests[0]
 
 
 def test_codistillation_is_independent_of_earlier_local_models(
     two_rounds: RunDirectory, tmp_path: Path
 ) -> None:
-    fields, models = codistill_request(two_rounds), []
+    models = []
     for name in ("present", "late"):
         client_dir = tmp_path / name / "clients" / "0000"
         shutil.copytree(two_rounds.client(0), client_dir)
@@ -126,18 +113,28 @@ def test_codistillation_is_independent_of_earlier_local_models(
         for trained in (client_dir / "topics").iterdir():
             if name == "late" or trained.name.endswith("-1"):
                 shutil.rmtree(trained)
-        load_topic_client(load_client(client_dir)).learn_from_consensus(fields)
+        shutil.rmtree(client_dir / "steps")
+        take(client_dir, "codistill", 1)
         (model,) = (client_dir / "topics").glob("*-1")
         models.append(hash_directory(model, "model"))
     assert models[0] == models[1]
-    client = load_topic_client(load_client(client_dir))
-    with raises(ReleaseError, key="round", value=None):
-        client.train(fields)
+    with raises(ReleaseError, key="round", value=1):
+        take(client_dir, "train", 1)
     with raises(ReleaseError, key="round", value=2):
-        client.learn_from_consensus({**fields, "round": 2})
+        take(client_dir, "codistill", 2)
+    narrow = np.ones((6, 3), np.float16)
+    with raises(PolicyError, key="student_topics"):
+        send_array(client_dir, "student_topics", 1, narrow)
+    shutil.rmtree(client_dir / "inputs" / "1")
+    for key, beta in (("arrays", narrow * np.nan), ("beta.shape", np.ones((7, 3), np.float16))):
+        with raises(ReleaseError, key=key):
+            send_array(client_dir, "student_topics", 1, beta)
+    send_array(client_dir, "student_topics", 1, narrow)
+    with raises(ReleaseError, key="beta"):
+        take(client_dir, "codistill", 1)
     write_policy(client_dir, PrivacyPolicy(allow=["defaults", "-codistillation"]))
     with raises(PolicyError, key="allow.codistillation"):
-        client.learn_from_consensus(fields)
+        take(client_dir, "codistill", 1)
 
 
 def test_client_refusing_codistillation_keeps_first_round_predictions(tmp_path: Path) -> None:
@@ -147,12 +144,10 @@ def test_client_refusing_codistillation_keeps_first_round_predictions(tmp_path: 
     first, last = read_json(folder.result)["rounds"]
     unchanged = [name for name in NAMES if first["clients"][name] == last["clients"][name]]
     assert unchanged == ["client-1"]
-    replies = {
-        e["client"]: e["metric_names"] for e in folder.records("ledger") if e["kind"] == "codistill"
-    }
-    assert "refused" in replies.pop("client-1") and len(replies) == 2
+    asked = {e["client"] for e in folder.records("ledger") if e["kind"] == "codistill"}
+    assert asked == {"client-0", "client-2"}
     assert not list(folder.transfer_predictions.glob("client-1/round-1-*"))
-    assert events(folder, code="consensus_refused", key="allow.codistillation")
+    assert events(folder, code="consensus_refused", clients=["client-1"])
 
 
 def test_late_client_joins_next_round(tmp_path: Path) -> None:
@@ -169,25 +164,29 @@ def test_late_client_joins_next_round(tmp_path: Path) -> None:
     first, last = read_json(folder.result)["rounds"]
     assert set(last["clients"]) - set(first["clients"]) == {"client-2"}
     kinds = [e["kind"] for e in folder.records("ledger") if e["client"] == "client-2"]
-    assert list(dict.fromkeys(kinds))[:2] == ["describe", "codistill"]
+    assert list(dict.fromkeys(kinds))[:3] == ["describe", "send", "codistill"]
     assert "train" not in kinds, "a late client is initialized from the student's topics"
 
 
 def test_client_changing_num_topics_between_rounds_is_excluded(tmp_path: Path) -> None:
     """Its stored predictions would mix chunks with five topics and chunks with three."""
 
+    rounds_seen = set()
+
     def inconsistent_app(message: Message, context: Context) -> Message:
         reply, fields = app(message, context), parse_request(message.content)
         if context.node_config["partition-id"] != 2:
             return reply
-        match message.metadata.message_type, "round_number" in fields:
-            case "query.topics", False if fields.get("start"):
+        stage, index = request_stage(message)
+        rounds_seen.add(index)
+        match stage, 1 in rounds_seen:
+            case "topics", False if fields.get("start"):
                 content = refusal_content(Failure("DataError: not now", "DataError"))
-            case "train.codistill", True:
-                content = description_content({REFUSED: "no"})
-            case "train.topics", True:
+            case "query.describe", True:  # It declines co-distillation.
+                content = description_content(parse_description(reply.content) | {"steps": "train"})
+            case "train", True:
                 content = metrics_content(parse_metrics(reply.content) | {"num_topics": 3})
-            case "query.topics", True:
+            case "topics", True:
                 release = parse_release(expand(reply.content), str(fields["request_id"]))
                 narrow = {
                     name: np.ascontiguousarray(release.arrays[name][:, :3])
@@ -212,7 +211,7 @@ def test_client_without_vocabulary_budget_stays_excluded_after_resume(tmp_path: 
 
     def exhausted_app(message: Message, context: Context) -> Message:
         last = context.node_config["partition-id"] == 2
-        if last and message.metadata.message_type == "query.vocabulary":
+        if last and request_stage(message)[0] == "word_counts":
             return Message(
                 refusal_content(Failure("BudgetError: all is spent", "BudgetError")),
                 reply_to=message,
@@ -228,9 +227,10 @@ def test_client_without_vocabulary_budget_stays_excluded_after_resume(tmp_path: 
     assert [set(r["clients"]) for r in read_json(uninterrupted.result)["rounds"]] == [
         set(NAMES[:2])
     ] * 2
-    with pytest.raises(PowerCutError):
-        run_in("cut", on_message=power_cut(40))
-    assert outcome(run_in("cut")) == outcome(uninterrupted)
+    for message in (30, 56):  # in the first and in the second round
+        with pytest.raises(PowerCutError):
+            run_in(str(message), on_message=power_cut(message))
+        assert outcome(run_in(str(message))) == outcome(uninterrupted)
 
 
 @pytest.mark.slow

@@ -17,10 +17,12 @@ from tests.wire import expand_bytes
 
 REPLIES = {
     "query.describe": {"description"},
-    "query.vocabulary": {"release.arrays", "release.metadata"},
-    "train.topics": {"metrics"},
-    "query.topics": {"release.arrays", "release.metadata"},
-    "evaluate.topics": {"metrics"},
+    "word_counts": {"release.arrays", "release.metadata"},
+    "train.send": {"metrics"},
+    "train": {"metrics"},
+    "topic_summary": {"release.arrays", "release.metadata"},
+    "topics": {"release.arrays", "release.metadata"},
+    "evaluate": {"metrics"},
 }
 ARRAYS = {
     ("word_counts", frozenset({"words", "frequencies"})),
@@ -68,8 +70,8 @@ def test_clients_share_vocabulary_and_ledgers_match(folder):
         for ledger in (folder.records("ledger"), entries)
     )
     assert server == clients
-    # Per client: description, word counts, training, summary, two prediction chunks, evaluation.
-    assert len(clients) == 3 * 7
+    # Per client: description, word counts, vocabulary, training, summary, two chunks, evaluation.
+    assert len(clients) == 3 * 8
 
 
 def test_result_has_metrics_for_every_model(folder):

@@ -6,11 +6,9 @@ import numpy as np
 import pytest
 
 from fedkd.errors import QuorumError, ReleaseError
+from fedkd.federation.schedule import Input
 from fedkd.federation.topics.encoding import (
-    MAX_VOCAB_SIZE,
-    decode_beta,
     decode_top_k,
-    encode_beta,
     encode_top_k,
     mean_distribution,
     pack_words,
@@ -20,7 +18,7 @@ from fedkd.federation.topics.vocabulary import (
     build_shared_vocabulary,
     build_vocabulary,
 )
-from fedkd.topics.config import TopicsConfig, VocabularyConfig
+from fedkd.topics.config import MAX_VOCAB_SIZE, TopicsConfig, VocabularyConfig
 from fedkd.topics.data.vocabulary import Vocabulary
 from tests.errors import raises
 
@@ -163,7 +161,10 @@ def test_top_k_decoding_keeps_zero_probability_words_at_zero():
 
 def test_topic_word_matrix_encoding_round_trips_and_rejects_malformed_input():
     beta = np.arange(6.0).reshape(2, 3)
-    np.testing.assert_array_equal(decode_beta(encode_beta(beta), 3), beta)
-    for text, words in ((encode_beta(beta), 4), ("?", 3), (encode_beta(beta * np.nan), 3)):
-        with raises(ReleaseError, key="beta"):
-            decode_beta(text, words)
+    slot = Input("topics", 1, {"beta": (9, 9)}, dtype="float16", at_most=True)
+    data = slot.encode({"beta": beta})
+    np.testing.assert_array_equal(slot.decode(data)["beta"], beta)
+    with_nan = data[:-2] + np.float16("nan").tobytes()
+    for invalid, key in ((data[:-2], "size"), (b"?", "beta.shape"), (with_nan, "arrays")):
+        with raises(ReleaseError, key=key):
+            slot.decode(invalid)

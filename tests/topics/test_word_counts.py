@@ -55,8 +55,8 @@ def released_counts(folder: Path, **config: object) -> dict[str, int]:
     """Return the word counts that a client releases, with ``config`` overriding its settings."""
     client = load_client(folder)
     client = Client(folder, replace(client.config, **config))
-    fields = {"transfer_id": fingerprint(client.public_inputs("transfer"))}
-    arrays = load_topic_client(client).release_word_counts(fields).arrays
+    public_id = fingerprint(client.public_inputs("transfer"))
+    arrays = load_topic_client(client).release_word_counts(public_id).arrays
     return dict(zip(unpack_words(arrays["words"]), arrays["frequencies"].tolist(), strict=True))
 
 

@@ -27,6 +27,7 @@ from fedkd.topics.word_queries import (
     word_query_responses,
 )
 from tests.errors import raises, run_cli
+from tests.topics.requests import take
 from tests.topics.small_run import small_word_queries
 
 SOURCE = {"source": "generated:topics"}
@@ -100,7 +101,7 @@ def test_student_learns_topics_that_word_counts_cannot_give(run):
 
 def test_clients_release_only_word_counts_and_responses(run):
     kinds = [entry["kind"] for entry in read_jsonl(run.seeds[0].client(0) / "ledger.jsonl")]
-    assert kinds == ["describe", "word_counts", "train", "word_answers"]
+    assert kinds == ["describe", "word_counts", "send", "train", "word_answers"]
 
 
 def test_plan_predicts_the_size_of_the_responses(run, tmp_path):
@@ -152,6 +153,9 @@ def test_secure_aggregation_gives_the_same_student_from_masked_releases(run, tmp
     masked = [entry["kind"] for entry in ledger if "masked" in str(entry.get("processing"))]
     assert masked == ["topic_words", "word_frequencies", "word_answers"]
     assert "word_counts" not in {entry["kind"] for entry in ledger}
+    for name in ("word_counts", "topic_summary", "topics", "evaluate"):
+        with raises(ReleaseError, key="step", value=name):
+            take(folder.client(0), name)
 
 
 def test_small_clients_take_part_with_a_low_weight_and_keep_rare_words(tmp_path):

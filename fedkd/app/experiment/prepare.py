@@ -271,11 +271,12 @@ def build_client_config(
         rounds=scenario.plan.rounds if scenario.plan.rounds.count > 1 else None,
         sampling=sampling,
     )
-    if isinstance(scenario, TopicScenario):
-        return config
     facts = scenario.plan.facts(
         class_names, transfer, num_augmented=num_augmented, num_test=num_test
     )
+    if isinstance(scenario, TopicScenario):
+        settings = scenario.plan.algorithm.model_dump(mode="json")
+        return replace(config, algorithm=AlgorithmJob(settings, facts, ModelSpec()))
     secure_plan = scenario.plan.secure_sum
     return replace(
         config,

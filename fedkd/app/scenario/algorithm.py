@@ -51,7 +51,7 @@ def parse_algorithm(scenario: ClassificationTables) -> Algorithm | None:
     if kind.has_student:
         hint = "Plugins cannot train one yet. Train the clients' own models with `site.model`."
         if name in ALGORITHMS.builtin_paths:
-            hint = "Remove [algorithm]. Built-in rounds are configured in [rounds]."
+            hint = "Remove [algorithm]. Built-in rounds are configured in [rounds] or [topics]."
         message = "$key is $value, but only algorithms without a global student can be named."
         raise ScenarioError(
             message, key="algorithm.name", value=name, code="has_student", hint=hint

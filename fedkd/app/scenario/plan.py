@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
 from fedkd.aggregation.config import AggregationConfig
+from fedkd.algorithms import ALGORITHMS
 from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.algorithms.consensus import ConsensusRounds
 from fedkd.algorithms.one_shot import OneShot, TeacherRequests
@@ -32,6 +33,7 @@ from fedkd.generators import GENERATORS
 from fedkd.methods import needs_bias, parse_methods
 from fedkd.models import can_anchor, is_deep, is_pretrained
 from fedkd.models.spec import ModelSpec, TeacherSpec
+from fedkd.topics.method import distinct_queries, parse_topic_methods
 
 CONSENSUS_METHODS = ("fedmd", "feddf", "ds-fl")
 MAX_COMPARED_SITES = 100  # Each one trains several models.
@@ -154,7 +156,15 @@ def resolve_topic_plan(scenario: TopicTables) -> TopicPlan:
     draft = _Draft(scenario)
     check_scenario_entries(draft.privacy)
     _choose_documents(draft)
-    return TopicPlan(**draft.shared_settings(), topics=scenario.topics, sampling=None)
+    shared = draft.shared_settings()
+    topics = scenario.topics
+    if topics.queries_words:
+        settings = {"name": "word-queries", "sums_words": draft.privacy.secure_aggregation}
+    else:
+        queries = distinct_queries(parse_topic_methods(scenario.method))
+        settings = {"name": "document-queries", "queries": queries, "rounds": shared["rounds"]}
+    algorithm = ALGORITHMS.parse({**settings, "topics": topics}, "topics")
+    return TopicPlan(**shared, algorithm=algorithm, topics=topics, sampling=None)
 
 
 def _choose_without_student(draft: _Draft[ClassificationTables], *, needs_queries: bool) -> None:

@@ -13,7 +13,7 @@ from fedkd.data.federation import PublicSets
 from fedkd.data.samples import Samples
 from fedkd.federation.client_settings import ClientSettings, PrivateFile
 from fedkd.federation.privacy.config import PrivacyPolicy
-from fedkd.federation.protocol.client_config import ClientConfig, write_allowed_queries
+from fedkd.federation.protocol.client_config import ClientConfig
 from fedkd.federation.protocol.job import PublicData
 from fedkd.federation.requests import RequestKind
 from fedkd.federation.run_directory import RunDirectory
@@ -83,11 +83,6 @@ class ClientSetup(ABC, Generic[ScenarioT]):
     def teacher_inputs(self) -> object:
         """JSON values outside of the client's configuration that the teacher depends on."""
 
-    @property
-    @abstractmethod
-    def allowed_queries(self) -> list[dict[str, object]]:
-        """Parameters of the queries that the job's methods need. The client refuses all others."""
-
     @abstractmethod
     def read_private(self, file: PrivateFile) -> tuple[Samples, Sequence[str]]:
         """Load a private dataset and data quality warnings, or raise ``DataError``."""
@@ -100,10 +95,11 @@ class ClientSetup(ABC, Generic[ScenarioT]):
     def describe_releases(self) -> Mapping[RequestKind, str]:
         """Describe the arrays that each kind of request returns. "" means that it returns none."""
 
+    @abstractmethod
     def write(
         self, folder: Path, config: ClientConfig, private: Samples, test: Samples
     ) -> Sequence[str]:
-        """Validate the teacher, write its inputs and the allowed queries, and return any warnings.
+        """Validate the teacher, write its inputs, and return any warnings.
 
         Args:
             folder: The client's run directory for one seed.
@@ -114,12 +110,3 @@ class ClientSetup(ABC, Generic[ScenarioT]):
         Raises:
             FedkdError: If the teacher is invalid or cannot predict the transfer set.
         """
-        warnings = self._prepare_teacher(folder, config, private, test)
-        write_allowed_queries(folder, self.allowed_queries)
-        return warnings
-
-    @abstractmethod
-    def _prepare_teacher(
-        self, folder: Path, config: ClientConfig, private: Samples, test: Samples
-    ) -> Sequence[str]:
-        """Do the task's part of :meth:`write`, with the same arguments."""

@@ -9,7 +9,6 @@ from fedkd.errors import Notice
 from fedkd.federation.privacy import laplace_threshold
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.mechanisms import MECHANISMS
-from fedkd.federation.protocol.fields import REFUSED, REFUSED_CODE, REFUSED_KEY
 from fedkd.federation.releases import ARRAY_RELEASES, STATISTICS
 from fedkd.federation.requests import REQUESTS
 
@@ -37,7 +36,7 @@ def describe_entry(entry: Mapping[str, Any], reveals: str = "") -> str:
     subject = _describe_content(str(entry["kind"]), entry["arrays"], uses_dp=uses_dp)
     if reveals:
         subject = f"masked: {reveals}" if "masked" in entry["arrays"] else reveals
-    if set(entry["metric_names"]) - {REFUSED_KEY, REFUSED_CODE} == {REFUSED}:
+    if "refused" in entry["metric_names"]:  # Earlier versions declined co-distillation this way.
         return f"refusal to send {subject}"
     if entry["row_range"] is None:
         return f"{subject}; no DP, no privacy guarantee"

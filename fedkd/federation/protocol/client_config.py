@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -26,7 +26,6 @@ from fedkd.models.spec import ModelSpec
 CLIENT_CONFIG_FILE = "client.json"
 TOPIC_CONFIG_FILE = "topics.json"
 LABELED_FILE = "labeled.jsonl"  # the server's data for pretraining, next to the public texts
-ALLOWED_QUERIES_FILE = "allowed-queries.json"
 AGREEMENT_FILE = "agreement.json"
 FORECAST_FILE = "forecast.json"  # a deployed teacher's noisy predictions: approved and drawn
 TRAINING_FILE = "training-origin"  # the ledger's ID of a DP training that is paid for
@@ -190,16 +189,6 @@ def read_client_config(folder: Path) -> ClientConfig:
         for key in ("early_stopping", *RoundsConfig.removed):
             values["rounds"].pop(key, None)
     return _ADAPTER.validate_python(values)
-
-
-def write_allowed_queries(folder: Path, queries: Sequence[Mapping[str, object]]) -> None:
-    """Record the settings of each query for teacher outputs that an approved job may send."""
-    write_json(folder / ALLOWED_QUERIES_FILE, list(queries))
-
-
-def read_allowed_queries(folder: Path) -> list[dict[str, Any]]:
-    """Return the queries that a deployed client approved for a run. All others are refused."""
-    return list(read_json_or_none(folder / ALLOWED_QUERIES_FILE) or ())
 
 
 def check_transfer_size(num_samples: int) -> None:

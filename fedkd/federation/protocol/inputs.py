@@ -6,6 +6,7 @@ import base64
 import hashlib
 import math
 from collections.abc import Iterator, Mapping
+from itertools import islice
 from typing import Any
 
 import numpy as np
@@ -17,6 +18,7 @@ from fedkd.federation.protocol.fields import Scalar
 MAX_BYTES_IN_FLIGHT = 2**28  # summed over all clients
 MAX_CHUNK_BYTES = 2**23
 _DTYPE = "<f8"
+_AXIS_DTYPE = "<u4"
 
 
 def flatten_arrays(arrays: Any, shapes: Mapping[str, tuple[int, ...]]) -> Float64Array:
@@ -51,11 +53,40 @@ def unpack_arrays(
     sizes = [math.prod(shape) for shape in shapes.values()]
     if len(data) != np.dtype(dtype).itemsize * sum(sizes):
         raise ReleaseError("$key does not match the declared arrays.", key="size", value=len(data))
-    values = np.frombuffer(data, dtype).astype(_DTYPE, copy=False)
+    values = np.frombuffer(data, dtype)
+    if values.dtype.kind == "f":  # Text stays in bytes.
+        values = values.astype(_DTYPE, copy=False)
     if not np.isfinite(values).all():
         raise ReleaseError("The $key contain NaN or infinity.", key="arrays", code="not_finite")
     parts = np.split(values, np.cumsum(sizes)[:-1])
     return {name: part.reshape(shapes[name]) for name, part in zip(shapes, parts, strict=True)}
+
+
+def pack_shapes(shapes: Mapping[str, tuple[int, ...]]) -> bytes:
+    """Return the header of arrays whose sizes the sender chooses."""
+    return np.array([size for shape in shapes.values() for size in shape], _AXIS_DTYPE).tobytes()
+
+
+def unpack_shapes(
+    data: bytes, largest: Mapping[str, tuple[int, ...]]
+) -> tuple[dict[str, tuple[int, ...]], bytes]:
+    """Split untrusted bytes into the shapes of :func:`pack_shapes` and the rest.
+
+    Raises:
+        ReleaseError: If an axis is missing, empty or longer than in ``largest``.
+
+    Example:
+        >>> unpack_shapes(pack_shapes({"x": (2, 3)}) + b"rest", {"x": (2, 9)})
+        ({'x': (2, 3)}, b'rest')
+    """
+    length = len(pack_shapes(largest))
+    sizes = iter(np.frombuffer(data[:length].ljust(length, b"\0"), _AXIS_DTYPE).tolist())
+    shapes = {name: tuple(islice(sizes, len(shape))) for name, shape in largest.items()}
+    for name, shape in shapes.items():
+        if not all(0 < size <= limit for size, limit in zip(shape, largest[name], strict=True)):
+            message = f"$key must be nonempty and at most {largest[name]}, got $value."
+            raise ReleaseError(message, key=f"{name}.shape", value=shape)
+    return shapes, data[length:]
 
 
 def chunk_bytes(num_clients: int) -> int:

@@ -63,7 +63,7 @@ class Release:
         kind: Release kind, which determines the names, shapes and dtypes of the arrays.
         arrays: Arrays by name, as declared for the kind.
         transfer_id: Fingerprint of all texts in the public dataset.
-        label_id: Fingerprint of the class names, or of the vocabulary for topic models.
+        label_id: Fingerprint of the class names.
         row_range: Half-open range (start, stop) of the sample indices.
         mechanism: Description of the noise and encoding applied to the values.
         schema: Version of the release format.

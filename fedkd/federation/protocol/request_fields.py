@@ -66,14 +66,6 @@ REQUEST_FIELDS: Mapping[str, RequestField] = {
     "accusers": RequestField(str, "pinned", "one list per sum, too short to reveal a secret"),
     "participants": RequestField(str, "authenticated", "confirmed by all who remain"),
     "survivors": RequestField(str, "authenticated", "as for participants"),
-    # Topic models.
-    "part": RequestField(str, "selector", "the summary or the predictions"),
-    "round": RequestField(int, "selector", "a round of the job"),
-    "temperature": RequestField(float, "derived", "a query of the job's methods"),
-    "soft_label": RequestField(str, "derived", "as for temperature"),
-    "vocabulary": RequestField(str, "pinned", "at most three per run; rare words are ignored"),
-    "vocabulary_id": RequestField(str, "derived", "the hash of the vocabulary"),
-    "beta": RequestField(object, "pinned", "one set of topics per round; an opt-in"),
 }
 
 TERM_SETTINGS: Mapping[str, RequestField] = {

@@ -103,7 +103,7 @@ class ArrayRelease(Declaration):
         Args:
             release: The untrusted release.
             transfer_id: Fingerprint of the public set in the request.
-            label_id: Fingerprint of the class names or vocabulary.
+            label_id: Fingerprint of the class names.
             row_range: The requested range of public samples.
 
         Raises:

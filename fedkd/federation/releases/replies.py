@@ -6,7 +6,6 @@ from collections.abc import Collection, Mapping
 from typing import ClassVar
 
 from fedkd.errors import ReleaseError
-from fedkd.federation.protocol.fields import REFUSED, REFUSED_CODE, REFUSED_KEY
 from fedkd.federation.releases.base import (
     ANY_PROTECTION,
     WITHOUT_DP,
@@ -72,12 +71,17 @@ class TrainingMetrics(ScalarReply):
     )
 
 
+class TrainingReceipt(TrainingMetrics):
+    """Confirms that a model is trained, with nothing but the client's public size."""
+
+    private_fields = frozenset()
+
+
 class CodistillationMetrics(TrainingMetrics):
-    """The result of training on a consensus, or the reason for declining to."""
+    """The result of training on a consensus."""
 
     kind = "codistill"
     reveals = "co-distillation metrics"
-    public_fields = TrainingMetrics.public_fields | {REFUSED, REFUSED_KEY, REFUSED_CODE}
 
 
 class Evaluation(ScalarReply):

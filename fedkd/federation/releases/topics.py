@@ -18,6 +18,7 @@ from fedkd.federation.releases.base import (
     ArraySpec,
 )
 from fedkd.federation.topics.encoding import TOP_WORDS, unpack_words
+from fedkd.topics.config import MAX_VOCAB_SIZE
 
 MAX_CHARS = 1_000
 # Honest clients stay below these limits, which keep exp() of malicious values finite.
@@ -91,7 +92,7 @@ class TopicSummary(ArrayRelease):
         """Raise ``ReleaseError`` for invalid distributions, and unknown or repeated top words."""
         super().check_values(arrays)
         top_words = np.asarray(arrays["top_words"], np.int64)
-        _check_magnitude("top_words", top_words, self.sizes["vocab_size"] - 1)
+        _check_magnitude("top_words", top_words, self.sizes.get("vocab_size", MAX_VOCAB_SIZE) - 1)
         if (np.diff(np.sort(top_words, axis=1), axis=1) == 0).any():
             message = "A row of $key repeats a word."
             raise ReleaseError(message, key="top_words", code="duplicate_word")
@@ -134,7 +135,7 @@ class TopicOutputs(ArrayRelease):
         if not (np.diff(ids, axis=1) > 0).all():
             message = "The word $key of each document must be strictly increasing."
             raise ReleaseError(message, key="ids")
-        _check_magnitude("ids", ids, self.sizes["vocab_size"] - 1)
+        _check_magnitude("ids", ids, self.sizes.get("vocab_size", MAX_VOCAB_SIZE) - 1)
         if float(np.asarray(arrays["range"], np.float64).min()) <= 0:
             raise ReleaseError("The quantization $key must be positive.", key="range")
         _check_magnitude("range", arrays["range"], MAX_RANGE)

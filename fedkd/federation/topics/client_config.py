@@ -25,7 +25,6 @@ class TopicClientConfig(BaseConfig):
     encoder: str
     vocabulary: VocabularyConfig
     upload: TopicUploadConfig
-    queries_words: bool = False
 
     def write(self, folder: Path) -> None:
         """Write the configuration to the client directory."""
@@ -41,7 +40,6 @@ def topic_client_config(topics: TopicsConfig, model: TopicModelConfig) -> TopicC
         encoder=topics.encoder,
         vocabulary=topics.vocabulary,
         upload=topics.upload,
-        queries_words=topics.queries_words,
     )
 
 

@@ -1,4 +1,4 @@
-"""Encoding of word lists, word distributions and topic-word weights.
+"""Encoding of word lists and word distributions.
 
 Top-k encoding sends only the words whose probability differs most from the background, which is the
 client's mean word distribution. The other words are reconstructed from the background.
@@ -6,23 +6,19 @@ client's mean word distribution. The other words are reconstructed from the back
 
 from __future__ import annotations
 
-import base64
 from collections.abc import Mapping, Sequence
 
 import numpy as np
 
 from fedkd._utils.arrays import (
     AnyArray,
-    Float16Array,
     Float32Array,
     Float64Array,
     FloatArray,
     GenericArray,
     UInt8Array,
 )
-from fedkd.errors import ReleaseError
 
-MAX_VOCAB_SIZE = 65_535
 QUANTIZATION_LEVELS = 255
 EPS = 1e-12
 SEPARATOR = b"\n"
@@ -71,25 +67,6 @@ def decode_top_k(top: Mapping[str, AnyArray], background: Float32Array) -> Float
     np.put_along_axis(words, ids, probs, axis=1)
     words /= np.maximum(words.sum(axis=1, keepdims=True), 1e-300)
     return words.astype(np.float32)
-
-
-def encode_beta(beta: FloatArray) -> str:
-    """Encode topic-word weights of shape (num_topics, vocab_size) as base64 float16."""
-    return base64.b64encode(beta.astype(np.float16).tobytes()).decode()
-
-
-def decode_beta(text: str, vocab_size: int) -> Float16Array:
-    """Decode the output of :func:`encode_beta`, raising ``ReleaseError`` if it is malformed."""
-    try:
-        data = base64.b64decode(text, validate=True)
-        beta = np.frombuffer(data, np.float16).reshape(-1, vocab_size)
-    except ValueError as error:
-        raise ReleaseError(
-            f"$key must be a base64 float16 matrix with {vocab_size} columns.", key="beta"
-        ) from error
-    if not np.isfinite(beta).all():
-        raise ReleaseError("$key contains NaN or infinite values.", key="beta")
-    return beta
 
 
 def pack_words(words: Sequence[str]) -> UInt8Array:

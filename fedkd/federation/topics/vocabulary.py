@@ -11,8 +11,8 @@ from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice, QuorumError
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.laplace_threshold import WordNoise
-from fedkd.federation.topics.encoding import MAX_VOCAB_SIZE, TOP_WORDS
-from fedkd.topics.config import DEFAULT_NUM_TOPICS, TopicsConfig, VocabularyConfig
+from fedkd.federation.topics.encoding import TOP_WORDS
+from fedkd.topics.config import DEFAULT_NUM_TOPICS, MAX_VOCAB_SIZE, TopicsConfig, VocabularyConfig
 from fedkd.topics.data.vocabulary import Vocabulary
 
 

@@ -42,12 +42,11 @@ from fedkd.federation.protocol.job import Job, PublicData
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 from fedkd.federation.releases.steps import ClippedSums, Sums
 from fedkd.federation.schedule import Admission, Schedule, Step
-from fedkd.federation.topics.encoding import MAX_VOCAB_SIZE
 from fedkd.methods import parse_methods
 from fedkd.models import parse_model
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.vision.backbone import EVAL_BATCH_SIZE, BackboneModel
-from fedkd.topics.config import MAX_QUERIED_WORDS, TopicModelConfig
+from fedkd.topics.config import TopicModelConfig
 
 _TYPICAL_BACKBONE_IMAGE_SIZE = 224
 _BATCH_PIXEL_BYTES = 100  # three float copies of an RGB pixel, and the first layer's activations
@@ -292,7 +291,7 @@ def _topic_demands(
 ) -> Iterator[Demand]:
     """The server sends the vocabulary later, so it counts as the largest that a client accepts."""
     topics = scenario.topics
-    num_words = MAX_QUERIED_WORDS if topics.queries_words else MAX_VOCAB_SIZE
+    num_words = topics.max_vocab_size
     num_topics = topics.with_defaults(settings.topics or TopicModelConfig()).num_topics
     documents = (*public.transfer.as_text(), *public.test.as_text())
     cause = f"{len(documents):,} documents"

@@ -305,10 +305,14 @@ class JobPlan:
     def _pending_queries(self, seed: SeedPlan) -> int:
         """Count what a seed with steps can still ask for, after any earlier approval."""
         config = seed.config
-        assert isinstance(self.scenario, Scenario) and config.algorithm is not None
+        assert config.algorithm is not None
         schedule = client_schedule(config, self.policy)
-        num_transfer = config.algorithm.facts.num_queries
-        total = count_job_queries(self.scenario, self.policy, schedule, num_transfer)
+        if isinstance(self.scenario, Scenario):
+            num_transfer = config.algorithm.facts.num_queries
+            total = count_job_queries(self.scenario, self.policy, schedule, num_transfer)
+        else:  # A reused topic model replays its first round.
+            new = (step for step in schedule if step.round or not seed.is_trained)
+            total = len(self.policy.statistics) + sum(step.num_queries for step in new)
         answered = {
             release_identity(entry): len(range(*entry["row_range"]))
             for entry in read_ledger(self.state / LEDGER_FILE)
@@ -352,7 +356,9 @@ class JobPlan:
                 hint = "Use a trainable teacher, or ask the coordinator for a single round."
                 model = settings.teacher.model
                 raise PolicyError(message, key="teacher.model", value=model, hint=hint)
-        sends_words = topics and (topics.queries_words or topics.vocabulary.strategy != "public")
+        sends_words = topics and (
+            self.requested.statistics or topics.vocabulary.strategy != "public"
+        )
         words = topics.vocabulary if topics and sends_words else None
         if words and words.min_client_df < rules.min_client_df:
             message = f"$key is $value, but the client's policy requires {rules.min_client_df}."
@@ -454,7 +460,7 @@ class JobPlan:
             message = "This client has answered job $value, whose directory was since deleted."
             hint = "Ask the coordinator to submit the scenario again."
             raise DeployError(message, value=self.job.id, code="deleted_job", hint=hint)
-        if not self.scenario.plan.has_student:
+        if isinstance(self.scenario, TopicScenario) or not self.scenario.plan.has_student:
             self._check_steps(config)
         return SeedPlan(run_dir, replace(config, teacher_dir=teacher_dir), setup)
 

@@ -187,7 +187,7 @@ class ClassifierClientSetup(ClientSetup[Scenario]):
             "follow_up": f"{outputs} {transfer}",
         }
 
-    def _prepare_teacher(
+    def write(
         self, folder: Path, config: ClientConfig, private: Samples, test: Samples
     ) -> Sequence[str]:
         """Validate the teacher and write any labeled data for pretraining."""

@@ -36,7 +36,6 @@ from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import check_topic_policy, restrict_requests
 from fedkd.federation.protocol.client_config import ClientConfig
 from fedkd.federation.protocol.job import PublicData
-from fedkd.federation.releases.topics import TopicOutputs, TopicSummary, WordCounts
 from fedkd.federation.requests import RequestKind
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.topics.client_config import topic_client_config
@@ -50,7 +49,6 @@ from fedkd.topics.data.corpus import (
     is_pretokenized,
 )
 from fedkd.topics.data.octis import is_octis, read_octis
-from fedkd.topics.method import distinct_queries, parse_topic_methods
 from fedkd.topics.model.factory import load_embeddings
 from fedkd.topics.model.settings import (
     TopicModelSettings,
@@ -59,8 +57,6 @@ from fedkd.topics.model.settings import (
     teacher_settings,
 )
 from fedkd.topics.model.text_encoder import check_encoder
-
-_REQUESTS: tuple[RequestKind, ...] = ("describe", "train", "predict_transfer", "evaluate")
 
 
 def read_documents(
@@ -118,15 +114,8 @@ class TopicClientSetup(ClientSetup[TopicScenario]):
     @property
     def teacher_inputs(self) -> object:
         """The settings of the topic model and of tokenization."""
-        return self.config.model_dump(), self._preprocessing
-
-    @property
-    def allowed_queries(self) -> list[dict[str, object]]:
-        """The distinct settings with which the methods request soft labels."""
-        if self.config.queries_words:
-            return []
-        queries = distinct_queries(parse_topic_methods(self.scenario.method))
-        return [query.model_dump() for query in queries]
+        queries = {"queries_words": self.scenario.topics.queries_words}
+        return self.config.model_dump() | queries, self._preprocessing
 
     def read_private(self, file: PrivateFile) -> tuple[Samples, Sequence[str]]:
         """Read and tokenize a client's documents, and return them with any warnings.
@@ -166,27 +155,17 @@ class TopicClientSetup(ClientSetup[TopicScenario]):
     def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
         """Validate a client's privacy policy and restrict it to the requests this run needs."""
         check_topic_policy(policy)
-        if self.config.queries_words:
-            return restrict_requests(policy, needed_requests(self.scenario))
-        has_rounds = self.scenario.plan.rounds.count > 1
-        return restrict_requests(policy, (*_REQUESTS, "codistill") if has_rounds else _REQUESTS)
+        steps = self.scenario.plan.full_schedule(
+            policy, self.public.class_names, self.public.transfer
+        )
+        return restrict_requests(policy, needed_requests(self.scenario, steps))
 
     def describe_releases(self) -> Mapping[RequestKind, str]:
-        """Describe the topic model's outputs and the private words that leave the client."""
-        words = self.config.vocabulary
-        count = len(self.public.transfer)
-        text = f"{TopicOutputs.reveals} ({count}); {TopicSummary.reveals}"
-        counts = ""
-        if words.strategy != "public":
-            noise = f"noisy counts (epsilon {words.epsilon:g})" if words.epsilon else "exact counts"
-            counts = f"{WordCounts.reveals}: {noise} of at least {words.min_client_df}"
-        if self.config.queries_words:  # The review lists this release with the statistics.
-            return {"predict_transfer": counts, "train": "number of private documents"}
-        text += f"; {counts}" if counts else ""
-        train = "training metrics and which of the server's words occur in any private document"
-        return {"predict_transfer": text, "train": train}
+        """Describe nothing, since the review lists each step of the schedule."""
+        steps = self.scenario.plan.schedule(self.public.class_names, self.public.transfer)
+        return {step.request: "" for step in steps}
 
-    def _prepare_teacher(
+    def write(
         self, folder: Path, config: ClientConfig, private: Samples, test: Samples
     ) -> Sequence[str]:
         """Validate the topic model, precompute its embeddings and write its settings."""
@@ -195,12 +174,12 @@ class TopicClientSetup(ClientSetup[TopicScenario]):
         sets = {"private": private.text, "transfer": tuple(public.transfer)}
         if model.inputs != "bow":
             check_lsa_corpus(model.encoder, sets["transfer"])
-        if not self.config.queries_words:
+        if not self.scenario.topics.queries_words:
             _check_topics(model, private.text, "private documents", "topics.num_topics")
             sets |= {"own-test": test.text, "test": tuple(public.test)}
         _embed(model, (folder / config.teacher_dir).resolve(), sets)
         self.config.write(folder)
-        if self.config.queries_words and len(private) < MIN_DOCUMENTS:
+        if self.scenario.topics.queries_words and len(private) < MIN_DOCUMENTS:
             text = f"With fewer than {MIN_DOCUMENTS} documents, this client only adds word counts."
             return (Notice(text, code="small_topic_clients", shareable=True),)
         return ()

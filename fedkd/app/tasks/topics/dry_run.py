@@ -5,8 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 
-import numpy as np
-
 from fedkd.app.engines.placement import plan_placement
 from fedkd.app.report.formatting import format_bytes
 from fedkd.app.report.terminal.dry_run import (
@@ -44,7 +42,6 @@ from fedkd.errors import (
 from fedkd.federation.privacy.laplace_threshold import WordNoise
 from fedkd.federation.releases.topics import TopicOutputs
 from fedkd.federation.rounds import RoundsConfig
-from fedkd.federation.topics.encoding import encode_beta
 from fedkd.federation.topics.vocabulary import (
     build_shared_vocabulary,
     document_frequencies,
@@ -61,6 +58,7 @@ from fedkd.topics.model.settings import (
 )
 
 SMALL_CORPUS = 1000  # Below this many documents, the partition of every seed is validated.
+_SENT_WEIGHT_BYTES = 2 * 4 / 3  # float16 in base64
 _MAX_NOISE = 10  # In Laplace scales. The noise exceeds this for about one word in 40,000.
 
 
@@ -107,9 +105,9 @@ def dry_run(scenario: TopicScenario) -> DryRun:
         releases = word_plan.describe_releases(scenario)
         students = word_plan.describe_students(scenario)
     else:
-        sets = "one set" if queries == 1 else f"{queries} sets"
+        schedule = scenario.plan.schedule(corpus_class_names(corpus), documents.public)
         releases = (
-            ("sends", f"soft labels for the public documents, in {sets}"),
+            *(("sends", notice) for notice in schedule.describe()),
             *_describe_rounds(rounds, count, clients, topics, vocab_size),
             ("privacy", _describe_privacy(topics.vocabulary)),
         )
@@ -249,7 +247,7 @@ def _describe_rounds(
     if rounds.count == 1:
         return
     student = resolve_student(topics)
-    beta_bytes = len(encode_beta(np.zeros((student.num_topics, vocab_size))))
+    beta_bytes = math.ceil(_SENT_WEIGHT_BYTES * student.num_topics * vocab_size)
     total = sum(client.sent_bytes for client in clients)
     upload = f"; total upload of at most {format_bytes(total)}" if clients else ""
     yield (

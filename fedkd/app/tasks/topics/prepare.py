@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -33,14 +33,15 @@ from fedkd.federation.privacy.policy import (
     scenario_error_paths,
     write_policy,
 )
-from fedkd.federation.requests import RequestKind
+from fedkd.federation.requests import RequestKind, step_requests
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.schedule import Admission, Step
 from fedkd.federation.topics.client_config import topic_client_config
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.hub import local_model_files
+from fedkd.models.spec import ModelSpec
 from fedkd.topics.config import TopicsConfig, VocabularyConfig
 from fedkd.topics.data.corpus import TopicCorpus, corpus_files, load_corpus
-from fedkd.topics.method import distinct_queries, parse_topic_methods
 from fedkd.topics.model.settings import (
     TopicModelSettings,
     embeddings_filename,
@@ -277,40 +278,32 @@ def prepare(scenario: TopicScenario, seed: int, folder: RunDirectory) -> Federat
     return federation
 
 
-def needed_requests(scenario: TopicScenario) -> tuple[RequestKind, ...]:
-    """Return the kinds of request without which one round cannot finish."""
-    if scenario.plan.queries_transfer_set:
-        return "describe", "predict_transfer", "train"
-    if scenario.plan.privacy.secure_aggregation:
-        return "describe", "train", "secagg_keys", "secagg_shares", "secagg_masked", "secagg_unmask"
-    return "describe", "predict_transfer", "train", "statistic"
+def needed_requests(scenario: TopicScenario, steps: Iterable[Step]) -> list[RequestKind]:
+    """Return the kinds of request that these steps need."""
+    others = step_requests(secure=scenario.plan.privacy.secure_aggregation, statistics=False)
+    return [kind for kind in others if kind not in ("send", "step")] + [s.request for s in steps]
 
 
 def build_policies(scenario: TopicScenario, federation: Federation) -> dict[str, PrivacyPolicy]:
     """Resolve each client's privacy policy and check that it permits the run."""
+    plan = scenario.plan
     policies = {}
-    requests = dict.fromkeys(needed_requests(scenario), "topic models")
-    rounds = scenario.plan.rounds.count
-    if rounds > 1:
-        requests["codistill"] = "[rounds]"
-    queries = len(distinct_queries(parse_topic_methods(scenario.method)))
     for index, client in enumerate(federation.clients):
-        policies[client.name] = scenario.plan.privacy.for_client(index, client.name)
-        with scenario_error_paths(scenario.plan.privacy, index, client.name):
-            check_policy(policies[client.name], len(client.train))
-            check_requests(policies[client.name], requests)
-            check_statistics(policies[client.name], deployed=False)
-            _check_vocabulary_budget(policies[client.name], scenario.topics.vocabulary)
-            # A document is charged twice per query: for the topic summary and for its prediction.
-            per_round = 2 * queries * len(federation.transfer)
-            if not scenario.plan.queries_transfer_set:
-                per_round = len(scenario.plan.privacy.statistics)
-            _check_query_limit(policies[client.name], per_round, rounds)
+        policy = policies[client.name] = plan.privacy.for_client(index, client.name)
+        schedule = plan.full_schedule(policy, federation.class_names, federation.transfer)
+        secure = plan.privacy.secure_aggregation
+        admission = Admission(policy, ModelSpec(), deployed=False, secure=secure)
+        with scenario_error_paths(plan.privacy, index, client.name):
+            check_policy(policy, len(client.train))
+            check_requests(policy, dict.fromkeys(needed_requests(scenario, ()), "topic models"))
+            check_statistics(policy, deployed=False)
+            schedule.check_required(admission)
+            _check_vocabulary_budget(policy, scenario.topics.vocabulary)
+            _check_query_limit(policy, schedule.admitted(admission).num_queries)
     return policies
 
 
-def _check_query_limit(policy: PrivacyPolicy, per_round: int, num_rounds: int) -> None:
-    required = per_round * (num_rounds if policy.allows("codistillation", deployed=False) else 1)
+def _check_query_limit(policy: PrivacyPolicy, required: int) -> None:
     if policy.max_queries is not None and policy.max_queries < required:
         raise PolicyError(
             f"$key is $value, but the run needs {required} queries.",

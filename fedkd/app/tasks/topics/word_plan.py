@@ -82,10 +82,8 @@ def describe_releases(scenario: TopicScenario) -> tuple[PlanItem, ...]:
     """Say what the clients send, and that it has no DP guarantee."""
     privacy = scenario.plan.privacy
     words = scenario.topics.vocabulary
-    texts = list(describe_statistics(privacy, secure=privacy.secure_aggregation).values())
-    if words.strategy != "public" and not privacy.secure_aggregation:
-        noise = f"with epsilon {words.epsilon:g}" if words.epsilon else "without noise"
-        texts.insert(0, f"frequent words with their document frequencies, {noise}")
+    statistics = describe_statistics(privacy, secure=privacy.secure_aggregation)
+    texts = [*scenario.plan.schedule((), ()).describe(), *statistics.values()]
     guarantee = (
         f"words in fewer than {words.min_client_df} of a client's documents are withheld; the "
         "responses have no DP guarantee"

@@ -13,11 +13,10 @@ from fedkd._utils.arrays import Float32Array, Float64Array, GenericArray, Int64A
 from fedkd._utils.files import read_arrays
 from fedkd.federation.privacy.ledger import hash_release
 from fedkd.federation.protocol.release import Release
+from fedkd.federation.topics.algorithm import predictions_name
 from fedkd.federation.topics.predictions import decode_word_probs
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.method import TopicMethod, TopicQuery
-
-from ..store import PublicSet
 
 
 @dataclass(frozen=True)
@@ -41,7 +40,7 @@ class TopicTeacherPredictions:
 
     Attributes:
         folder: Directory with one subdirectory per client.
-        public: Public documents.
+        starts: The first document of each chunk.
         vocabulary: Shared vocabulary.
         round_index: Zero-based round index.
         clients: Training metrics by client name.
@@ -49,7 +48,7 @@ class TopicTeacherPredictions:
     """
 
     folder: Path
-    public: PublicSet
+    starts: range
     vocabulary: Vocabulary
     round_index: int
     clients: Mapping[str, Mapping[str, float]]
@@ -65,8 +64,7 @@ class TopicTeacherPredictions:
         summary = read_arrays(self.folder / client / f"{name}-summary.npz")
         background = np.asarray(summary["background"], np.float32)
         chunks = [
-            read_arrays(self.folder / client / f"{name}-{start:09d}.npz")
-            for start, _ in self.public.chunks
+            read_arrays(self.folder / client / f"{name}-{start:09d}.npz") for start in self.starts
         ]
         return TopicTeacherOutput(
             mean=_concatenate(chunks, "mean"),
@@ -98,11 +96,6 @@ class TopicTeacherPredictions:
                 release = Release("", read_arrays(file), "", "", (0, 0))
                 hasher.update(hash_release(release).encode())
         return hasher.hexdigest()
-
-
-def predictions_name(round_index: int, query: TopicQuery) -> str:
-    """Return the file name prefix of the predictions for a round and a query."""
-    return f"round-{round_index}-{query.name}"
 
 
 def _concatenate(chunks: Sequence[Mapping[str, GenericArray]], name: str) -> Float64Array:

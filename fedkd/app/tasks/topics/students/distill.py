@@ -17,6 +17,7 @@ from fedkd._utils.files import write_json
 from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.aggregation.priors import cap_client_sizes
 from fedkd.app.engines.tasks import TOPIC_MODEL, Task, run_tasks
+from fedkd.app.tasks.topics.students.store import TopicTeacherPredictions
 from fedkd.errors import rescope_error_key
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.determinism import single_thread
@@ -41,8 +42,6 @@ from fedkd.topics.model.network import TopicNetwork
 from fedkd.topics.model.settings import TopicModelSettings, student_settings
 from fedkd.topics.model.text_encoder import TextEncoder, fit_text_encoder
 from fedkd.topics.model.training import Objective, negative_elbo
-
-from .store import TopicTeacherPredictions
 
 
 @dataclass(frozen=True)
@@ -168,7 +167,7 @@ class TopicStudentTrainer:
 
     @cached_property
     def _text_encoder(self) -> TextEncoder:
-        return fit_text_encoder(self.documents.model.encoder, self.predictions.public.inputs)
+        return fit_text_encoder(self.documents.model.encoder, self.documents.texts)
 
     def _targets(self, method: TopicMethod, num_topics: int) -> TopicTargets:
         """Aggregate the teachers' outputs, aligning their topics if the loss compares latents."""

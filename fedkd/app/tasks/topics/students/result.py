@@ -12,6 +12,7 @@ from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import read_json
 from fedkd.app.report.results import SeedResult
 from fedkd.app.tasks.topics.scoring import TopicScorer, write_topics
+from fedkd.app.tasks.topics.students.distill import TopicStudent, TopicStudentTrainer
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.topics.metrics import TRAINING_COUNTS
 from fedkd.topics.alignment import hellinger, topic_features
@@ -25,10 +26,6 @@ from fedkd.topics.model.inference import (
     infer_posterior,
     word_distributions,
 )
-
-from ..result import student_hash
-from ..task import TopicContext
-from .distill import TopicStudent, TopicStudentTrainer
 
 
 @dataclass(frozen=True)
@@ -50,7 +47,7 @@ class TopicRound:
     students: Mapping[str, TopicStudent]
 
 
-def evaluate_topic_models(context: TopicContext, history: Sequence[TopicRound]) -> SeedResult:
+def evaluate_topic_models(seed: int, history: Sequence[TopicRound]) -> SeedResult:
     """Evaluate students and teachers, and write their topics to ``topics.json``."""
     outcome = history[-1]
     folder = outcome.folder
@@ -67,14 +64,13 @@ def evaluate_topic_models(context: TopicContext, history: Sequence[TopicRound]) 
     write_topics(folder, students | teachers, vocabulary_id=store.vocabulary.id, matches=matches)
     return SeedResult(
         folder=folder,
-        seed=context.seed,
+        seed=seed,
         methods=students,
         baselines=teachers,
         clients=clients,
         hashes={
             "vocabulary": store.vocabulary.id,
             "teacher_predictions": store.content_hash(),
-            "student": {key: student_hash(folder, key) for key in students},
         },
         vocab_size=len(store.vocabulary.words),
         rounds=describe_rounds(history, evaluator),

@@ -1,0 +1,115 @@
+"""How the algorithms for topic models begin: the clients' word counts give a shared vocabulary."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import ClassVar
+
+import numpy as np
+from pydantic import Field
+
+from fedkd.errors import ReleaseError
+from fedkd.federation.algorithm import Algorithm, Federation, Member
+from fedkd.federation.releases.base import Arrays
+from fedkd.federation.releases.steps import Outputs
+from fedkd.federation.releases.topics import MAX_CHARS, WordCounts
+from fedkd.federation.schedule import Input, Step, built_in
+from fedkd.federation.topics.encoding import SEPARATOR, pack_words, unpack_words
+from fedkd.federation.topics.vocabulary import build_shared_vocabulary
+from fedkd.topics.config import TopicsConfig
+from fedkd.topics.data.vocabulary import Vocabulary
+
+TRAIN = "train"
+VOCABULARY = "vocabulary"
+WORD_COUNTS = "word_counts"
+_MAX_WORD_BYTES = 4 * MAX_CHARS + len(SEPARATOR)  # in UTF-8
+
+
+def as_vocabulary(arrays: Arrays) -> Vocabulary:
+    """Decode the input of :meth:`TopicAlgorithm.vocabulary_input`."""
+    return Vocabulary(tuple(unpack_words(arrays["words"])))
+
+
+class TopicAlgorithm(Algorithm):
+    """Base class of the algorithms that distill topic models."""
+
+    has_student: ClassVar[bool] = True
+
+    topics: TopicsConfig = Field(TopicsConfig(), description="The scenario's [topics] table.")
+
+    def word_counts_step(self) -> Step:
+        """Return the step in which each client lists its frequent words, with any noise."""
+        words = self.topics.vocabulary
+        noise = f"noisy counts (epsilon {words.epsilon:g})" if words.epsilon else "exact counts"
+        reveals = f"{WordCounts.reveals}: {noise} of at least {words.min_client_df}"
+        return Step(
+            WORD_COUNTS,
+            0,
+            built_in,
+            Outputs(WordCounts(), range(0)),
+            reveals="an empty list of words" if words.strategy == "public" else reveals,
+            individual=True,
+            consent=("predictions",),
+            request="predict_transfer",
+        )
+
+    def vocabulary_input(self) -> Input:
+        """Declare the vocabulary. With several, the server could probe the private documents."""
+        shapes = {"words": (self.topics.max_vocab_size * _MAX_WORD_BYTES,)}
+        return Input(VOCABULARY, 0, shapes, dtype="uint8", at_most=True, check=self._check_words)
+
+    def share_vocabulary(self, federation: Federation) -> tuple[Vocabulary, dict[str, int]]:
+        """Build the vocabulary once per run, and send it.
+
+        Returns:
+            The vocabulary, and the size of each client that was asked for words: 0 if it failed.
+        """
+
+        def build() -> Arrays:
+            asked = federation.present(sampled_only=False)
+            vocabulary, contributors = self.build_vocabulary(federation, asked)
+            sizes = [m.num_samples if c in contributors else 0 for c, m in asked.items()]
+            words = pack_words(vocabulary.words)
+            return {"words": words, "clients": np.array(list(asked)), "sizes": np.array(sizes)}
+
+        stored = federation.once(VOCABULARY, build)
+        federation.send(VOCABULARY, 0, {"words": stored["words"]})
+        sizes = zip(stored["clients"].tolist(), stored["sizes"].tolist(), strict=True)
+        return as_vocabulary(stored), dict(sizes)
+
+    def build_vocabulary(
+        self, federation: Federation, members: Mapping[str, Member]
+    ) -> tuple[Vocabulary, list[str]]:
+        """Return the vocabulary from each client's word counts, and the clients that sent them."""
+        counts = {}
+        for client, arrays in federation.gather(WORD_COUNTS, 0, members, save_as="words").items():
+            factor = members[client].num_samples / members[client].uncapped_samples
+            frequencies = [math.ceil(factor * int(count)) for count in arrays["frequencies"]]
+            counts[client] = dict(zip(unpack_words(arrays["words"]), frequencies, strict=True))
+        sizes = {client: member.num_samples for client, member in members.items()}
+        return self.select_words(federation, counts, sizes), list(counts)
+
+    def select_words(
+        self,
+        federation: Federation,
+        counts: Mapping[str, Mapping[str, int]],
+        sizes: Mapping[str, int],
+    ) -> Vocabulary:
+        """Choose the vocabulary from these sources and the public documents."""
+        public = federation.topic_students.public_documents
+        vocabulary, notices = build_shared_vocabulary(counts, sizes, public, self.topics)
+        for notice in notices:
+            federation.report(notice)
+        return vocabulary
+
+    def _check_words(self, arrays: Arrays) -> None:
+        limit = self.topics.max_vocab_size  # Each word adds hundreds of parameters.
+        if np.count_nonzero(arrays["words"] == ord(SEPARATOR)) >= limit:
+            raise ReleaseError(f"$key has more than {limit} words.", key=VOCABULARY)
+        try:
+            words = unpack_words(arrays["words"])
+        except UnicodeDecodeError as error:
+            raise ReleaseError("$key is not valid UTF-8.", key=VOCABULARY) from error
+        if len(set(words)) < len(words):
+            raise ReleaseError("$key repeats a word.", key=VOCABULARY)

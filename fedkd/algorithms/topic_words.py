@@ -1,0 +1,113 @@
+"""Topic distillation with word queries, which needs no public document.
+
+::
+
+    word counts ─► vocabulary ─► train ─► answer each word ─► sum ─► pseudo-documents ─► student
+    (clients)                    (clients)
+
+The answers are a declared statistic. Under secure aggregation, two more replace the word counts.
+:mod:`fedkd.topics.word_queries` has the mathematics.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from functools import partial
+
+import numpy as np
+from pydantic import Field
+
+from fedkd.algorithms._vocabulary import TRAIN, TopicAlgorithm, as_vocabulary
+from fedkd.callbacks import RoundMetrics
+from fedkd.errors import Notice
+from fedkd.federation.algorithm import Federation, Member, Site
+from fedkd.federation.protocol.client_config import Facts
+from fedkd.federation.releases.base import Arrays
+from fedkd.federation.releases.replies import TrainingReceipt
+from fedkd.federation.releases.steps import Scalars
+from fedkd.federation.releases.word_queries import SKETCH, TopicWords, WordAnswers, WordFrequencies
+from fedkd.federation.schedule import Step
+from fedkd.federation.topics.algorithm import TopicReplies
+from fedkd.topics.data.vocabulary import Vocabulary
+
+_ALL = "the clients"  # the one source of masked counts, as warnings name it
+
+
+def train(site: Site, vocabulary: Arrays) -> dict[str, float]:
+    """Client step: fit the model. It cannot fail, so only the answers reveal anything."""
+    from fedkd.topics.teachers import fit_affordable_model  # noqa: PLC0415  # imports PyTorch
+
+    return site.topic_model.train(as_vocabulary(vocabulary), fit_affordable_model)
+
+
+class WordQueries(TopicAlgorithm):
+    """The algorithm of ``topics.queries = "words"``.
+
+    Example:
+        >>> list(WordQueries().checked_schedule(Facts(1, 0)).kinds)
+        ['word_counts', 'train']
+    """
+
+    name: str = "word-queries"
+    sums_words: bool = Field(False, description="Whether no client lists its words on its own.")
+
+    def schedule(self, facts: Facts) -> Iterator[Step]:
+        """Yield the steps other than the statistics."""
+        if not self.sums_words:
+            yield self.word_counts_step()
+        yield Step(
+            TRAIN,
+            0,
+            train,
+            Scalars(TrainingReceipt),
+            reveals="the number of private documents",
+            inputs={"vocabulary": self.vocabulary_input()},
+            trains=True,
+            consent=("predictions",),
+            request="train",
+        )
+
+    def run(self, federation: Federation) -> None:
+        """Distill the students in a single round."""
+        federation.topic_students.distill(partial(self._ask, federation))
+        federation.report(RoundMetrics(1, 1))
+
+    def build_vocabulary(
+        self, federation: Federation, members: Mapping[str, Member]
+    ) -> tuple[Vocabulary, list[str]]:
+        """Return the vocabulary, and the clients that took part in building it."""
+        if not self.sums_words:
+            return super().build_vocabulary(federation, members)
+        if self.topics.vocabulary.strategy == "public":
+            return self.select_words(federation, {}, {}), list(members)
+        counts, clients = _sum_word_counts(federation, list(members))
+        # A masked sum has no caps.
+        size = sum(member.uncapped_samples for c, member in members.items() if c in clients)
+        return self.select_words(federation, {_ALL: counts}, {_ALL: size}), clients
+
+    def _ask(self, federation: Federation) -> TopicReplies:
+        vocabulary, sizes = self.share_vocabulary(federation)
+        contributors = [client for client in federation.present() if sizes.get(client)]
+        trained = federation.sum(TRAIN, 0, contributors).clients
+        answers = WordAnswers()
+        federation.sum(answers.name, 0, trained, parameters=answers.parameters(vocabulary))
+        return TopicReplies(vocabulary.words, sizes)
+
+
+def _sum_word_counts(federation: Federation, among: list[str]) -> tuple[dict[str, int], list[str]]:
+    """Find the clients' words and then count them, in two sums. Return who is in the last."""
+    total = federation.sum(TopicWords().name, 0, among)
+    found, is_complete = SKETCH.decode(total["sketch"])
+    if not is_complete:
+        text = (
+            f"Only {len(found):,} of the clients' words could be decoded, because they are too "
+            "many or a client sent invalid ones. Raise `topics.vocabulary.min_client_df`."
+        )
+        federation.report(Notice(text, code="incomplete_vocabulary", count=len(found)))
+    if not found:
+        return {}, list(total.clients)
+    words = Vocabulary(tuple(sorted(found)))
+    statistic = WordFrequencies()
+    total = federation.sum(statistic.name, 0, total.clients, parameters=statistic.parameters(words))
+    counts = zip(words.words, np.rint(total["frequencies"]).astype(int).tolist(), strict=True)
+    return {word: count for word, count in counts if count > 0}, list(total.clients)

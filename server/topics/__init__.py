@@ -1,1 +1,0 @@
-"""Server side of federated topic model distillation."""

@@ -1,0 +1,36 @@
+"""Ask one topic modeling client as a server would, but with any inputs and in any order."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from clients.client import load_client
+from clients.gate import get_gate
+from clients.inputs import input_hash, receive_input
+from clients.runtime import requested_step, serve_step
+from fedkd.data.types.storage import fingerprint
+from fedkd.federation.protocol.inputs import iter_chunks
+from tests.runtime.requests import StepRequest
+
+
+def send_array(folder: Path, name: str, index: int, array: np.ndarray, **changes: Any) -> None:
+    """Send an input with one array, whose sizes the server chooses."""
+    (chunk,) = iter_chunks(np.array(array.shape, "<u4").tobytes() + array.tobytes(), 2**24)
+    receive_input(load_client(folder), {"input": name, "input_round": index, **chunk, **changes})
+
+
+def send_words(folder: Path, words: bytes, **changes: Any) -> None:
+    send_array(folder, "vocabulary", 0, np.frombuffer(words, np.uint8), **changes)
+
+
+def take(folder: Path, name: str, index: int = 0, **changes: Any) -> Any:
+    """Return the reply to a step, without entering it in the ledger."""
+    client = load_client(folder)
+    step = requested_step(client, {"step": name, "round_number": index})
+    get_gate(client).authorize(step, changes)
+    hashes = [input_hash(client, slot) for slot in step.inputs.values()]
+    request = StepRequest(name, index, fingerprint(client.public_inputs("transfer")), hashes)
+    return serve_step(client, request.fields | changes)
