@@ -10,9 +10,8 @@ import numpy as np
 from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd._utils.files import read_arrays, read_json_or_none, write_arrays
 from fedkd.data.types.storage import StoredDataset, read_keys
-from fedkd.errors import PolicyError, ReleaseError
+from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.budget import open_budget
-from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.people import shuffle_records
 from fedkd.federation.releases.statistic import PrivateData
 
@@ -24,11 +23,7 @@ PREDICTIONS_FILE = "student.npz"
 
 
 def check_evaluation(client: Client, sha256: object) -> None:
-    """Refuse to release the evaluation unless it is allowed and of the student that arrived."""
-    policy = client.policy
-    if not get_mechanism(policy).unit and "evaluate" not in policy.effective_requests:
-        message = "The client's policy does not allow $value requests."
-        raise PolicyError(message, key="request", value="evaluate")
+    """Refuse to release the evaluation unless it is of the student that arrived."""
     received = read_json_or_none(client.folder / STUDENT_METRICS_FILE)
     if received is None or received["sha256"] != sha256:
         raise ReleaseError("The student must be sent before it can be evaluated.", key="student")

@@ -89,14 +89,6 @@ class Gate:
         if policy is None:
             return
         kind, spec = _declared(asked)
-        # An input is accepted if a step that reads it is.
-        if isinstance(asked, str) and asked not in (*policy.effective_requests, "send"):
-            raise PolicyError(
-                "The client's policy does not allow $value requests.",
-                key="request",
-                value=kind,
-                hint=f"Allowed requests: {', '.join(policy.effective_requests)}.",
-            )
         check_policy(policy, self.client.num_teacher_samples)
         if kind in ("train", "codistill"):
             event = self.accountant.unaccounted_training(get_mechanism(policy))

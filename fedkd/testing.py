@@ -119,8 +119,9 @@ class _Contract:
         for index, client in enumerate(self._clients):
             ledger = open_ledger(client.folder.resolve() / LEDGER_FILE)
             policy = client.policy
-            _assert_at_most("queries", ledger.samples_released, usage.num_queries(policy, index))
-            _assert_at_most("bytes", ledger.bytes_sent, usage.num_bytes(policy, index))
+            limits = usage.limits(index, with_baselines=True)
+            _assert_at_most("queries", ledger.samples_released, limits.max_queries)
+            _assert_at_most("bytes", ledger.bytes_sent, limits.max_bytes)
             epsilon = compute_epsilon(ledger.events, policy.delta)
             _assert_at_most("epsilon", epsilon, policy.epsilon or math.inf)
         return _PASSED

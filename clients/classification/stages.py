@@ -34,7 +34,7 @@ _UNRELATED = (
     "secure_aggregation",
     "sum_weighting",
 )
-_LIMITS = ("allowed_requests", "max_queries", "max_bytes", "max_colluding", "max_dropout")
+_LIMITS = ("max_queries", "max_bytes", "max_colluding", "max_dropout")
 _AFTER_TRAINING = ("encoding", "bias_estimator", "num_bias_inputs")
 
 

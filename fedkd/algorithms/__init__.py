@@ -76,7 +76,6 @@ def full_job_schedule(config: ClientConfig, policy: PrivacyPolicy) -> Schedule:
     return full_schedule(
         job_schedule(config),
         policy,
-        secure=config.secure_aggregation,
         evaluates_student=config.student is not None,
     )
 

@@ -51,7 +51,6 @@ class TopicAlgorithm(Algorithm):
             reveals="an empty list of words" if words.strategy == "public" else reveals,
             individual=True,
             consent=("predictions",),
-            request="predict_transfer",
         )
 
     def vocabulary_input(self) -> Input:

@@ -82,8 +82,8 @@ class ConsensusRounds(OneShot):
                     on_teacher=True,
                     keeps_state=True,
                     trains=True,
+                    epochs=self.rounds.digest_epochs + self.rounds.revisit_epochs,
                     consent=("codistillation",),
-                    request="codistill",
                 )
             yield from predict
 

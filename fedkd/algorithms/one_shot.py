@@ -101,14 +101,12 @@ class TeacherRequests:
             reveals=TrainingMetrics.reveals,
             trains=True,
             consent=("predictions",),
-            request="train",
         )
         yield step(
             PREDICT,
             release=TeacherProbabilities(rows),
             reveals=Probabilities.reveals,
             consent=("predictions",),
-            request="predict_transfer",
         )
         if self.num_bias_inputs:
             bias = Outputs(Bias(num_classes=facts.num_classes), range(self.num_bias_inputs))
@@ -118,7 +116,6 @@ class TeacherRequests:
                 reveals=Bias.reveals,
                 individual=True,
                 consent=("bias",),
-                request="bias",
             )
         if self.predicts_test and facts.num_test:
             yield step(
@@ -127,7 +124,6 @@ class TeacherRequests:
                 reveals="class probabilities for the test set",
                 required=False,
                 consent=("test_predictions",),
-                request="predict_test",
             )
         if self.evaluates:
             yield step(
@@ -137,7 +133,6 @@ class TeacherRequests:
                 individual=True,
                 required=False,
                 consent=("test_metrics",),
-                request="evaluate",
             )
         shapes = {"probs": (len(rows), facts.num_classes)}
         for name, (kind, split) in self.follow_up_steps.items():
@@ -151,7 +146,6 @@ class TeacherRequests:
                 inputs={"soft_labels": Input(name, index, shapes, dtype="float16")},
                 individual=True,
                 consent=("embeddings",),
-                request="follow_up",
             )
 
 

@@ -123,7 +123,6 @@ class DocumentQueries(TopicAlgorithm):
             required=not index,
             trains=True,
             consent=("codistillation",) if index else ("predictions",),
-            request="codistill" if index else "train",
         )
 
     def _output_steps(self, training: Step, rows: range) -> Iterator[Step]:
@@ -135,7 +134,6 @@ class DocumentQueries(TopicAlgorithm):
             individual=True,
             required=training.required,
             consent=tuple(dict.fromkeys(("predictions", *training.consent))),
-            request="predict_transfer",
         )
         top_k = self.topics.upload.effective_top_k
         form = "dense" if top_k is None else f"top {top_k} words and remainder"
@@ -163,7 +161,6 @@ class DocumentQueries(TopicAlgorithm):
             reveals="the topic model's exact log-likelihood on the client's test documents",
             required=False,
             consent=("test_metrics", *training.consent),
-            request="evaluate",
         )
 
     def _name(self, kind: str, index: int, query: TopicQuery | None = None) -> str:

@@ -64,7 +64,6 @@ class WordQueries(TopicAlgorithm):
             inputs={"vocabulary": self.vocabulary_input()},
             trains=True,
             consent=("predictions",),
-            request="train",
         )
 
     def run(self, federation: Federation) -> None:

@@ -156,7 +156,6 @@ class BasePlan:
         return full_schedule(
             self.schedule(class_names, transfer),
             policy,
-            secure=self.privacy.secure_aggregation,
             evaluates_student=self.clients.evaluate_student,
         )
 

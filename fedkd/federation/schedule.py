@@ -25,7 +25,7 @@ from fedkd.federation.privacy.config import (
     PrivacyPolicy,
     get_mechanism,
 )
-from fedkd.federation.privacy.policy import check_accepts, check_requests, check_statistics
+from fedkd.federation.privacy.policy import check_accepts, check_statistics
 from fedkd.federation.protocol.client_config import Facts
 from fedkd.federation.protocol.fields import GENERATOR_FIELD
 from fedkd.federation.protocol.inputs import (
@@ -50,7 +50,7 @@ from fedkd.federation.releases.steps import (
     TeacherProbabilities,
     Values,
 )
-from fedkd.federation.requests import RequestKind, RequestSpec
+from fedkd.federation.requests import RequestSpec
 from fedkd.models import is_trainable
 from fedkd.models.spec import ModelSpec
 
@@ -142,6 +142,7 @@ class Step:
             site. It then only post-processes what the policy's mechanism has protected.
         keeps_state: Whether it reads or changes what earlier such steps have left at the site.
         trains: Whether it trains a model, for estimates of cost and for Ray's resources.
+        epochs: For how long it does, if the job chooses that.
         num_query_weights: The size of ``record.query_weights``, if it reads them.
         statistics_share: If below 1, a generator's statistics keep this fraction of their DP
             budget, and such steps divide the rest. It must equal the algorithm's.
@@ -149,7 +150,6 @@ class Step:
             needs the step's name. Under DP, "noisy_statistics" then covers it too.
         supports: Tells whether a client's teacher can take the step. By default, any can, but one
             that ``trains`` and ``keeps_state`` needs a model that learns by gradient descent.
-        request: Its name in a policy's ``allowed_requests``.
 
     Example:
         >>> import numpy as np
@@ -176,16 +176,16 @@ class Step:
     on_teacher: bool = False
     keeps_state: bool = False
     trains: bool = False
+    epochs: int = 0
     num_query_weights: int = 0
     statistics_share: float = 1.0
     consent: tuple[str, ...] = ()
     supports: Callable[[ModelSpec], bool] | None = None
-    request: RequestKind = "step"
 
     @property
     def allow_entries(self) -> tuple[str, ...]:
         """Its ``consent``, or the default."""
-        return self.consent or ((self.name,) if self.release and self.request == "step" else ())
+        return self.consent or ((self.name,) if self.release else ())
 
     @property
     def protections(self) -> Protections:
@@ -202,7 +202,7 @@ class Step:
         """What the gate and the server's ledger allow as its reply."""
         replies = self.release.replies if self.release else (StepReceipt,)
         has_arrays = self.release is not None and not isinstance(self.release, Scalars)
-        return RequestSpec((), replies, public_set="transfer" if has_arrays else None)
+        return RequestSpec((), replies, spends_budget=has_arrays)
 
     @property
     def num_queries(self) -> int:
@@ -269,10 +269,6 @@ class Admission:
                 hint="Choose another mechanism or method. A step that reads private samples needs "
                 "'gaussian' and `ClippedSums`.",
             )
-        is_masked = self.secure and step.on_teacher and step.request == "predict_transfer"
-        check_requests(self.policy, {"secagg_masked" if is_masked else step.request: subject})
-        if step.request == "step":
-            check_requests(self.policy, {"send": subject})
         check_accepts(self.policy, *self.needed_entries(step), deployed=self.deployed)
         if isinstance(step.release, StatisticSums):
             check_statistics(self.policy, deployed=self.deployed)
@@ -303,7 +299,7 @@ class Admission:
     def needed_entries(self, step: Step) -> tuple[str, ...]:
         """Return the entries of the ``allow`` list that decide on a step."""
         policy = self.policy
-        is_noisy_sum = policy.protected_unit and not step.consent
+        is_noisy_sum = policy.protected_unit and not (step.consent or step.on_teacher)
         is_covered = policy.allows(NOISY_STATISTICS, deployed=self.deployed)
         if is_noisy_sum and is_covered and f"-{step.name}" not in policy.allow:
             return (NOISY_STATISTICS,)
@@ -422,9 +418,11 @@ class Schedule:
 
     def check_required(self, admission: Admission) -> None:
         """Raise ``PolicyError`` if a client declines a required step, or every step."""
-        takes_none = not self.admitted(admission)
+        # Steps that share the statistics' budget can all be declined, and leave it to them.
+        takes_none = not self.admitted(admission) and self.statistics_share == 1
         for step in self.kinds.values():
-            if step.required or takes_none:
+            # An unchanged teacher would cancel between two secure sums.
+            if step.required or takes_none or (step.changes_teacher and admission.secure):
                 admission.check(step)
 
     def named(self, names: Collection[str]) -> Schedule:
@@ -436,9 +434,11 @@ class Schedule:
         for name, first in self.kinds.items():
             steps = self.by_name[name].values()
             extent = f"up to {len(steps)} times" if len(steps) > 1 else "once"
-            if isinstance(first.release, Predictions | TeacherProbabilities):
+            if first.num_queries > 1:
                 extent += f", for up to {max(step.num_queries for step in steps)} queries"
             text = f"{name}, {extent}: {first.reveals or 'only a receipt'}"
+            if isinstance(first.release, Outputs) and first.release.processing != "none":
+                text += f"; {first.release.processing}"
             yield Notice(text, code="release", kind=name, count=len(steps))
 
     def _problems(self, step: Step, facts: Facts) -> Iterator[str]:

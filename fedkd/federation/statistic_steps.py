@@ -16,14 +16,14 @@ LOCAL_EVALUATION = Step(
     0,
     built_in,
     Delivery(),
+    reveals="only a receipt for the final student, which the client stores and evaluates",
     inputs={"student": FINAL_STUDENT},
     required=False,
     consent=("student_evaluation",),
-    request="send_student",
 )
 
 
-def statistic_step(statistic: Statistic, *, secure: bool, uses_dp: bool) -> Step:
+def statistic_step(statistic: Statistic, *, uses_dp: bool) -> Step:
     """Return the step that releases a statistic, which has its name and is in round 0."""
     step = Step(
         statistic.name,
@@ -32,28 +32,31 @@ def statistic_step(statistic: Statistic, *, secure: bool, uses_dp: bool) -> Step
         StatisticSums(statistic),
         reveals=statistic.describe_content(uses_dp=uses_dp),
         consent=("noisy_statistics" if uses_dp else "exact_statistics",),
-        request="secagg_masked" if secure else "statistic",
     )
     if statistic.name != EVALUATION:
         return step
+    if not uses_dp:
+        warning = "Subtracting two jobs' totals can reveal test labels"
+        step = replace(step, reveals=f"{step.reveals}. {warning}")
     local = LOCAL_EVALUATION
-    return replace(step, inputs=local.inputs, required=False, consent=local.consent)
+    return replace(
+        step, inputs=local.inputs, required=False, consent=(*local.consent, "test_metrics")
+    )
 
 
 def full_schedule(
-    algorithm: Schedule, policy: PrivacyPolicy, *, secure: bool, evaluates_student: bool
+    algorithm: Schedule, policy: PrivacyPolicy, *, evaluates_student: bool
 ) -> Schedule:
     """Return all that a job may ask of a client, which can still decline some of it.
 
     Args:
         algorithm: The algorithm's own steps.
         policy: The client's policy for the job, which lists its statistics.
-        secure: Whether the job has secure aggregation.
         evaluates_student: Whether clients evaluate the final student.
     """
     uses_dp = policy.protected_unit is not None
     statistics = [
-        statistic_step(statistic, secure=secure, uses_dp=uses_dp)
+        statistic_step(statistic, uses_dp=uses_dp)
         for statistic in policy.served_statistics.values()
     ]
     steps = [*(step for step in statistics if not step.uses_student), *algorithm]

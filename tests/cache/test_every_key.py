@@ -23,7 +23,6 @@ from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.schema import is_list
 from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import FedkdError
-from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.methods import METHODS
 from fedkd.models import MODELS
@@ -132,7 +131,6 @@ VALUES: dict[str, Any] = {
     "*.allow": ["defaults", "-instance_weights"],
     "*.allowed_mechanisms": ["none"],
     "adversary.0.trigger": "zahq",
-    "*.allowed_requests": list(PrivacyPolicy().covered_requests),
 }
 VALUES = {
     "*mechanism.name": "hard-labels",

@@ -30,8 +30,8 @@ DP_SGD = {"epsilon": 9, "mechanism": {"name": "dp-sgd"}}
         ({"privacy": {"max_queries": 8}}, {"key": "privacy.max_queries", "value": 8}),
         ({"privacy": {"max_bytes": 80}}, {"key": "privacy.max_bytes", "value": 80}),
         (
-            {"privacy": {"allowed_requests": ["describe", "train"]}},
-            {"key": "privacy.allowed_requests", "mentions": "predict_transfer"},
+            {"privacy": {"allow": ["bias"]}},
+            {"key": "privacy.allow.predictions", "mentions": "predictions"},
         ),
         ({"privacy": {"mechanism": {"name": "dp-sgd"}}}, {"key": "privacy.epsilon", "value": None}),
         ({"privacy": {"mechanism": {"name": "pate"}}}, {"key": "privacy.epsilon", "value": None}),

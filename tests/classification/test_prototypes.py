@@ -119,7 +119,7 @@ def test_hostile_requests_are_refused_or_replayed(tmp_path):
     server = Coordinator(tmp_path / "d")
     for hostile in ({"scale": np.nan}, {"scale": np.inf}, {"dim": 0}, {"dim": 999}):
         assert_refused(server.ask(**hostile), PolicyError, key="projection")
-    for kind in REQUESTS.keys() - {"describe", "step", "statistic", "send_student"}:
+    for kind in REQUESTS.keys() - {"describe", "step"}:
         assert read_refusal(server.ask(message_type=REQUESTS[kind].message_types[0]))
     references = server.references
     for server.references in (references[::-1], references[:, 1:]):

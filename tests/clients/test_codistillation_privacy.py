@@ -7,8 +7,6 @@ import pytest
 from safetensors.numpy import load_file
 
 from fedkd._utils.files import read_json, write_json
-from fedkd.app.tasks.classification.policies import restrict_policy
-from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.protocol.messages import (
     parse_metrics,
     parse_release,
@@ -16,7 +14,6 @@ from fedkd.federation.protocol.messages import (
 )
 from tests.clients.simulated import remove_teacher, set_algorithm
 from tests.runtime.requests import SEND, label_chunks
-from tests.system.small import small
 
 NUM_SAMPLES, NUM_CLASSES = 150, 7
 RUNS = "aaaaaaaaaaaa/0", "bbbbbbbbbbbb/0"
@@ -101,12 +98,3 @@ def test_codistilled_non_private_teacher_is_discarded_when_switching_to_dp_sgd(d
     assert later.privacy_cost.unit == "record"
     np.testing.assert_array_equal(later.arrays["probs"], first.arrays["probs"])
     assert not (deployed.directory(run) / "rounds").exists()
-
-
-def test_omitting_codistill_from_allowed_requests_disables_it_without_excluding_client(tmp_path):
-    scenario = small(tmp_path, public=True, method=[{"name": "cross-entropy"}], rounds={"count": 2})
-    allowed = ("describe", "train", "predict_transfer")
-    policy = restrict_policy(
-        PrivacyPolicy(allowed_requests=allowed, allow=["defaults", "codistillation"]), scenario
-    )
-    assert policy.allowed_requests == (*allowed, "codistill") and "-codistillation" in policy.allow

@@ -13,6 +13,10 @@ from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import write_policy
 from fedkd.federation.protocol.messages import metrics_content
 from fedkd.federation.protocol.release import Release
+from fedkd.federation.releases import ARRAY_RELEASES
+from fedkd.federation.releases.replies import CodistillationMetrics, Evaluation
+from fedkd.federation.releases.steps import Outputs, Scalars, TeacherProbabilities
+from fedkd.federation.schedule import Step
 from tests.errors import raises
 
 MECHANISMS = {
@@ -36,25 +40,29 @@ ALLOWED = {  # written by hand, so that a change to a declaration shows up here
 }
 
 
-def example(name: str, num_classes: int) -> tuple[str, Release]:
+def step(release) -> Step:
+    return Step("any", 0, print, release)
+
+
+def example(name: str, num_classes: int) -> tuple[Step, Release]:
     probs = np.full((4, num_classes), 1 / num_classes, np.float32)
     posterior = dict.fromkeys(("mean", "log_variance", "words"), probs.astype(np.float16))
     words = {"words": np.ones(3, np.uint8), "frequencies": np.ones(1, np.uint32)}
     summary = {"background": probs[0], "mass": probs[0]}
     summary["top_words"] = np.ones((num_classes, 10), np.uint16)
-    request, kind, arrays = {
-        "probabilities": ("predict_transfer", name, {"probs": probs}),
-        "odds": ("predict_transfer", "probabilities", {"probs": probs, "log_odds": probs[:, 0]}),
-        "prior": ("predict_transfer", "probabilities", {"probs": probs, "class_prior": probs[0]}),
-        "bias": ("bias", name, {"bias": probs[0]}),
-        "subclasses": ("follow_up", name, {"subclasses": probs[..., None]}),
-        "embeddings": ("follow_up", name, {"embeddings": probs, "probs": probs}),
-        "word_counts": ("predict_transfer", name, words),
-        "topic_summary": ("predict_transfer", name, summary),
-        "topics": ("predict_transfer", name, posterior),
-        "masked": ("secagg_masked", name, {"masked": probs.astype(np.uint32)}),
+    kind, arrays = {
+        "probabilities": (name, {"probs": probs}),
+        "odds": ("probabilities", {"probs": probs, "log_odds": probs[:, 0]}),
+        "prior": ("probabilities", {"probs": probs, "class_prior": probs[0]}),
+        "bias": (name, {"bias": probs[0]}),
+        "subclasses": (name, {"subclasses": probs[..., None]}),
+        "embeddings": (name, {"embeddings": probs, "probs": probs}),
+        "word_counts": (name, words),
+        "topic_summary": (name, summary),
+        "topics": (name, posterior),
+        "masked": (name, {"masked": probs.astype(np.uint32)}),
     }[name]
-    return request, Release(kind, arrays, "t", "l", (0, 4))
+    return step(Outputs(ARRAY_RELEASES[kind](), range(4))), Release(kind, arrays, "t", "l", (0, 4))
 
 
 def open_gate(run_dir, mechanism):
@@ -82,20 +90,21 @@ def test_release_passes_only_under_the_mechanisms_that_it_lists(run_dir, mechani
 def test_undeclared_kinds_arrays_and_fields_are_refused(run_dir, mechanism):
     gate, num_classes = open_gate(run_dir, mechanism)
     probs = example("probabilities", num_classes)[1].arrays["probs"]
+    predict = step(TeacherProbabilities(range(4)))
     smuggled = metrics_content({"bytes": 1})
     smuggled["metrics"] = ArrayRecord({"weights": Array(probs)})
     for request, reply in (
-        ("predict_transfer", Release("gradients", {"probs": probs}, "t", "l", (0, 4))),
-        ("predict_transfer", Release("class_sums", {"sums": probs}, "t", "l", (0, 4))),
+        (predict, Release("gradients", {"probs": probs}, "t", "l", (0, 4))),
+        (predict, Release("class_sums", {"sums": probs}, "t", "l", (0, 4))),
         (
-            "predict_transfer",
+            predict,
             Release("probabilities", {"probs": probs, "x": probs}, "t", "l", (0, 4)),
         ),
-        ("predict_transfer", Release("probabilities", {"probs": probs}, "t", "l", (0, 1))),
-        ("predict_transfer", metrics_content({"num_samples": 1})),
+        (predict, Release("probabilities", {"probs": probs}, "t", "l", (0, 1))),
+        (predict, metrics_content({"num_samples": 1})),
         ("describe", example("probabilities", num_classes)[1]),
-        ("send_student", metrics_content({"bytes": 1, "loss": 0.5})),
-        ("send_student", smuggled),
+        ("send", metrics_content({"bytes": 1, "loss": 0.5})),
+        ("send", smuggled),
     ):
         with raises(ReleaseError, code="undeclared"):
             gate.release_reply(request, reply, {})
@@ -105,6 +114,10 @@ def test_undeclared_kinds_arrays_and_fields_are_refused(run_dir, mechanism):
 def test_private_metrics_are_refused_under_dp(run_dir):
     gate, _ = open_gate(run_dir, "dp-sgd")
     with raises(ReleaseError, code="undeclared"):
-        gate.release_reply("codistill", metrics_content({"num_samples": 1, "epochs": 3}), {})
+        gate.release_reply(
+            step(Scalars(CodistillationMetrics)),
+            metrics_content({"num_samples": 1, "epochs": 3}),
+            {},
+        )
     with raises(PolicyError, code="unprotected"):
-        gate.release_reply("evaluate", metrics_content({"accuracy": 1}), {})
+        gate.release_reply(step(Scalars(Evaluation)), metrics_content({"accuracy": 1}), {})

@@ -45,7 +45,7 @@ def test_predictions_without_a_policy_are_recorded_as_unprotected(run_dir, send_
 
 
 VIOLATIONS = {
-    "request kind": ({"allowed_requests": ("describe",)}, "privacy.allowed_requests"),
+    "request kind": ({"allow": ()}, "allow.predictions"),
     "query limit": ({"max_queries": 49}, "max_queries"),
     "byte limit": ({"max_bytes": 100}, "max_bytes"),
     "small client": ({"min_train_samples": 10_000}, "min_train_samples"),

@@ -32,5 +32,5 @@ def test_data_dependent_errors_are_redacted_and_eventually_pause_the_client(depl
 
 
 def test_privacy_policy_errors_reach_the_server_unredacted(deployed):
-    deployed.set_policy(RUN, allowed_requests=("describe",))
-    assert_refused(deployed.request(RUN, "train"), PolicyError, key="privacy.allowed_requests")
+    deployed.set_policy(RUN, allow=())
+    assert_refused(deployed.request(RUN, "train"), PolicyError, key="allow.predictions")

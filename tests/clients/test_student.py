@@ -302,8 +302,8 @@ def test_evaluation_is_only_of_the_received_student_and_needs_evaluate_requests(
     assert read_refusal(send_student(send_request, student)) is None
     other = send_request(STEP, step="evaluation", sha256="0" * 64)
     assert_refused(other, ReleaseError, key="student")
-    write_policy(run_dir.client(0), PrivacyPolicy(allowed_requests=("send_student", "statistic")))
-    assert_refused(evaluate(send_request, student), PolicyError, key="request")
+    write_policy(run_dir.client(0), PrivacyPolicy(allow=("student_evaluation", "exact_statistics")))
+    assert_refused(evaluate(send_request, student), PolicyError, key="allow.test_metrics")
 
 
 @pytest.mark.parametrize("is_listed", [False, True])

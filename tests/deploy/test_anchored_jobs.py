@@ -17,7 +17,7 @@ from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.app.scenario.load import read_scenario
 from fedkd.data.samples import Samples
 from fedkd.data.types.text import Texts
-from fedkd.errors import PolicyError, QuorumError
+from fedkd.errors import PolicyError
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.training.anchored import AnchoredTask
 from tests.deploy import federation, hospitals
@@ -71,9 +71,9 @@ def test_small_deployment_trains_one_shot_teachers(tmp_path, monkeypatch, agreed
 
 
 def test_small_deployment_that_forbids_independent_teachers_gives_no_student(tmp_path):
-    allowed = "allowed_requests = ['describe', 'statistic', 'send', 'step', 'predict_transfer']\n"
-    root = hospitals.deploy(tmp_path, CONSENT + allowed, size=40)
-    with raises(QuorumError, key="clients.quorum", value=0):
+    policy = allow("exact_statistics", "anchored_rounds", "validation", "-predictions")
+    root = hospitals.deploy(tmp_path, policy, size=40)
+    with raises(PolicyError, key="allow.predictions"):
         run_job(root, submit(root))
 
 

@@ -146,9 +146,11 @@ def test_absurd_settings_are_refused_without_breaking_the_review(tmp_path, table
 
 def test_review_shows_releases_that_only_a_later_seed_asks_for(tmp_path):
     client = deploy_reviews(tmp_path / "d")
-    data = with_public(submit(tmp_path / "d", "seeds=[1, 0]"), test=["a suspect"])
-    lines = approve(client, Job.from_bytes(data))
-    assert "predict_test" in [getattr(line, "details", {}).get("kind") for line in lines]
+    queries = [f"suspect {index}" for index in range(777)]
+    data = with_public(submit(tmp_path / "d", "seeds=[1, 0]"), transfer=queries, test=["a suspect"])
+    lines = approve(client, job := Job.from_bytes(data))
+    assert any("777 queries" in line for line in lines)
+    assert_refused(ask(client, f"{job.id}/0", "predict_test"), ReleaseError, key="step")
 
 
 def test_topic_job_does_not_serve_classifier_predictions(topic_deployment):

@@ -7,6 +7,7 @@ import pytest
 from fedkd._utils.files import hash_directory
 from fedkd.app.deploy.approval.decisions import check_client, receive_job, review_job
 from fedkd.app.deploy.demo import demo_policy, run_demo
+from fedkd.app.experiment.prepare import prepare_run
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, PolicyError
 from fedkd.federation.protocol.client_config import write_agreement
@@ -102,13 +103,19 @@ def test_coordinators_epsilon_is_limited_over_jobs_that_were_approved_together(t
     assert_refused(ask(client, jobs[1].runs[1], "train"), BudgetError, code="weak_dp")
 
 
+def policy_for(scenario):
+    return demo_policy(scenario, 0, "a", prepare_run(scenario, 0))
+
+
 def test_demo_consents_only_to_what_its_job_needs(tmp_path):
-    private = small(tmp_path, public=True, privacy={"epsilon": 3})
-    assert demo_policy(private, 0, "a") == {"epsilon": 3, "delta": 1e-5}
-    client_level = small(tmp_path, public=True, privacy={"epsilon": 3, "unit": "client"})
-    assert demo_policy(client_level, 0, "a")["unit"] == "client"
-    exposed = small(tmp_path, public=True, rounds={"count": 2})
-    assert demo_policy(exposed, 0, "a") == {
+    private = small(tmp_path / "private", public=True, privacy={"epsilon": 3})
+    assert policy_for(private) == {"epsilon": 3, "delta": 1e-5}
+    client_level = small(
+        tmp_path / "client_level", public=True, privacy={"epsilon": 3, "unit": "client"}
+    )
+    assert policy_for(client_level)["unit"] == "client"
+    exposed = small(tmp_path / "exposed", public=True, rounds={"count": 2})
+    assert policy_for(exposed) == {
         "allow_without_dp": True,
         "allow": ["defaults", "codistillation"],
     }

@@ -256,7 +256,7 @@ def test_client_serves_only_the_approved_run_and_policy(deployment: Path) -> Non
             "transfer", (0, 1), other_transfer
         )
     # Editing the policy revokes earlier approvals, so no run continues under the old policy.
-    set_policy(client, "max_queries = 5\n")
+    set_policy(client, "max_queries = 150\n")
     with raises(PolicyError, code="not_approved"):
         resolve_run(client, approved)
     approve(client)
@@ -270,8 +270,9 @@ def test_default_policy_allows_only_required_requests(deployment: Path) -> None:
     assert read_policy(client) == ClientPolicy(allow_without_dp=True)
     notes = approve(client)
     assert any(describe_guarantee(PrivacyPolicy()) in note for note in notes)
-    needed = ("describe", "train", "predict_transfer", "predict_test", "evaluate")
-    assert read_policy(seed_dir(client)) == PrivacyPolicy(allowed_requests=needed)
+    assert read_policy(seed_dir(client)) == PrivacyPolicy()
+    steps = load_client(seed_dir(client)).full_schedule.kinds
+    assert set(steps) == {"train", "predict_transfer", "evaluate"}
 
 
 def test_new_budget_command_records_reason_in_ledger(deployment: Path) -> None:

@@ -56,7 +56,7 @@ def test_each_lelp_split_is_served_for_one_version_of_the_consensus(tmp_path):
     client = deploy_reviews(root)
     configure(client, teacher={"num_features": 64, "hidden_size": 32, "epochs": 2})
     job = submit(root, "teacher.hidden_size=32", "student.hidden_size=8", "method=[{name='lelp'}]")
-    (line,) = (n for n in approve(client, job) if n.startswith("  follow_up"))
+    line = " ".join(n for n in approve(client, job) if n.startswith("  subclasses"))
     assert "pca" in line and "k-means" in line
     run = job.runs[0]
     transfer = job.public[0].transfer

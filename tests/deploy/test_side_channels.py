@@ -71,7 +71,7 @@ def test_private_file_named_as_public_data_is_not_hashed_into_refusals(tmp_path)
     write_csv(tmp_path / "d/server/private.csv", PUBLIC)
     data = "{source='private.csv', test_size=0.01, transfer={from='train', max_samples=50}}"
     run, _ = offer(client, PUBLIC, f"data={data}")
-    refusal = read_refusal(ask(client, run, "predict_test", transfer_id="wrong"))
+    refusal = read_refusal(ask(client, run, "predict_transfer", transfer_id="wrong"))
     assert refusal.key == "transfer_id"
     assert not any(fingerprint([text]) in refusal.reason for text, _ in (*private, *PUBLIC))
     public = "".join(file.read_text() for file in client.glob("state/*/0/texts/*"))
@@ -171,7 +171,8 @@ def secure_transcript(client: Path, job: Job) -> list[Any]:
 
     def step(name: str, kind: str, **fields: Any) -> RecordDict:
         fields["terms"] = terms.model_dump_json()
-        reply = ask(client.with_name(name), job.runs[0], f"query.secagg_{kind}", **fields)
+        asked = "predict_transfer" if kind == "masked" else f"query.secagg_{kind}"
+        reply = ask(client.with_name(name), job.runs[0], asked, **fields)
         assert not read_refusal(reply)
         return reply
 

@@ -99,8 +99,11 @@ def test_repeated_requests_get_the_same_noise_and_one_charge(tmp_path):
     ("policy", "overrides"),
     [
         (f"{EXACT}\nstatistics = []", ["privacy.statistics=[{name='label_counts'}]"]),
-        # The client's own mechanism would add class sums to a job that lists no statistic.
-        (f"{NOISY}\nmechanism.name = 'gaussian'\nstatistics = [{{name = 'mentions'}}]", [SECURE]),
+        # The mechanism adds class sums to a job that lists no statistic.
+        (
+            f"{NOISY}\nmechanism.name = 'gaussian'\nstatistics = [{{name = 'mentions'}}]",
+            [SECURE, "privacy.epsilon=1", "privacy.spare_clients=0"],
+        ),
     ],
 )
 def test_job_gets_no_statistic_that_the_policy_leaves_out(tmp_path, policy, overrides):

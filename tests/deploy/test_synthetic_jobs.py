@@ -48,6 +48,7 @@ def releases(run, client):
 def review_codes(client, job):
     receive_job(client, job.to_bytes())
     lines = review_job(client, job.id, attack=False)
+    lines = [line for line in lines if getattr(line, "code", "") != "step_declined"]
     return {getattr(line, "details", {}).get("kind") or getattr(line, "code", "") for line in lines}
 
 
@@ -136,7 +137,7 @@ def test_job_without_teachers_cannot_have_one_evaluated(tmp_path):
     client = root / "clients/a"
     approve(client, job := submit(root, "privacy.statistics_only=true"))
     generator = encode_generator(schema_generator(INPUTS, 2).to_bytes())
-    assert_refused(ask(client, job.runs[0], "evaluate", **generator), PolicyError)
+    assert_refused(ask(client, job.runs[0], "evaluate", **generator), ReleaseError, key="step")
     assert not list(client.rglob("teacher.json"))
 
 
@@ -145,10 +146,10 @@ def test_review_lists_only_the_evaluations_that_the_client_serves(tmp_path, has_
     root = deploy(tmp_path)
     set_policy(root / "clients/b", "allow = ['defaults', 'exact_statistics']")
     job = submit(root, *([] if has_teachers else ["privacy.statistics_only=true"]))
-    kinds = {"send_student", "evaluation", "evaluate"}
-    of_teacher = {"evaluate"} if has_teachers else set()
-    assert review_codes(root / "clients/a", job) & kinds == kinds - {"evaluate"} | of_teacher
-    assert review_codes(root / "clients/b", job) & kinds == of_teacher
+    kinds = {"local_evaluation", "evaluation", "evaluate"}
+    # Without a test set, there is no baseline for which a teacher would be evaluated.
+    assert review_codes(root / "clients/a", job) & kinds == kinds - {"evaluate"}
+    assert not review_codes(root / "clients/b", job) & kinds
 
 
 @pytest.mark.parametrize(("settings", "expected"), [([], 0), (["privacy.epsilon=1"], 4)])

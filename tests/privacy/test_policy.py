@@ -29,21 +29,7 @@ INVALID_POLICIES = {
     "removed mechanism": ("mechanism = { name = 'top-k' }\n", {"code": "removed"}),
     "removed hard labels": ("mechanism = { name = 'argmax' }\n", {"code": "removed"}),
     "removed choice": ("allowed_mechanisms = ['prototypes']\n", {"code": "removed"}),
-    "uncovered": (
-        "epsilon = 3\nmechanism = { name = 'dp-sgd' }\n"
-        "allowed_requests = ['predict_transfer', 'evaluate']\n",
-        {"line": 3},
-    ),
-    "uncovered without epsilon": (
-        "mechanism = { name = 'dp-sgd', noise_multiplier = 2 }\n"
-        "allowed_requests = ['predict_transfer', 'evaluate']\n",
-        {"line": 2},
-    ),
-    "uncovered bias": (
-        "mechanism = { name = 'pate', noise_scale = 9 }\n"
-        "allowed_requests = ['predict_transfer', 'bias']\n",
-        {"line": 2},
-    ),
+    "removed requests": ("allowed_requests = ['describe']\n", {"code": "removed", "line": 1}),
     "bad encoding": ("\xff", {"code": "invalid_toml"}),
 }
 
@@ -63,7 +49,7 @@ def test_policy_round_trips_through_toml(tmp_path):
         delta=1e-6,
         mechanism={"name": "pate", "noise_scale": 20},
         max_queries=10,
-        allowed_requests=("describe", "train", "predict_transfer"),
+        allow=("predictions",),
     )
     write_policy(tmp_path, policy)
     assert read_policy(tmp_path) == policy
@@ -102,7 +88,7 @@ def test_scenario_can_only_tighten_a_clients_policy():
         delta=1e-5,
         max_queries=5000,
         min_train_samples=7,
-        allowed_requests=("predict_transfer",),
+        allow=("predictions",),
         mechanism={"name": "pate", "noise_scale": 1},
     )
     merged = merge_policies(local, requested)
@@ -112,7 +98,7 @@ def test_scenario_can_only_tighten_a_clients_policy():
         100,
         7,
     )
-    assert merged.mechanism.noise_scale == 2 and merged.allowed_requests == ("predict_transfer",)
+    assert merged.mechanism.noise_scale == 2 and merged.allow == ("predictions",)
     stronger = PrivacyPolicy(epsilon=1, mechanism={"name": "pate", "noise_scale": 5})
     assert merge_policies(local, stronger).epsilon == 1
     assert merge_policies(local, stronger).mechanism.noise_scale == 5
@@ -151,12 +137,6 @@ def test_merge_policies_keeps_stricter_mechanism_parameters_including_defaults(
     assert merge_policies(*policies).mechanism == PrivacyPolicy(mechanism=merged).mechanism
 
 
-def test_merge_policies_drops_requests_the_mechanism_cannot_protect():
-    local = PrivacyPolicy(allowed_requests=("predict_transfer", "bias", "evaluate"))
-    requested = PrivacyPolicy(mechanism={"name": "pate", "noise_scale": 9})
-    assert merge_policies(local, requested).allowed_requests == ("predict_transfer",)
-
-
 @pytest.mark.usefixtures("hard_labels")
 def test_merge_policies_rejects_conflicting_mechanism_or_privacy_unit():
     local = PrivacyPolicy(epsilon=3, mechanism={"name": "dp-sgd"})
@@ -187,18 +167,6 @@ def test_merge_policies_rejects_conflicting_mechanism_or_privacy_unit():
 def test_scenario_rejects_invalid_privacy_settings(privacy, tmp_path):
     with raises(ScenarioError, key=f"privacy.{next(iter(privacy))}"):
         small(tmp_path, privacy=privacy)
-
-
-def test_per_client_dp_mechanism_disallows_inherited_requests_it_cannot_protect():
-    local = {"clients": [0], "mechanism": {"name": "pate"}}
-    privacy = PrivacyConfig(
-        allowed_requests=["train", "predict_transfer", "predict_test"], override=[local]
-    )
-    requests = [privacy.for_client(index, "a").allowed_requests for index in (0, 1)]
-    assert requests == [
-        ("train", "predict_transfer"),
-        ("train", "predict_transfer", "predict_test"),
-    ]
 
 
 def test_mechanism_override_must_match_the_shared_privacy_unit():

@@ -150,7 +150,7 @@ def test_settings_without_effect_are_refused(tmp_path, key, value, code):
         (SECURE | {"algorithm.individual": True}, "privacy.secure_aggregation"),
         (SECURE | {"algorithm.mistake": "overflow"}, "privacy.secure_aggregation"),
         ({"privacy.allow": ["defaults", "-add"]}, "privacy.allow.add"),
-        ({"privacy.allowed_requests": ["describe", "step"]}, "privacy.allowed_requests"),
+        ({"privacy.allow": ["predictions"]}, "privacy.allow.add"),
         ({"privacy.max_queries": 1}, "privacy.max_queries"),
         ({"algorithm.name": "fd", "teacher.model": "sklearn"}, "teacher.model"),
     ],

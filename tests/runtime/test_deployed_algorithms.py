@@ -303,7 +303,7 @@ def test_statistics_are_steps_of_the_same_schedule_on_both_sides(root):
 
 def test_review_and_check_list_the_steps_and_the_audit_admits_its_gap(root):
     lines = review(root / "clients/a")
-    assert details(lines, "release", "kind") == {"describe", "send", "add"}
+    assert details(lines, "release", "kind") == {"describe", "add"}
     assert any("a toy sum" in line for line in lines)
     assert details(lines, "not_attacked", "gaps") == {("the step 'add'",)}
     scenario = read_scenario(root / "server/scenario.toml", ["run.backend=remote"])
@@ -319,7 +319,7 @@ def test_review_and_check_list_the_steps_and_the_audit_admits_its_gap(root):
         ("epsilon = 5", (), "privacy.mechanism"),
         (EXACT + "statistics = []", (), "statistics"),
         ("epsilon = 5\nstatistics = [{ name = 'class_sums' }]", COUNT, "statistics"),
-        (EXACT + "allowed_requests = ['describe', 'train']", (), "privacy.allowed_requests"),
+        ("allow = ['predictions']", (), "allow.add"),
         (EXACT + "approval.max_membership_auc = 0.99", (), "approval.max_membership_auc"),
     ],
 )

@@ -2,22 +2,33 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from fedkd.app.report.results import read_result
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy.budget import open_budget
-from fedkd.federation.privacy.ledger import Ledger
+from fedkd.federation.privacy.ledger import Ledger, read_ledger
+from tests.classification import scenarios
 from tests.deploy import hospitals
 from tests.deploy.federation import set_policy
 from tests.deploy.jobs import approve, details, review, run_job, submit
 from tests.errors import events, raises
 from tests.system.anchored import CLIENTS, SECURE, skewed
 from tests.system.small import run
+from tests.topics.small_run import small_topics, small_word_queries
 
 LELP = {"name": "lelp", "splitter": "pca", "objective": "joint", "temperature": 1}
 CONSENSUS = {"protocol": "consensus", "count": 3}
+VOTES = {
+    "privacy.epsilon": 1,
+    "privacy.statistics_only": False,
+    "rounds.count": 2,
+    "student.epochs": 2,
+    "run.baselines": False,
+}
 CASES = {
     "plain": {},
     "evaluated": {"clients": CLIENTS | {"evaluate_student": True}},
@@ -30,6 +41,11 @@ CASES = {
     },
     "consensus": {"rounds": CONSENSUS},
     "lelp": {"method": [LELP]},
+    "only-predictions": {"privacy": {"override": [{"clients": [0], "allow": ["predictions"]}]}},
+    "one-shot": {
+        "rounds": {"protocol": "one-shot"},
+        "method": [LELP, {"name": "knot", "weights": "bias"}],
+    },
 }
 CONSENT = "allow = ['defaults', 'exact_statistics', 'anchored_rounds', 'validation']\n"
 JOB = "rounds.count=2", "clients.evaluate_student=false"
@@ -62,13 +78,46 @@ def test_one_less_than_demanded_is_refused(tmp_path, case):
 def test_demanded_limits_cover_all_rounds(tmp_path, case):
     limits = demanded(limited(tmp_path, case))
     folder = run(limited(tmp_path, case, **limits))
-    assert not events(folder, event="unusable reply")
-    assert len(read_result(folder).rounds) == 3
+    declined = {"allow.test_predictions", "allow.test_metrics"}  # which only baselines need
+    assert {event["key"] for event in events(folder, event="unusable reply")} <= declined
+    assert len(read_result(folder).rounds) == (0 if case == "one-shot" else 3)
     ledgers = [Ledger(file).refresh() for file in folder.clients.glob("*/ledger.jsonl")]
     # After independent teachers, the last anchored round of the schedule is not needed.
-    unused = 300 if case in ("declining", "lelp") else 0
+    unused = 300 if case in ("declining", "only-predictions", "lelp") else 0
     assert max(ledger.samples_released for ledger in ledgers) == limits["max_queries"] - unused
     assert max(ledger.bytes_sent for ledger in ledgers) > limits["max_bytes"] / 2
+
+
+def voting(out, privacy):
+    out.mkdir()
+    return scenarios.hospitals(out, **VOTES | {f"privacy.{k}": v for k, v in privacy.items()})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("build", "privacy"),
+    [
+        (voting, {}),
+        (small_topics, {"allow": ["predictions"]}),
+        (partial(small_topics, rounds={"count": 2}), {}),
+        (small_word_queries, {}),
+        (partial(small_word_queries, clients={"count": 3}), SECURE),
+    ],
+    ids=["votes", "documents", "document-rounds", "words", "secure-words"],
+)
+def test_demanded_limits_cover_votes_and_topics(tmp_path, build, privacy):
+    limits = demanded(build(tmp_path / "plan", privacy=privacy))
+    for key, limit in limits.items():
+        if limit == 1:  # Nothing lower is a valid limit.
+            continue
+        with raises(PolicyError, key=f"privacy.{key}"):
+            make_plan(build(tmp_path / key, privacy=privacy | {key: limit - 1}))
+    scenario = build(tmp_path / "run", privacy=privacy | limits)
+    assert demanded(scenario) == limits
+    folder = run(scenario)
+    assert not any(events(folder, key=key) for key in limits)
+    ledgers = [Ledger(file).refresh() for file in folder.clients.glob("*/ledger.jsonl")]
+    assert max(ledger.samples_released for ledger in ledgers) == limits["max_queries"]
 
 
 @pytest.mark.parametrize("seeds", [[0], [0, 1]])
@@ -94,3 +143,20 @@ def test_answers_count_against_later_jobs_but_not_twice_against_their_own(tmp_pa
     used = open_budget(client / "state", "").ledger.samples_released
     with raises(PolicyError, key="max_queries", mentions=str(used + JOB_QUERIES)):
         approve(client, submit(root, *JOB))
+
+
+def test_client_refuses_a_job_whose_replies_exceed_its_bytes(tmp_path):
+    probabilities = 3 * 400 * 2 * 2  # three answers for two classes in float16, without framing
+    root = hospitals.deploy(tmp_path, f"{CONSENT}max_bytes = {probabilities}\n")
+    with raises(PolicyError, key="max_bytes", value=probabilities):
+        approve(root / "clients/a", submit(root, *JOB))
+
+
+@pytest.mark.slow
+def test_client_that_allows_only_predictions_takes_part_and_sends_nothing_else(tmp_path):
+    root = hospitals.deploy(tmp_path, CONSENT)
+    client = root / "clients/a"
+    set_policy(client, "allow = ['predictions']\nmax_queries = 400")
+    run_job(root, submit(root, "rounds.count=2"))
+    entries = [e for e in read_ledger(client / "state/ledger.jsonl") if e["row_range"]]
+    assert {(e["kind"], *e["arrays"]) for e in entries} == {("probabilities", "probs")}

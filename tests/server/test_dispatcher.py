@@ -115,14 +115,11 @@ def test_client_out_of_budget_only_receives_requests_without_privacy_cost(tmp_pa
 
 
 def test_client_refusal_is_logged_without_the_offending_value(tmp_path):
-    error = PolicyError("No.", key="allowed_requests", value="secret", code="forbidden")
+    error = PolicyError("No.", key="allow", value="secret", code="forbidden")
     content = refusal_content(Failure.from_error(error))
     server = dispatcher(tmp_path, lambda client, fields: content)
     broadcast(server)
-    assert (
-        len(events(server.folder, error="PolicyError", key="allowed_requests", code="forbidden"))
-        == 3
-    )
+    assert len(events(server.folder, error="PolicyError", key="allow", code="forbidden")) == 3
     assert "secret" not in repr(content)
 
 

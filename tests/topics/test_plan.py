@@ -129,7 +129,7 @@ def test_plan_warns_about_restrictive_vocabulary_settings(tmp_path, vocabulary, 
             {"topics": {"vocabulary": {"max_size": 10}, "student": {"num_topics": 11}}},
             "topics.vocabulary.max_size",
         ),
-        ({"privacy": {"allowed_requests": ["describe", "train"]}}, "privacy.allowed_requests"),
+        ({"privacy": {"allow": ["test_metrics"]}}, "privacy.allow.predictions"),
         ({"privacy": {"max_bytes": 13_999}}, "privacy.max_bytes"),
         (
             {"privacy": {"vocabulary_epsilon": 1}, "topics": {"vocabulary": {"epsilon": 2}}},
@@ -140,11 +140,6 @@ def test_plan_warns_about_restrictive_vocabulary_settings(tmp_path, vocabulary, 
 def test_plan_rejects_privacy_policy_limits_that_the_run_would_exceed(tmp_path, changes, key):
     with raises(FedkdError, key=key):
         make_plan(small_topics(tmp_path, **changes))
-
-
-def test_dry_run_accepts_privacy_limits_that_the_run_meets_exactly(tmp_path):
-    privacy = {"max_bytes": 14_000, "allowed_requests": ["describe", "train", "predict_transfer"]}
-    make_plan(small_topics(tmp_path, privacy=privacy))
 
 
 @pytest.mark.parametrize(

@@ -276,8 +276,8 @@ def test_planned_upload_scales_with_rounds_per_client(tmp_path: Path) -> None:
         ),
         ({"rounds": {"count": 2}, "privacy": {"max_queries": 799}}, "privacy.max_queries"),
         (
-            {"rounds": {"count": 2}, "privacy": {"allowed_requests": ["describe"]}},
-            "privacy.allowed_requests",
+            {"rounds": {"count": 2}, "privacy": {"allow": []}},
+            "privacy.allow.predictions",
         ),
     ],
 )

@@ -11,7 +11,7 @@ import tomli_w
 
 from fedkd._utils.files import count_rows, read_json, read_rows, write_text
 from fedkd._utils.progress import LogFunction
-from fedkd.algorithms import client_schedule
+from fedkd.algorithms import client_admission, full_job_schedule
 from fedkd.app.deploy import daemon, enrollment
 from fedkd.app.deploy.approval.decisions import approve_job, receive_job, review_job
 from fedkd.app.deploy.layout import check_deployable
@@ -82,7 +82,7 @@ def imitate_client(folder: Path, scenario: AnyScenario, run: RunDirectory, index
 
 
 def demo_policy(
-    scenario: AnyScenario, index: int, name: str, run: RunDirectory | None = None
+    scenario: AnyScenario, index: int, name: str, run: RunDirectory
 ) -> dict[str, object]:
     """Return a ``policy.toml`` that permits a client what it needs, and no other opt-in.
 
@@ -94,17 +94,11 @@ def demo_policy(
     """
     privacy = scenario.plan.privacy
     policy = privacy.for_client(index, name)
-    server = scenario.server if isinstance(scenario, Scenario) else None
-    needs = {
-        "codistillation": scenario.plan.rounds.count > 1,
-        "pretraining": bool(server and server.pretrain_teachers),
-        "student_evaluation": scenario.plan.clients.evaluate_student,
-        "exact_statistics": bool(policy.statistics) and not policy.epsilon,
-    }
-    entries = set(filter(needs.get, needs))
-    if run:
-        schedule = client_schedule(read_client_config(run.client(index)), policy)
-        entries |= schedule.allow_entries - set(DEFAULT_ENTRIES)
+    config = read_client_config(run.client(index))
+    schedule = full_job_schedule(config, policy).admitted(client_admission(config, policy))
+    entries = schedule.allow_entries - set(DEFAULT_ENTRIES)
+    if config.pretrain_teacher:
+        entries.add("pretraining")
     opt_ins = sorted(entry for entry in entries if policy.allows(entry, deployed=False))
     consents = {"allow": [DEFAULTS, *opt_ins]} if opt_ins else {}
     if policy.epsilon is None:

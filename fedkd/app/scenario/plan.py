@@ -27,7 +27,6 @@ from fedkd.federation.plan import Choice, Plan, RequestSettings, TopicPlan
 from fedkd.federation.privacy.config import MechanismSpec, PrivacyConfig, sends_only_statistics
 from fedkd.federation.protocol.client_config import Sampling
 from fedkd.federation.releases import CLASS_SUMS, TOPIC_STATISTICS, WORD_ANSWERS, WORDS
-from fedkd.federation.requests import step_requests
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.generators import GENERATORS
 from fedkd.methods import needs_bias, parse_methods
@@ -179,9 +178,13 @@ def _choose_without_student(draft: _Draft[ClassificationTables], *, needs_querie
         reason = "no other mechanism protects the steps of an algorithm"
         draft.choices.append(Choice("privacy.mechanism", "gaussian", reason, "privacy.epsilon"))
     privacy = draft.privacy
-    needed = step_requests(secure=privacy.secure_aggregation, statistics=bool(privacy.statistics))
-    allowed = tuple(kind for kind in privacy.effective_requests if kind in needed)
-    draft.set("privacy.allowed_requests", allowed)
+    if privacy.override and "mechanism" not in privacy.model_fields_set:
+        noisy_sums = {"mechanism": MechanismSpec(name="gaussian")}
+        overrides = [
+            table.model_copy(update=noisy_sums) if table.epsilon and not table.mechanism else table
+            for table in privacy.override
+        ]
+        draft.set("privacy.override", tuple(overrides))
     _choose_cell_repair(draft)
 
 
@@ -242,7 +245,7 @@ def _choose_mechanism(draft: _Draft[ClassificationTables]) -> None:
     is_head = teacher["model"] in ("bow", "encoder", "backbone") and not teacher.get("fine_tune")
     own = {
         "privacy.override": any(override.mechanism for override in privacy.override),
-        "privacy.allowed_requests": "train" in (privacy.allowed_requests or ()),
+        "privacy.allow": not privacy.allows("noisy_statistics", deployed=False),
         "privacy.allowed_mechanisms": "gaussian" not in privacy.allowed_mechanisms,
         "privacy.statistics_only": privacy.statistics_only is False,
     }

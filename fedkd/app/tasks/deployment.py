@@ -15,8 +15,8 @@ from fedkd.federation.client_settings import ClientSettings, PrivateFile
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.protocol.client_config import ClientConfig
 from fedkd.federation.protocol.job import PublicData
-from fedkd.federation.requests import RequestKind
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.schedule import Step
 
 ScenarioT = TypeVar("ScenarioT", bound=BaseScenario)
 
@@ -88,12 +88,12 @@ class ClientSetup(ABC, Generic[ScenarioT]):
         """Load a private dataset and data quality warnings, or raise ``DataError``."""
 
     @abstractmethod
-    def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
-        """Restrict a policy to the job's requests, or raise ``PolicyError`` if it cannot apply."""
+    def check(self, policy: PrivacyPolicy) -> None:
+        """Raise ``PolicyError`` if the client's policy or teacher does not suit the task."""
 
-    @abstractmethod
-    def describe_releases(self) -> Mapping[RequestKind, str]:
-        """Describe the arrays that each kind of request returns. "" means that it returns none."""
+    def step_bytes(self, policy: PrivacyPolicy, step: Step) -> int:
+        """Return the size of a step's arrays, or 0 if that depends on what the server sends."""
+        return 0
 
     @abstractmethod
     def write(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from functools import reduce
-from typing import Annotated, Literal, Self
+from typing import Annotated, ClassVar, Literal, Self
 
 from pydantic import AfterValidator, Field, field_validator, model_validator
 
@@ -38,21 +38,15 @@ from fedkd.federation.releases import (
     Statistic,
 )
 from fedkd.federation.releases.predictions import Probabilities
-from fedkd.federation.requests import REQUESTS, RequestKind
+from fedkd.federation.releases.replies import SCALAR_REPLIES
+from fedkd.federation.requests import REQUESTS
 from fedkd.generators.base import GeneratorKind
 
-REQUEST_ENTRIES = {
-    "train": "predictions",
-    "predict_transfer": "predictions",
-    "predict_test": "test_predictions",
-    "bias": "bias",
-    "follow_up": "embeddings",
-    "evaluate": "test_metrics",
-}
 QuerySource = Literal["any", "synthetic", "schema"]
 # The coordinator chooses a job's epsilon, and a huge one makes noisy releases as good as exact.
 MAX_COORDINATOR_EPSILON = 10.0
-RESERVED_NAMES = {"transfer", "test", *ARRAY_RELEASES, *REQUESTS}  # of sessions and ledger entries
+# The names of sessions and ledger entries.
+RESERVED_NAMES = {"transfer", "test", *ARRAY_RELEASES, *SCALAR_REPLIES, *REQUESTS}
 
 
 class MechanismSpec(ExtensibleConfig):
@@ -149,15 +143,17 @@ class _PerClientBudget(BaseConfig):
 class BasePolicy(_PerClientLimits):
     """The limits on what a client sends, for classifiers and topic models alike."""
 
+    removed: ClassVar[Mapping[str, str]] = {
+        "allowed_requests": "List releases in `allow` instead: 'predictions' (train and "
+        "predict_transfer), 'test_predictions', 'bias', 'embeddings' (follow_up), 'test_metrics' "
+        "(evaluate), 'noisy_statistics', 'instance_weights' and any opt-ins. A job of fedkd 0.4 "
+        "must be submitted again."
+    }
+
     vocabulary_epsilon: PositiveFloat | None = Field(
         None,
         description="Privacy budget for the word counts released to build a topic model "
         "vocabulary, across all runs. It does not cover the topic model's predictions.",
-    )
-    allowed_requests: tuple[RequestKind, ...] | None = Field(
-        None,
-        description="Request kinds that the client serves. Defaults to all kinds that preserve the "
-        "mechanism's privacy guarantee.",
     )
     max_bytes: PositiveInt | None = Field(
         None, description="Maximum total number of bytes that a client sends, before compression."
@@ -180,20 +176,6 @@ class BasePolicy(_PerClientLimits):
         description="Fraction of clients that may drop out of secure aggregation. Beyond it, "
         "nothing is unmasked. Larger values need more noise.",
     )
-
-    @field_validator("allowed_requests", mode="before")
-    @classmethod
-    def _reject_removed_request(cls, kinds: object) -> object:
-        listed = kinds if isinstance(kinds, list | tuple) else ()
-        if removed := [k for k in ("anchor", "private_round", "predict_private") if k in listed]:
-            raise ScenarioError(
-                "The request $value in $key was removed.",
-                key="allowed_requests",
-                value=removed[0],
-                code="removed",
-                hint="List 'send' and 'step' instead. A job of fedkd 0.4 must be submitted again.",
-            )
-        return kinds
 
 
 class PrivacyPolicy(BasePolicy, _PerClientBudget):
@@ -242,7 +224,7 @@ class PrivacyPolicy(BasePolicy, _PerClientBudget):
         return specs
 
     @model_validator(mode="after")
-    def _check_unit_epsilon_and_requests(self) -> Self:
+    def _check_unit_and_epsilon(self) -> Self:
         name = self.mechanism.name
         unit = self.mechanism.resolve().unit
         if self.mechanism.resolve().conflicts_with(self.unit):
@@ -254,11 +236,6 @@ class PrivacyPolicy(BasePolicy, _PerClientBudget):
             message = f"$key is set, but neither {name!r} nor any allowed mechanism provides DP."
             hint = "Remove it, or use a mechanism such as `mechanism = { name = 'dp-sgd' }`."
             raise ScenarioError(message, key="epsilon", value=self.epsilon, hint=hint)
-        uncovered = sorted(set(self.allowed_requests or ()) - set(self.covered_requests))
-        if uncovered:
-            message = f"$key includes $value, which the {name!r} mechanism does not protect."
-            hint = f"Protected request kinds: {', '.join(self.covered_requests)}."
-            raise ScenarioError(message, key="allowed_requests", value=uncovered, hint=hint)
         return self
 
     def allows(self, entry: str, *, deployed: bool) -> bool:
@@ -284,21 +261,9 @@ class PrivacyPolicy(BasePolicy, _PerClientBudget):
         return is_covered and self.allows("instance_weights", deployed=True)
 
     @property
-    def steps_replace_teacher(self) -> bool:
-        """Whether ``allowed_requests`` lists an algorithm's steps, but no independent teacher."""
-        allowed = self.allowed_requests or ()
-        return "step" in allowed and "train" not in allowed
-
-    @property
     def released_statistics(self) -> dict[str, Statistic]:
-        """The statistics by name. Noisy sums imply class sums, without a generator or steps."""
-        specs = self.statistics
-        is_noisy = self.mechanism.resolve().protection == "noisy-sums"
-        serves_statistics = {"statistic", "secagg_masked"} & set(self.allowed_requests or ())
-        has_only_steps = self.steps_replace_teacher and not serves_statistics
-        if is_noisy and not (self.generator_statistic or has_only_steps):
-            specs = (StatisticSpec(name=CLASS_SUMS), *specs)
-        return {spec.name: spec.resolve() for spec in specs}
+        """The statistics by name."""
+        return {spec.name: spec.resolve() for spec in self.statistics}
 
     @property
     def served_statistics(self) -> dict[str, Statistic]:
@@ -328,19 +293,6 @@ class PrivacyPolicy(BasePolicy, _PerClientBudget):
     def generator(self) -> type[GeneratorKind] | None:
         """The kind of generator that is fitted to one of the statistics, if any."""
         return next(filter(None, (s.generator for s in self.released_statistics.values())), None)
-
-    @property
-    def covered_requests(self) -> tuple[RequestKind, ...]:
-        """The kinds of server request that the privacy mechanism's guarantee covers."""
-        protection = self.mechanism.resolve().protection
-        return tuple(kind for kind, r in REQUESTS.items() if protection in r.protected_by)
-
-    @property
-    def effective_requests(self) -> tuple[RequestKind, ...]:
-        """The server requests a client accepts: ``allowed_requests`` or ``covered_requests``."""
-        kinds = self.covered_requests if self.allowed_requests is None else self.allowed_requests
-        declined = {k for k, e in REQUEST_ENTRIES.items() if not self.allows(e, deployed=True)}
-        return tuple(kind for kind in kinds if kind not in declined)
 
 
 class ApprovalPolicy(BaseConfig):
@@ -457,8 +409,7 @@ class PrivacyConfig(PrivacyPolicy, BasePrivacyConfig):
     def for_client(self, index: int, name: str) -> PrivacyPolicy:
         """Return one client's privacy policy, with its overrides applied.
 
-        If an override changes the mechanism, the shared ``allowed_requests`` are restricted to
-        those it covers, and the shared ``epsilon`` is dropped if it has no DP guarantee.
+        The shared ``epsilon`` is dropped if an override's mechanism has no DP guarantee.
         """
         values = self.model_dump(include=set(PrivacyPolicy.model_fields), exclude_unset=True)
         overrides = [override for override in self.override if override.applies_to(index, name)]
@@ -468,15 +419,11 @@ class PrivacyConfig(PrivacyPolicy, BasePrivacyConfig):
         has_own_budget = self.unit != "client" and any(override.epsilon for override in overrides)
         if has_own_budget and not mechanisms and "mechanism" not in values:
             # Class prototypes need every client, so one budget alone cannot select them.
-            sends_sums = sends_only_statistics(self) or self.steps_replace_teacher
-            default = "gaussian" if sends_sums else "dp-sgd"
+            default = "gaussian" if sends_only_statistics(self) else "dp-sgd"
             mechanisms = [MechanismSpec(name=default)]
             values["mechanism"] = mechanisms[0].model_dump()
         if mechanisms and mechanisms[-1].resolve().unit is None:
             values.pop("epsilon", None)
-        if self.allowed_requests is not None:
-            covered = PrivacyPolicy(mechanism=[self.mechanism, *mechanisms][-1]).covered_requests
-            values["allowed_requests"] = [kind for kind in self.allowed_requests if kind in covered]
         values = apply_overrides(values, overrides, index, name)
         if lists := [override.allow for override in overrides if override.allow is not None]:
             values["allow"] = reduce(inherit, lists, self.allow)

@@ -10,6 +10,7 @@ from fedkd.federation.privacy import laplace_threshold
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.federation.releases import ARRAY_RELEASES, STATISTICS
+from fedkd.federation.releases.replies import SCALAR_REPLIES
 from fedkd.federation.requests import REQUESTS
 
 _UNITS = {
@@ -66,6 +67,8 @@ def _describe_content(kind: str, arrays: Collection[str], *, uses_dp: bool) -> s
     for request, spec in REQUESTS.items():
         if request == kind and spec.scalar_reply is not None:
             return spec.scalar_reply.reveals
+    if kind in SCALAR_REPLIES:
+        return SCALAR_REPLIES[kind].reveals
     if kind in ARRAY_RELEASES:
         return ARRAY_RELEASES[kind].describe(arrays)
     statistic = STATISTICS.find(kind)

@@ -27,7 +27,8 @@ UNPROTECTED = "unprotected"
 PRIVACY_UNITS = ("client", "person", "record", "document", UNPROTECTED)  # strongest first
 _TRAINING_KINDS = ("train", "codistill")
 # Fields of a training reply that reveal nothing new: the sample count is reported anyway.
-_PUBLIC_FIELDS = CodistillationMetrics.public_fields
+# Until fedkd 0.4, such a reply could also decline, and those ledgers keep their guarantee.
+_PUBLIC_FIELDS = CodistillationMetrics.public_fields | {"refused", "refused_key", "refused_code"}
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import tomllib
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import lru_cache, partial
 from pathlib import Path
@@ -21,7 +21,6 @@ from fedkd.errors import PolicyError
 from fedkd.federation.privacy.accountant import calibrate_noise
 from fedkd.federation.privacy.allow_list import NOISY_STATISTICS, intersect, not_allowed_error
 from fedkd.federation.privacy.config import (
-    REQUEST_ENTRIES,
     ClientPolicy,
     MechanismSpec,
     PrivacyConfig,
@@ -32,7 +31,7 @@ from fedkd.federation.privacy.config import (
 from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.federation.privacy.mechanisms.base import PrivacyUnit, require_epsilon
 from fedkd.federation.releases import TOPIC_STATISTICS, WORDS
-from fedkd.federation.requests import REQUESTS, RequestKind
+from fedkd.federation.releases.steps import StatisticSums
 from fedkd.models import is_pretrained, is_trainable
 from fedkd.models.spec import ModelSpec
 
@@ -138,15 +137,18 @@ def write_policy(folder: Path, policy: PrivacyPolicy) -> None:
     write_text(folder / POLICY_FILE, header + tomli_w.dumps(values))
 
 
-def merge_policies(client_policy: PrivacyPolicy, scenario_policy: PrivacyPolicy) -> PrivacyPolicy:
+def merge_policies(
+    client_policy: PrivacyPolicy, scenario_policy: PrivacyPolicy, *, has_teachers: bool = True
+) -> PrivacyPolicy:
     """Merge a client's policy with a scenario's, keeping the stricter value of each setting.
 
+    A budget without a mechanism selects DP-SGD if the job ``has_teachers``, and else noisy sums.
     Raises :class:`PolicyError` if their privacy units or mechanisms are incompatible.
     """
     unit = _merge_units(client_policy, scenario_policy)
     requested = scenario_policy.mechanism
     if client_policy.needs_selection and requested.name == "none":
-        if sends_only_statistics(scenario_policy) or scenario_policy.steps_replace_teacher:
+        if sends_only_statistics(scenario_policy) or not has_teachers:
             requested = MechanismSpec(name="gaussian")
         elif unit != "client":
             requested = MechanismSpec(name="dp-sgd")  # The job expects a teacher's predictions.
@@ -157,13 +159,12 @@ def merge_policies(client_policy: PrivacyPolicy, scenario_policy: PrivacyPolicy)
         "mechanism": mechanism,
         "statistics": scenario_policy.statistics or None,
         "allowed_mechanisms": client_policy.allowed_mechanisms,
-        "allowed_requests": _merge_requests(client_policy, scenario_policy, mechanism),
     }
     for key, stricter in _STRICTER_LIMIT.items():
         limits = getattr(client_policy, key), getattr(scenario_policy, key)
         values[key] = stricter((limit for limit in limits if limit is not None), default=None)
     merged = parse_policy({key: value for key, value in values.items() if value is not None})
-    _check_accepted_statistics(client_policy, merged)  # The mechanism can add class sums.
+    _check_accepted_statistics(client_policy, merged)
     return merged
 
 
@@ -261,59 +262,6 @@ def _merge_units(
     return "person" if "person" in units else client_policy.unit or scenario_policy.unit
 
 
-def _merge_requests(
-    client_policy: PrivacyPolicy, scenario_policy: PrivacyPolicy, mechanism: MechanismSpec
-) -> tuple[RequestKind, ...] | None:
-    """Return the request types that both policies allow and the privacy mechanism protects.
-
-    Return None if neither policy sets ``allowed_requests``.
-    """
-    policies = scenario_policy, client_policy
-    lists = [policy.allowed_requests for policy in policies if policy.allowed_requests is not None]
-    if not lists:
-        return None
-    covered = PrivacyPolicy(mechanism=mechanism).covered_requests
-    return tuple(kind for kind in lists[0] if all(kind in allowed for allowed in (*lists, covered)))
-
-
-def check_requests(policy: PrivacyPolicy, requested: Mapping[RequestKind, str]) -> None:
-    """Check that a policy allows ``requested``, a map from request kind to the feature using it."""
-    for kind, source in requested.items():
-        if kind in policy.effective_requests:
-            continue
-        if kind in REQUEST_ENTRIES:
-            check_accepts(policy, REQUEST_ENTRIES[kind], deployed=True)
-        if kind in policy.covered_requests:
-            raise PolicyError(
-                f"$key does not include {kind!r}, which is required by {source}.",
-                key="privacy.allowed_requests",
-                value=list(policy.allowed_requests or ()),
-                hint="Add it, or remove `allowed_requests`.",
-            )
-        raise PolicyError(
-            f"$key is $value, which cannot protect the {kind!r} requests required by {source}.",
-            key="privacy.mechanism",
-            value=policy.mechanism.name,
-            hint="Choose a different mechanism or distillation method.",
-        )
-
-
-def restrict_requests(policy: PrivacyPolicy, requested: Collection[RequestKind]) -> PrivacyPolicy:
-    """Narrow a policy's allowlist to the requests that the scenario needs.
-
-    A disallowed ``codistill`` request stays listed but is excluded from ``allow``, so that
-    the client can decline it without dropping out of the round.
-    """
-    kinds = tuple(kind for kind in policy.effective_requests if kind in requested)
-    update: dict[str, Any] = {"allowed_requests": kinds}
-    if "codistill" in requested and "codistill" not in kinds:
-        update = {
-            "allowed_requests": (*kinds, "codistill"),
-            "allow": intersect(policy.allow, ("defaults", "-codistillation")),
-        }
-    return policy.model_copy(update=update)
-
-
 def check_accepts(policy: PrivacyPolicy, *entries: str, deployed: bool) -> None:
     """Raise :class:`PolicyError` unless the policy's ``allow`` list covers all these entries."""
     if missing := [entry for entry in entries if not policy.allows(entry, deployed=deployed)]:
@@ -367,7 +315,7 @@ def check_statistics(policy: PrivacyPolicy, *, deployed: bool) -> None:
     """Raise :class:`PolicyError` unless the policy protects its statistics or allows exact ones."""
     mechanism = get_mechanism(policy)
     for name, statistic in policy.released_statistics.items():
-        if mechanism.protection not in statistic.protected_by & REQUESTS["statistic"].protected_by:
+        if mechanism.protection not in statistic.protected_by & StatisticSums.protected_by:
             raise PolicyError(
                 f"$key is $value, which the statistic {name!r} does not allow.",
                 key="privacy.mechanism",
@@ -379,7 +327,12 @@ def check_statistics(policy: PrivacyPolicy, *, deployed: bool) -> None:
 
 
 def accept_policy(
-    own: PrivacyPolicy, requested: PrivacyPolicy, job: PrivacyConfig, *, deployed: bool
+    own: PrivacyPolicy,
+    requested: PrivacyPolicy,
+    job: PrivacyConfig,
+    *,
+    deployed: bool,
+    has_teachers: bool = True,
 ) -> PrivacyPolicy:
     """Return a client's policy for a job, without a generator's statistic that it declines.
 
@@ -391,13 +344,14 @@ def accept_policy(
         requested: The job's policy for this client.
         job: The job's ``[privacy]`` table.
         deployed: Whether the client is deployed, and thus has to opt in to exact statistics.
+        has_teachers: Whether the job asks for the predictions of independent teachers.
 
     Raises:
         PolicyError: If the policies are incompatible, or forbid a statistic that the job needs.
     """
 
     def accept(policy: PrivacyPolicy) -> PrivacyPolicy:
-        merged = merge_policies(own, policy) if deployed else policy
+        merged = merge_policies(own, policy, has_teachers=has_teachers) if deployed else policy
         check_statistics(merged, deployed=deployed)
         return merged
 

@@ -123,14 +123,6 @@ def check_scores(metrics: Mapping[str, float]) -> None:
             raise ReleaseError(message, key=name, value=value)
 
 
-class StudentReceipt(ScalarReply):
-    """Confirms a chunk of the student's weights."""
-
-    reveals = "number of bytes of student weights received"
-    protected_by = ANY_PROTECTION
-    public_fields = frozenset({"bytes"})
-
-
 class InputReceipt(ScalarReply):
     """Confirms a chunk of a step's input."""
 
@@ -169,3 +161,9 @@ class RevealedShares(ScalarReply):
     reveals = "secret shares for unmasking the aggregate"
     protected_by = ANY_PROTECTION
     public_fields = frozenset({"messages"})
+
+
+# The replies of steps, by their name in ledgers.
+SCALAR_REPLIES = {
+    reply.kind: reply for reply in (TrainingMetrics, CodistillationMetrics, Evaluation, StepReceipt)
+}

@@ -75,7 +75,9 @@ def describe_query(kind: str, split: SubclassConfig, num_samples: int) -> str:
     subject = f"{kind}, null projection {'on' if split.null_projection else 'off'}"
     if kind == "embeddings":
         return subject
-    return f"{split.subclasses} {subject}, fitted on {num_samples} public samples"
+    return (
+        f"{split.subclasses} {subject}, fitted on {num_samples} public samples ({split.splitter})"
+    )
 
 
 def query_name(kind: str, split: SubclassConfig, membership: Float16Array) -> str:

@@ -40,9 +40,8 @@ from fedkd.federation.privacy.config import ApprovalPolicy, PrivacyPolicy, get_m
 from fedkd.federation.privacy.policy import POLICY_FILE
 from fedkd.federation.protocol.job import Job, PublicData
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
-from fedkd.federation.releases.steps import ClippedSums, Sums
+from fedkd.federation.releases.steps import ClippedSums, Delivery, Outputs, Sums
 from fedkd.federation.schedule import Admission, Schedule, Step
-from fedkd.methods import parse_methods
 from fedkd.models import parse_model
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.vision.backbone import EVAL_BATCH_SIZE, BackboneModel
@@ -104,9 +103,8 @@ def estimate_cost(
         else:
             secure = scenario.plan.privacy.secure_aggregation
             admission = Admission(policy, settings.teacher, deployed=True, secure=secure)
-            steps = scenario.plan.schedule(public.class_names, public.transfer).on_samples.admitted(
-                admission
-            )
+            schedule = scenario.plan.full_schedule(policy, public.class_names, public.transfer)
+            steps = schedule.admitted(admission)
             seeds.append([*_ClassifierJob(scenario, public, policy, size, steps).demands()])
     return JobCost(seeds)
 
@@ -142,8 +140,11 @@ class _ClassifierJob:
     def demands(self) -> Iterator[Demand]:
         num_classes = len(self.public.class_names)
         num_public = self._num_queries + len(self.public.test) + len(self.public.labeled)
-        if "bias" in self.policy.effective_requests:
-            num_public += self.scenario.release.num_bias_inputs
+        # Outputs without a row per query summarize inputs that the client generates.
+        summaries = (s.release for s in self.schedule.kinds.values())
+        num_public += sum(
+            len(r.rows) for r in summaries if isinstance(r, Outputs) and not r.is_chunked
+        )
         num_samples = num_public + self.num_private
         num_outputs = (num_samples + num_classes) * num_classes  # with the ground cost
         cause = f"{num_classes:,} classes × {num_samples:,} samples"
@@ -158,11 +159,17 @@ class _ClassifierJob:
 
     def _num_passes(self, step: Step) -> int:
         """Return how many samples pass through a model in a step."""
-        return (TYPICAL_EPOCHS if step.trains else 1) * (step.num_queries + self.num_private)
+        num_public = (
+            self._num_queries
+            if step.epochs or isinstance(step.release, Delivery)
+            else step.num_queries
+        )
+        epochs = step.epochs or (TYPICAL_EPOCHS if step.trains else 1)
+        return epochs * (num_public + self.num_private)
 
     def _step_demand(self, teacher: Network) -> Demand:
         """The client stores the inputs and sums of all steps, and may run its teacher in each."""
-        steps = self.schedule
+        steps = self.schedule.on_samples
         num_values = sum(s.release.num_values for s in steps if isinstance(s.release, Sums))
         for slot in steps.inputs.values():
             num_values += sum(map(math.prod, (slot.shapes or {}).values()))
@@ -171,7 +178,7 @@ class _ClassifierJob:
             if isinstance(step.release, ClippedSums):
                 products = step.num_query_weights**2 + CLIPPING_PRODUCTS * step.release.num_values
                 seconds += SECONDS_PER_PRODUCT * self.num_private * products
-        key = "rounds" if self.scenario.plan.has_student else "algorithm"
+        key = "algorithm" if self.scenario.algorithm else "rounds"
         return Demand(f"{len(steps):,} steps", key, OUTPUT_BYTES * num_values, seconds)
 
     @property
@@ -220,21 +227,17 @@ class _ClassifierJob:
         seconds = teacher.seconds(steps * self.num_private)
         yield Demand(f"{steps:,} DP-SGD steps", "privacy.mechanism.steps", seconds=seconds)
 
-        num_voters = rounds.count * getattr(mechanism, "num_teachers", 0)
-        seconds = teacher.seconds(num_voters * num_public)
-        cause = f"{num_voters:,} sub-teachers"
+        num_teachers = rounds.count * getattr(mechanism, "num_teachers", 0)
+        seconds = teacher.seconds(num_teachers * num_public)
+        cause = f"{num_teachers:,} sub-teachers"
         yield Demand(cause, "privacy.mechanism.num_teachers", seconds=seconds)
 
-        if self.policy.allows("codistillation", deployed=True):
-            digest = rounds.digest_epochs * rounds.num_queries(self._num_queries)
-            revisit = rounds.revisit_epochs * self.num_private
-            seconds = teacher.seconds((rounds.count - 1) * (digest + revisit))
-            yield Demand("the epochs of co-distillation", "rounds", seconds=seconds)
+        num_passes = sum(self._num_passes(step) for step in self.schedule if step.changes_teacher)
+        yield Demand("the teacher's further epochs", "rounds", seconds=teacher.seconds(num_passes))
 
-        methods = parse_methods(self.scenario.method)
-        splits = [split for method in methods for _, split in method.requirements.follow_ups]
-        if splits:
-            counts = [len(self.public.class_names) * split.subclasses for split in splits]
+        sizes = [s.release.declared.sizes for s in self.schedule if isinstance(s.release, Outputs)]
+        counts = [s["num_classes"] * s["num_subclasses"] for s in sizes if "num_subclasses" in s]
+        if counts:
             fitting = dense([TYPICAL_HIDDEN_SIZE, sum(counts)])
             yield Demand(
                 f"{sum(counts):,} pseudo-subclasses",
@@ -244,12 +247,7 @@ class _ClassifierJob:
             )
 
     def _student_demands(self, width: float) -> Iterator[Demand]:
-        plan = self.scenario.plan
         num_passes = sum(self._num_passes(step) for step in self.schedule if step.uses_student)
-        if plan.clients.evaluate_student and self.policy.allows(
-            "student_evaluation", deployed=True
-        ):
-            num_passes += self._num_queries + self.num_private
         if num_passes:
             model = parse_model(self.scenario.student, "student")
             values = model.model_dump()

@@ -309,9 +309,10 @@ def _check_routine(plan: JobPlan) -> None:
     _check_known_models(plan.folder, plan.models)
     rounds = plan.scenario.plan.rounds
     seeds = len(plan.seeds)
-    epochs = seeds * (rounds.count - 1) * (rounds.digest_epochs + rounds.revisit_epochs)
-    # The last student is validated in a further round.
-    num_rounds = len({step.round for step in plan.schedule}) - (not plan.shares_budget)
+    epochs = seeds * sum(step.epochs for step in plan.schedule)
+    # Round 0 has the statistics. Held-out samples judge the last student in a further round.
+    indices = {step.round for step in plan.schedule.on_samples} - {0}
+    num_rounds = len(indices) - plan.schedule.holds_out
     if num_rounds > RoundsConfig().count:
         message = "$value rounds reveal more than the default, so they need approval."
         raise PolicyError(message, value=num_rounds, code="expensive_job")

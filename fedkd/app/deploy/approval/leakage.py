@@ -191,7 +191,7 @@ def _attack(plan: JobPlan) -> tuple[Scores, list[str]]:
             query
             for method in methods
             for query in method.requirements.follow_ups
-            if "follow_up" in plan.policy.effective_requests
+            if "embeddings" in plan.schedule.allow_entries
         ],
     )
     return audit.attack(trials, plan.state), audit.gaps

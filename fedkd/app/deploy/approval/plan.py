@@ -13,13 +13,14 @@ from collections.abc import Iterator, Sequence
 from contextlib import chdir
 from copy import deepcopy
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import numpy as np
 
 from fedkd._utils.cache.keys import digest
 from fedkd._utils.files import read_json, read_text_or_none, write_json
-from fedkd.algorithms import client_admission, client_schedule, job_schedule
+from fedkd.algorithms import client_admission, client_schedule, full_job_schedule, job_schedule
 from fedkd.app.deploy.approval.classes import accept_classes, check_pinned_classes, unknown_classes
 from fedkd.app.deploy.approval.client_check import check_declarations, size_key
 from fedkd.app.deploy.approval.cost import estimate_cost
@@ -47,8 +48,8 @@ from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.consent import check_policy_entries
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.scenario.paths import resolve_paths
-from fedkd.app.tasks.classification.limits import count_job_queries
 from fedkd.app.tasks.deployment import ClientSetup
+from fedkd.app.tasks.limits import Limits
 from fedkd.app.tasks.task_type import get_task
 from fedkd.data.samples import Samples
 from fedkd.data.types.spec import InputSpec
@@ -81,11 +82,11 @@ from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.protocol.signatures import PEERS_DIR
-from fedkd.federation.releases.steps import Sums
+from fedkd.federation.releases.steps import ClippedSums, Sums
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.federation.run_directory import run_name
 from fedkd.federation.schedule import Schedule
-from fedkd.models import is_pretrained, is_trainable
+from fedkd.models import is_pretrained
 from fedkd.models.base import TrainableModel
 
 TEXTS_DIR = "texts"
@@ -100,11 +101,12 @@ _JOB_FIELDS |= {"instance_weights", "sum_weighting"}
 
 @dataclass(frozen=True)
 class SeedPlan:
-    """A client's directory, configuration and task-specific setup for one seed of a job."""
+    """A client's directory, configuration, task-specific setup and steps for one seed of a job."""
 
     run_dir: Path
     config: ClientConfig
     setup: ClientSetup[AnyScenario]
+    schedule: Schedule
 
     @property
     def teacher_dir(self) -> Path:
@@ -122,7 +124,7 @@ class JobPlan:
     """A client's planned releases for a job. Creating a plan changes nothing.
 
     Attributes:
-        policy: The stricter of the client's and the job's policy, limited to the job's requests.
+        policy: The stricter of the client's and the job's policy.
         mechanism: The privacy mechanism of new teachers, calibrated to the remaining budget.
         epsilon: The client's total epsilon after the job, or None without DP.
         job_epsilon: The epsilon of this job alone, or None without DP.
@@ -150,9 +152,16 @@ class JobPlan:
         self.requested = privacy.for_client(-1, settings.name)
         self.own_policy = policies.read_client_policy(folder)
         check_policy_entries(self.own_policy)
-        accepted = policies.accept_policy(self.own_policy, self.requested, privacy, deployed=True)
+        accepted = policies.accept_policy(
+            self.own_policy,
+            self.requested,
+            privacy,
+            deployed=True,
+            has_teachers=scenario.plan.has_teachers,
+        )
         accepted = _with_lifetime_budget(accepted, self.own_policy)
-        self.policy = first.resolve_policy(client_unit(accepted, self.own_policy, settings))
+        self.policy = client_unit(accepted, self.own_policy, settings)
+        first.check(self.policy)
         policies.check_dp_consent(self.own_policy, self.policy)
         self._check_policy(secure=privacy.secure_aggregation)
         check_query_source(scenario, self.own_policy.approval.queries)
@@ -172,7 +181,7 @@ class JobPlan:
         self._read_data(first)
         self.version = current_version(folder, settings)
         self.seeds = [self._plan_seed(seed, setup) for seed, setup in setups.items()]
-        self._check_max_queries()
+        self._check_limits()
         self._plan_spending()
 
     def _plan_spending(self) -> None:
@@ -215,7 +224,7 @@ class JobPlan:
     @property
     def schedule(self) -> Schedule:
         """The steps that the client would take in the first seed."""
-        return client_schedule(self.seeds[0].config, self.policy).on_samples
+        return self.seeds[0].schedule
 
     @property
     def shares_budget(self) -> bool:
@@ -228,11 +237,8 @@ class JobPlan:
         if isinstance(self.scenario, TopicScenario):
             encoder = self.scenario.topics.encoder
             return [] if re.fullmatch(r"lsa:\d+", encoder) else [encoder]
-        evaluates = self.seeds[0].config.student and self.policy.allows(
-            "student_evaluation", deployed=True
-        )
         gets_students = self.schedule.sends_students or self.shares_budget
-        return student_models(self.scenario) if evaluates or gets_students else []
+        return student_models(self.scenario) if gets_students else []
 
     @property
     def unknown_classes(self) -> list[str]:
@@ -271,7 +277,8 @@ class JobPlan:
 
     def _pending_events(self, num_honest: int) -> Iterator[PrivacyEvent]:
         """Yield what each seed can still spend after its first statistic, unless it is replayed."""
-        if self.scenario.plan.has_student and not (self.shares_budget or num_honest):
+        has_noisy_steps = any(isinstance(step.release, ClippedSums) for step in self.schedule)
+        if not (has_noisy_steps or num_honest):
             return
         for seed in self.seeds:
             if not seed.is_trained:
@@ -285,46 +292,50 @@ class JobPlan:
             if share > _NEGLIGIBLE_SHARE:
                 yield PrivacyEvent("gaussian", share_noise(noise, share), num_honest=num_honest)
 
-    def _check_max_queries(self) -> None:
-        """Refuse a job whose steps would run into the limit, and so end its rounds early."""
-        limit = self.policy.max_queries
-        if limit is None or not self.schedule:
+    def _check_limits(self) -> None:
+        """Refuse a job whose steps would run into a limit, and so end its rounds early."""
+        if not (self.policy.max_queries or self.policy.max_bytes):
             return
-        needed = sum(map(self._pending_queries, self.seeds))
-        used = open_budget(self.state, "").ledger.samples_released
-        if used + needed > limit:
-            raise PolicyError(
-                f"$key is $value, but the job requires {used + needed}: this client has answered "
-                f"{used} queries, and can be asked for {needed} more.",
-                key="max_queries",
-                value=limit,
-                hint=f"Raise the limit in {policies.POLICY_FILE} or the job, or ask the "
-                "coordinator for fewer rounds or a lower `data.transfer.max_samples`.",
-            )
+        ledger = open_budget(self.state, "").ledger
+        pending = list(map(self._pending_usage, self.seeds))
+        for key, used in (
+            ("max_queries", ledger.samples_released),
+            ("max_bytes", ledger.bytes_sent),
+        ):
+            limit = getattr(self.policy, key)
+            needed = sum(getattr(seed, key) for seed in pending)
+            if limit and needed and used + needed > limit:
+                raise PolicyError(
+                    f"$key is $value, but the job requires {used + needed}: this client has used "
+                    f"{used}, and can be asked for {needed} more.",
+                    key=key,
+                    value=limit,
+                    hint=f"Raise the limit in {policies.POLICY_FILE} or the job, or ask the "
+                    "coordinator for fewer rounds or a lower `data.transfer.max_samples`.",
+                )
 
-    def _pending_queries(self, seed: SeedPlan) -> int:
-        """Count what a seed with steps can still ask for, after any earlier approval."""
-        config = seed.config
-        assert config.algorithm is not None
-        schedule = client_schedule(config, self.policy)
-        if isinstance(self.scenario, Scenario):
-            num_transfer = config.algorithm.facts.num_queries
-            total = count_job_queries(self.scenario, self.policy, schedule, num_transfer)
-        else:  # A reused topic model replays its first round.
-            new = (step for step in schedule if step.round or not seed.is_trained)
-            total = len(self.policy.statistics) + sum(step.num_queries for step in new)
+    def _pending_usage(self, seed: SeedPlan) -> Limits:
+        """Count what a seed can still ask for, after any earlier approval."""
+        step_bytes = partial(seed.setup.step_bytes, self.policy)
+        total = Limits.of(seed.schedule, self.scenario.plan, step_bytes)
+        run = run_name(seed.run_dir)
+        entries = [e for e in read_ledger(self.state / LEDGER_FILE) if e.get("run") == run]
         answered = {
-            release_identity(entry): len(range(*entry["row_range"]))
-            for entry in read_ledger(self.state / LEDGER_FILE)
-            if entry["row_range"] and entry.get("run") == run_name(seed.run_dir)
+            release_identity(e): len(range(*e["row_range"])) for e in entries if e["row_range"]
         }
-        return max(0, total - sum(answered.values()))
+        num_queries = total.max_queries - sum(answered.values())
+        if seed.is_trained and not any(step.round for step in seed.schedule):
+            num_queries = 0  # It may all be replayed, which costs only bytes.
+        num_bytes = total.max_bytes - sum(entry["wire_bytes"] for entry in entries)
+        return Limits(max(0, num_queries), max(0, num_bytes))
 
     def _check_steps(self, config: ClientConfig) -> None:
         """Refuse a job that needs a declined step, or sums that a list of statistics rules out."""
         job_schedule(config).check_required(client_admission(config, self.policy))
         steps = client_schedule(config, self.policy).kinds
-        sums = [name for name, step in steps.items() if isinstance(step.release, Sums)]
+        sums = [
+            n for n, step in steps.items() if isinstance(step.release, Sums) and not step.consent
+        ]
         if sums and "statistics" in self.own_policy.model_fields_set:
             raise PolicyError(
                 "The steps $value release sums, but the client only allows those in $key.",
@@ -348,14 +359,6 @@ class JobPlan:
             raise DataError(message, value=count, code="missing_peer_keys", hint=hint)
         if secure:
             plan_tolerance(self.requested, count).check(self.policy, count)
-        if secure and self.scenario.plan.rounds.count > 1:
-            # An unchanged teacher would cancel between two sums, so this client could not decline.
-            policies.check_accepts(self.policy, "codistillation", deployed=True)
-            if not is_trainable(settings.teacher.model):
-                message = "Secure aggregation over several rounds cannot use $key = $value."
-                hint = "Use a trainable teacher, or ask the coordinator for a single round."
-                model = settings.teacher.model
-                raise PolicyError(message, key="teacher.model", value=model, hint=hint)
         sends_words = topics and (
             self.requested.statistics or topics.vocabulary.strategy != "public"
         )
@@ -460,9 +463,11 @@ class JobPlan:
             message = "This client has answered job $value, whose directory was since deleted."
             hint = "Ask the coordinator to submit the scenario again."
             raise DeployError(message, value=self.job.id, code="deleted_job", hint=hint)
-        if isinstance(self.scenario, TopicScenario) or not self.scenario.plan.has_student:
-            self._check_steps(config)
-        return SeedPlan(run_dir, replace(config, teacher_dir=teacher_dir), setup)
+        self._check_steps(config)
+        steps = full_job_schedule(config, self.policy).admitted(
+            client_admission(config, self.policy)
+        )
+        return SeedPlan(run_dir, replace(config, teacher_dir=teacher_dir), setup, steps)
 
     def _teacher_id(self, config: ClientConfig, setup: ClientSetup[AnyScenario]) -> str:
         """Name a teacher after its public inputs and the data version, never the data itself."""
@@ -493,10 +498,7 @@ class JobPlan:
             inputs.append(self.job.id)  # A replayed share of noise would cancel between two sums.
         if config.sampling and config.sampling.statistic and mechanism.protection != "noisy-sums":
             inputs.append(self.job.id)  # The teacher depends on a generator that is not known yet.
-        if (
-            client_schedule(config, self.policy).statistics_share < 1
-            or not self.scenario.plan.has_student
-        ):
+        if client_schedule(config, self.policy) and not self.scenario.plan.has_teachers:
             inputs.append(self.job.id)  # No other job can replay its steps.
         transfer = self.job.public[config.seed].transfer
         settings = json.dumps([*inputs, *transfer.schema.items()], sort_keys=True)

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import chdir
 
 from fedkd._utils.cache.keys import digest
-from fedkd.algorithms import client_admission, job_schedule
+from fedkd.algorithms import client_admission, client_schedule, full_job_schedule
 from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.app.deploy.approval.privacy_unit import describe_unit
 from fedkd.app.deploy.approval.schema import job_schema, schema_terms
@@ -21,14 +21,12 @@ from fedkd.federation.privacy.budget_split import (
     share_noise,
 )
 from fedkd.federation.privacy.config import (
-    PrivacyPolicy,
     get_mechanism,
 )
 from fedkd.federation.privacy.description import (
     DRAFTED_SCHEMA,
     describe_collusion,
     describe_guarantee,
-    describe_statistics,
     describe_trust,
 )
 from fedkd.federation.privacy.forecast import EXHAUSTED_FRACTION
@@ -37,8 +35,7 @@ from fedkd.federation.privacy.utility import forecast_utility
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.public_facts import choose_split
-from fedkd.federation.releases import EVALUATION
-from fedkd.federation.requests import REQUESTS
+from fedkd.federation.releases.replies import Description
 from fedkd.federation.run_directory import MODEL_DIR
 from fedkd.models import parse_teacher
 from fedkd.models.coverage import TextUse, check_coverage
@@ -46,15 +43,13 @@ from fedkd.models.coverage import TextUse, check_coverage
 _CALIBRATION_TOLERANCE = 0.99  # Calibrated noise spends slightly less than its target.
 # Each client takes its teacher from client.toml, so listing the job's would mislead.
 _UNUSED_KEYS = ("teacher.", "topics.teacher.")
-_TEACHER_EVALUATION = "metrics of this client's own model on its local test set"
 
 
 def describe_plan(plan: JobPlan) -> Iterator[str]:
     """List every reply that a job can obtain, its privacy cost and any warnings."""
     policy = plan.policy
     config = plan.seeds[0].config
-    yield from _describe_requests(plan)
-    yield from _describe_exact_evaluation(plan)
+    yield from _describe_steps(plan)
     if (
         config.instance_weights
         and plan.uses_teacher
@@ -64,20 +59,11 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         text = "  instance weights: each sample's similarity to the private data; class frequencies"
         text += ", with noise that hides small counts but not which classes occur"
         yield Notice(text, code="release", kind="instance_weights")
-    yield from _describe_steps(plan)
     yield from _describe_budget_split(plan)
-    opt_ins = {
-        "codistillation": config.rounds is not None and config.rounds.count > 1,
-        "pretraining": config.pretrain_teacher,
-        "student_evaluation": config.student is not None,
-    }
-    for key in filter(opt_ins.get, opt_ins):
-        allowed = policy.allows(key, deployed=True)
-        state = "allowed" if allowed else f"declined unless policy.toml lists {key!r} in `allow`"
-        if allowed and key == "student_evaluation" and not _sends_test_metrics(policy):
-            state += "; this client receives the student, but sends no test metrics"
-        feature = key.replace("_", " ")
-        yield Notice(f"  {feature}: {state}", code=f"allow.{key}", allowed=allowed)
+    if config.pretrain_teacher:
+        allowed = policy.allows("pretraining", deployed=True)
+        state = "allowed" if allowed else "declined unless `allow` lists 'pretraining'"
+        yield Notice(f"  pretraining: {state}", code="allow.pretraining", allowed=allowed)
     yield from _describe_sampling(plan)
     yield from (f"This client loads the model {name}" for name in plan.models)
     yield from _describe_demands(plan)
@@ -113,40 +99,16 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         yield from _describe_coverage(plan)
 
 
-def _describe_requests(plan: JobPlan) -> Iterator[str]:
-    """List the requests and statistics that the client would serve."""
-    policy = plan.policy
-    config = plan.seeds[0].config
-    receives_student = config.student is not None and policy.allows(
-        "student_evaluation", deployed=True
-    )
-    # `evaluate` is about the teacher. The student's test metrics are a statistic.
-    scalar_replies = {"evaluate": _TEACHER_EVALUATION if plan.uses_teacher else ""}
-    scalar_replies["step"] = ""  # Each has its own line.
-    if not plan.schedule.inputs:
-        scalar_replies["send"] = ""
-    if not receives_student:
-        scalar_replies["send_student"] = ""
-    details = [seed.setup.describe_releases() for seed in plan.seeds]
-    yield f"The server can ask for{f', in each of {len(details)} seeds' if details[1:] else ''}:"
-    for kind in policy.effective_requests:
-        scalars = REQUESTS[kind].scalar_reply
-        default = scalar_replies.get(kind, scalars.reveals if scalars else "")
-        replies = (seed.get(kind, default) for seed in details)
-        for text in filter(None, dict.fromkeys(replies)):
-            yield Notice(f"  {kind}: {text}", code="release", kind=kind)
-    for name, text in describe_statistics(policy, secure=config.secure_aggregation).items():
-        if name != EVALUATION or receives_student:
-            yield Notice(f"  {name}: {text}", code="release", kind=name)
-
-
 def _describe_steps(plan: JobPlan) -> Iterator[str]:
     """List the steps that the client would take, and say why it declines the others."""
-    for notice in plan.schedule.describe():
-        yield Notice(f"  {notice}", code=notice.code, **notice.details)
     config = plan.seeds[0].config
+    seeds = f", in each of {len(plan.seeds)} seeds" if plan.seeds[1:] else ""
+    yield f"The server can ask for{seeds}:"
+    yield Notice(f"  describe: {Description.reveals}", code="release", kind="describe")
+    for notice in dict.fromkeys(n for seed in plan.seeds for n in seed.schedule.describe()):
+        yield Notice(f"  {notice}", code=notice.code, **notice.details)
     admission = client_admission(config, plan.policy)
-    for name, step in job_schedule(config).on_samples.kinds.items():
+    for name, step in full_job_schedule(config, plan.policy).kinds.items():
         if error := admission.refusal(step):
             text = f"  {name}: declined. {error}"
             yield Notice(text, code="step_declined", kind=name, key=error.key)
@@ -184,10 +146,6 @@ def _describe_budget_split(plan: JobPlan) -> Iterator[str]:
     yield Notice(text, code="budget_split", allowed=plan.shares_budget, required=is_required)
 
 
-def _sends_test_metrics(policy: PrivacyPolicy) -> bool:
-    return "evaluate" in policy.effective_requests or EVALUATION in policy.released_statistics
-
-
 def _describe_teachers(plan: JobPlan) -> Iterator[str]:
     """Say for each seed whether the client trains its teacher, reuses it or needs none."""
     has_topics = isinstance(plan.scenario, TopicScenario)
@@ -195,12 +153,10 @@ def _describe_teachers(plan: JobPlan) -> Iterator[str]:
     for seed in plan.seeds:
         if plan.uses_teacher:
             text = f"{'reuses the' if seed.is_trained else 'uses a new'} {model} from client.toml"
-        elif not plan.scenario.plan.has_student:
+        elif any(step.keeps_state for step in seed.schedule):
             text = f"takes these steps, and saves any model in {seed.run_dir / MODEL_DIR}"
-        elif plan.shares_budget:
-            text = "sends statistics, may take these steps and trains no teacher"
         else:
-            text = "sends only statistics and trains no teacher"
+            text = "takes only these steps and trains no teacher"
         if seed.is_trained:
             text += "; earlier releases are replayed"
         text = f"  seed {seed.config.seed} {text}"
@@ -329,21 +285,6 @@ def _describe_coverage(plan: JobPlan) -> list[str]:
     return lines
 
 
-def _describe_exact_evaluation(plan: JobPlan) -> Iterator[str]:
-    """Describe the student's evaluation statistic, if it is served without being listed."""
-    policy = plan.policy
-    is_allowed = (
-        policy.allows("student_evaluation", deployed=True)
-        and "evaluate" in policy.effective_requests
-    )
-    is_implied = EVALUATION in policy.served_statistics.keys() - policy.released_statistics.keys()
-    if plan.seeds[0].config.student and is_allowed and is_implied:
-        content = policy.served_statistics[EVALUATION].describe_content(uses_dp=False)
-        text = f"  {EVALUATION}: {content}"
-        text += ", for one student. Subtracting two jobs' totals can reveal test labels"
-        yield Notice(text, code="release", kind=EVALUATION)
-
-
 def _describe_sampling(plan: JobPlan) -> Iterator[str]:
     """Say where the queries come from if the job has none, and which statistic is declined."""
     sampling = plan.scenario.plan.sampling
@@ -356,10 +297,7 @@ def _describe_sampling(plan: JobPlan) -> Iterator[str]:
             "and no `statistics` list that lacks it. The job fails if all clients decline"
         )
         yield Notice(text, code="allow.exact_statistics", allowed=False)
-    may_predict = (
-        plan.scenario.plan.has_teachers or not plan.scenario.plan.has_student or plan.shares_budget
-    )
-    if not (may_predict and sampling.num_samples):
+    if not (client_schedule(plan.seeds[0].config, plan.policy) and sampling.num_samples):
         return
     origin = "the job's schema alone"
     if plan.scenario.plan.data.transfer.pool:

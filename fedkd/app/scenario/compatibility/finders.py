@@ -10,6 +10,7 @@ from fedkd.app.scenario.generators import input_type
 from fedkd.app.scenario.tables import ClassificationTables
 from fedkd.federation.privacy.config import (
     PrivacyPolicy,
+    StatisticSpec,
     get_mechanism,
     sends_only_statistics,
 )
@@ -21,7 +22,7 @@ from fedkd.federation.privacy.secure_aggregation.terms import (
     plan_tolerance,
 )
 from fedkd.federation.releases import CLASS_SUMS
-from fedkd.federation.requests import REQUESTS
+from fedkd.federation.releases.steps import StatisticSums
 from fedkd.methods import Method
 
 
@@ -107,7 +108,7 @@ def overridden_mechanisms(*, only_statistics: bool) -> Finder:
     """Find the overrides that do, or do not, replace the teacher by statistics."""
 
     def find(settings: Settings) -> Iterator[Use]:
-        statistics = settings.privacy.statistics
+        statistics = _listed_statistics(settings.privacy)
         for spec in filter(None, (table.mechanism for table in settings.privacy.override)):
             if (
                 sends_only_statistics(PrivacyPolicy(mechanism=spec, statistics=statistics))
@@ -123,7 +124,7 @@ def without_teachers(settings: Settings) -> Iterator[Use]:
     privacy = settings.privacy
     if privacy.statistics_only:
         yield Use("privacy.statistics_only", True)
-    elif any(spec.name == CLASS_SUMS for spec in privacy.statistics):
+    elif any(spec.name == CLASS_SUMS for spec in _listed_statistics(privacy)):
         yield Use("privacy.statistics", CLASS_SUMS)
     elif sends_only_statistics(privacy):
         yield Use("privacy.mechanism", privacy.mechanism.name)
@@ -131,13 +132,13 @@ def without_teachers(settings: Settings) -> Iterator[Use]:
 
 def unprotected_statistics(settings: Settings) -> Iterator[Use]:
     """Find the mechanisms that the declaration of a released statistic does not list."""
-    allowed = REQUESTS["statistic"].protected_by
+    allowed = StatisticSums.protected_by
     statistics = settings.privacy.released_statistics.values()
 
     def is_unlisted(mechanism: Mechanism) -> bool:
         return any(mechanism.protection not in allowed & s.protected_by for s in statistics)
 
-    if settings.privacy.statistics:
+    if _listed_statistics(settings.privacy):
         yield from mechanisms(is_unlisted, if_needed=True)(settings)
 
 
@@ -241,3 +242,9 @@ def local_prior_correction(settings: Settings) -> Iterator[Use]:
         config = settings.aggregation.for_method(method.aggregation)
         if strength := client_prior_strength(config, settings.privacy):
             yield Use("aggregation.prior_strength", strength)
+
+
+def _listed_statistics(privacy: PrivacyPolicy) -> tuple[StatisticSpec, ...]:
+    """Leave out the class sums that the plan adds for a mechanism, which is then to blame."""
+    is_noisy = get_mechanism(privacy).protection == "noisy-sums"
+    return tuple(spec for spec in privacy.statistics if not (is_noisy and spec.name == CLASS_SUMS))

@@ -2,30 +2,93 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
 
-from fedkd.app.scenario.config import Scenario
-from fedkd.data.federation import Federation
 from fedkd.federation._flower.serde import content_bytes
+from fedkd.federation.plan import Plan
+from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.protocol.config import ReleaseConfig
 from fedkd.federation.protocol.encoding import encode, value_dtype
 from fedkd.federation.protocol.messages import release_content
 from fedkd.federation.protocol.release import Release
-from fedkd.federation.releases import ARRAY_RELEASES
+from fedkd.federation.releases import EVALUATION
 from fedkd.federation.releases.predictions import (
     MAX_EMBEDDING_DIM,
     MaskedPredictions,
     Probabilities,
 )
-from fedkd.federation.releases.steps import StepRelease, Sums
-from fedkd.losses.subclass.assignment import SubclassConfig
-from fedkd.methods import parse_methods
+from fedkd.federation.releases.statistic import Shapes
+from fedkd.federation.releases.steps import Outputs, StatisticSums, Sums
+from fedkd.federation.schedule import Step
+from fedkd.metrics.additive import sum_shapes
 
 
+@dataclass(frozen=True)
+class Uploads:
+    """All that the size of a client's releases depends on, besides their steps.
+
+    Attributes:
+        plan: The run.
+        policy: The client's policy.
+        num_classes: The number of classes.
+        feature_dim: The width of its teacher's embeddings, or None for the protocol's limit.
+        statistic_bytes: The sizes of the statistics that depend on the server's parameters.
+    """
+
+    plan: Plan
+    policy: PrivacyPolicy
+    num_classes: int
+    feature_dim: int | None
+    statistic_bytes: Mapping[str, int]
+
+    def step_bytes(self, step: Step) -> int:
+        """Return the size of the replies with a step's arrays. Unknown statistics count as 0."""
+        release = step.release
+        if isinstance(release, StatisticSums):
+            if step.name == EVALUATION:
+                return self._sums_bytes(sum_shapes(self.num_classes))
+            return self.statistic_bytes.get(step.name, 0)
+        if isinstance(release, Sums):
+            return self._sums_bytes(release.shapes)
+        if isinstance(release, Outputs):
+            return self._output_bytes(release)
+        if not step.num_queries:
+            return 0
+        plan = self.plan
+        masked = plan.privacy.secure_aggregation
+        shape = step.num_queries, self.num_classes, plan.requests.chunk_size
+        total = prediction_bytes(plan.release, *shape, masked=masked)
+        has_weights = plan.instance_weights and self.policy.permits_instance_weights
+        if step.on_teacher and has_weights and not masked:
+            total += instance_weight_bytes(*shape)
+        return total
+
+    def _sums_bytes(self, shapes: Shapes) -> int:
+        if self.plan.privacy.secure_aggregation:
+            width = sum(map(math.prod, shapes.values()))
+            return release_bytes(MaskedPredictions(width=width).zeros(1))
+        return release_bytes(
+            {name: np.zeros(shape or 1, np.int64) for name, shape in shapes.items()}
+        )
+
+    def _output_bytes(self, release: Outputs) -> int:
+        sizes = {"dim": self.feature_dim or MAX_EMBEDDING_DIM, **release.declared.sizes}
+        declared = type(release.declared)(**sizes)
+        if not release.is_chunked:
+            return release_bytes(declared.zeros(1, "float32"))
+        dtype = value_dtype(self.plan.release.encoding)
+        chunks = _chunk_sizes(len(release.rows), self.plan.requests.chunk_size).items()
+        return sum(count * release_bytes(declared.zeros(size, dtype)) for size, count in chunks)
+
+
+@lru_cache(maxsize=64)  # Most clients and rounds have the same sizes.
 def prediction_bytes(
     release: ReleaseConfig,
     num_samples: int,
@@ -53,23 +116,7 @@ def prediction_bytes(
     return total
 
 
-def step_bytes(scenario: Scenario, release: StepRelease | None, num_classes: int) -> int:
-    """Return the upload size of one client's release in a step, in bytes."""
-    masked = scenario.plan.privacy.secure_aggregation
-    if release is None:
-        return 0
-    if masked:
-        width = release.num_values if isinstance(release, Sums) else num_classes
-        chunks = _chunk_sizes(len(release.rows), scenario.run.chunk_size).elements()
-        return sum(release_bytes(MaskedPredictions(width=width).zeros(size)) for size in chunks)
-    if isinstance(release, Sums):
-        shapes = release.shapes.items()
-        return release_bytes({name: np.zeros(shape or 1, np.int64) for name, shape in shapes})
-    return prediction_bytes(
-        scenario.release, len(release.rows), num_classes, scenario.run.chunk_size
-    )
-
-
+@lru_cache(maxsize=64)
 def instance_weight_bytes(num_samples: int, num_classes: int, chunk_size: int) -> int:
     """Return the bytes that open-set odds and class frequencies add to the predictions."""
     total = 0
@@ -77,32 +124,6 @@ def instance_weight_bytes(num_samples: int, num_classes: int, chunk_size: int) -
         arrays = Probabilities(num_classes=num_classes).zeros(size)
         arrays["class_prior"] = arrays["class_prior"].astype(np.float32)
         total += count * (release_bytes(arrays) - release_bytes({"probs": arrays["probs"]}))
-    return total
-
-
-def distinct_follow_ups(scenario: Scenario) -> set[tuple[str, SubclassConfig, str]]:
-    """Return the kind, settings and weighting of each embedding or LELP request to a client."""
-    if scenario.plan.shares_budget:  # The server computes them from its student.
-        return set()
-    methods = parse_methods(scenario.method)
-    return {(kind, split, m.weights) for m in methods for kind, split in m.requirements.follow_ups}
-
-
-def follow_up_bytes(scenario: Scenario, data: Federation, feature_dim: int | None) -> int:
-    """Bound the bytes a client uploads as LELP pseudo-subclass probabilities and embeddings.
-
-    ``feature_dim`` is the teacher's embedding dimension. If None, the protocol's limit is assumed.
-    """
-    width = feature_dim or MAX_EMBEDDING_DIM
-    dtype = value_dtype(scenario.release.encoding)
-    num_classes = len(data.class_names)
-    total = 0
-    for kind, split, _ in distinct_follow_ups(scenario):
-        declared = ARRAY_RELEASES[kind](
-            num_classes=num_classes, num_subclasses=split.subclasses, dim=width
-        )
-        for size, count in _chunk_sizes(len(data.transfer), scenario.run.chunk_size).items():
-            total += count * release_bytes(declared.zeros(size, dtype))
     return total
 
 

@@ -12,10 +12,12 @@ import numpy as np
 
 from fedkd._utils.seeds import teacher_seed
 from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.consent import check_scenario_entries
 from fedkd.app.scenario.generators import shares_encoder
+from fedkd.app.tasks.classification.communication import Uploads
 from fedkd.app.tasks.classification.label_sets import resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
-from fedkd.app.tasks.classification.policies import count_queries, restrict_policy
+from fedkd.app.tasks.classification.policies import count_queries
 from fedkd.app.tasks.classification.prepare import check_pretrained_teacher
 from fedkd.app.tasks.classification.rounds import check_samples_per_round
 from fedkd.app.tasks.classification.schema import schema_warnings
@@ -48,11 +50,8 @@ from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.protocol.client_config import LABELED_FILE, ClientConfig
 from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.public_facts import generator_features
-from fedkd.federation.releases import ARRAY_RELEASES
-from fedkd.federation.releases.predictions import Bias, MaskedPredictions, Probabilities
-from fedkd.federation.requests import RequestKind
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.federation.schedule import Admission
+from fedkd.federation.schedule import Admission, Step
 from fedkd.methods import parse_methods
 from fedkd.models import check_keys, parse_model, parse_teacher
 from fedkd.models.coverage import TextUse, check_coverage
@@ -99,16 +98,8 @@ class ClassifierClientSetup(ClientSetup[Scenario]):
     @property
     def num_queries(self) -> int:
         """Number of predictions to budget for."""
-        return count_queries(self.scenario, len(self.transfer))
-
-    @property
-    def allowed_queries(self) -> list[dict[str, object]]:
-        """The follow-up queries for embeddings or LELP pseudo-subclasses."""
-        return [
-            {"kind": kind, **split.to_fields()}
-            for method in parse_methods(self.scenario.method)
-            for kind, split in method.requirements.follow_ups
-        ]
+        schedule = self.scenario.plan.schedule(self.public.class_names, self.public.transfer)
+        return count_queries(self.scenario, schedule)
 
     def read_private(self, file: PrivateFile) -> tuple[Samples, Sequence[str]]:
         """Read a client's labeled data. The job only determines how the classes are numbered.
@@ -148,8 +139,8 @@ class ClassifierClientSetup(ClientSetup[Scenario]):
             warnings = (*warnings, Notice(text, code="missing_group_column"))
         return Samples(table.inputs, label, table.domain, table.group), warnings
 
-    def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
-        """Allow only the server requests that the job needs.
+    def check(self, policy: PrivacyPolicy) -> None:
+        """Check the client's teacher against the job.
 
         Raises:
             PolicyError: If the job needs embeddings from another encoder than the teacher's.
@@ -164,28 +155,12 @@ class ClassifierClientSetup(ClientSetup[Scenario]):
                 code="encoder_mismatch",
                 hint="Use these settings in client.toml.",
             )
-        return restrict_policy(policy, self.scenario)
 
-    def describe_releases(self) -> Mapping[RequestKind, str]:
-        """Describe the teacher outputs that each kind of request returns."""
-        if not self.scenario.plan.has_teachers:
-            return {}
-        transfer = f"({len(self.transfer)} transfer samples)"
-        num_test = len(self.public.test)
-        kinds = sorted({str(query["kind"]) for query in self.allowed_queries})
-        outputs = " and ".join(ARRAY_RELEASES[kind].reveals for kind in kinds)
-        splitters = [str(q["splitter"]) for q in self.allowed_queries if q["kind"] == "subclasses"]
-        if len(splitters) > 1:
-            outputs += f", for {len(splitters)} splits: {', '.join(splitters)}"
-        return {
-            "predict_transfer": f"{Probabilities.reveals} {transfer}",
-            "secagg_masked": f"{MaskedPredictions.reveals} {transfer}",
-            "predict_test": f"{Probabilities.reveals} ({num_test} test samples)"
-            if num_test
-            else "",
-            "bias": Bias.reveals,
-            "follow_up": f"{outputs} {transfer}",
-        }
+    def step_bytes(self, policy: PrivacyPolicy, step: Step) -> int:
+        """Return the size of a step's arrays, without what the job leaves open."""
+        dim = parse_teacher(self.settings.teacher, "teacher").feature_dim or 1
+        uploads = Uploads(self.scenario.plan, policy, len(self.public.class_names), dim, {})
+        return uploads.step_bytes(step)
 
     def write(
         self, folder: Path, config: ClientConfig, private: Samples, test: Samples
@@ -242,8 +217,8 @@ class ClassifierServerSetup(ServerSetup[Scenario]):
 
     def prepare(self, folder: RunDirectory) -> Sequence[str]:
         """Validate the student, cache the label spaces and write the server's labeled data."""
+        self._check_steps()
         if not self.scenario.plan.has_student:
-            self._check_steps()
             return ()
         student = parse_model(self.scenario.student, "student")
         student.check_inputs(self.public.transfer.inputs, "student.model")
@@ -279,6 +254,7 @@ class ClassifierServerSetup(ServerSetup[Scenario]):
         secure = plan.privacy.secure_aggregation
         admission = Admission(plan.privacy, plan.student, deployed=False, secure=secure)
         schedule = plan.schedule(self.public.class_names, self.public.transfer.inputs)
+        check_scenario_entries(plan.privacy, schedule.allow_entries)
         schedule.check_required(admission)
 
 

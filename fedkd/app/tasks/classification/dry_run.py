@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean
 
 import numpy as np
 
+from fedkd.algorithms.one_shot import PREDICT
 from fedkd.app.engines.placement import plan_placement
 from fedkd.app.report.formatting import format_bytes
 from fedkd.app.report.terminal.dry_run import (
@@ -16,12 +18,6 @@ from fedkd.app.report.terminal.dry_run import (
     describe_client_sampling,
 )
 from fedkd.app.scenario.config import Scenario
-from fedkd.app.tasks.classification.communication import (
-    follow_up_bytes,
-    instance_weight_bytes,
-    prediction_bytes,
-    release_bytes,
-)
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces, describe_labels
 from fedkd.app.tasks.classification.limits import Usage
 from fedkd.app.tasks.classification.policies import (
@@ -37,6 +33,7 @@ from fedkd.app.tasks.classification.synthetic import (
     describe_samples,
     describe_sampling,
 )
+from fedkd.app.tasks.limits import describe_limits
 from fedkd.data.federation import Federation, split_federation
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.server_data import ServerDataset
@@ -55,7 +52,7 @@ from fedkd.federation.privacy.secure_aggregation.plan import (
 from fedkd.federation.releases import EVALUATION
 from fedkd.federation.releases.steps import Predictions
 from fedkd.federation.schedule import Schedule
-from fedkd.methods import Method, needs_bias, parse_methods
+from fedkd.methods import Method, parse_methods
 from fedkd.methods.knot import KNOT
 from fedkd.models import parse_teachers
 from fedkd.models.teachers.frozen import FrozenTeacher
@@ -83,23 +80,7 @@ def dry_run(scenario: Scenario) -> DryRun:
     num_original = num_transfer - federation.num_augmented
     rounds = scenario.plan.rounds
     num_test = sum(len(client.test) for client in federation.clients)
-    predicts_test = any("predict_test" in policy.effective_requests for policy in policies)
-    if scenario.run.backend == "remote":
-        predicts_test = False  # The test set stays on the server.
-    num_classes = len(federation.class_names)
     run = scenario.run
-    masked = scenario.plan.privacy.secure_aggregation
-    byte_counts = {
-        purpose: prediction_bytes(
-            scenario.release, size, num_classes, run.chunk_size, masked=masked
-        )
-        for purpose, size in (
-            ("for the transfer set", rounds.num_queries(num_transfer)),
-            ("for the test set", num_test if predicts_test else 0),
-        )
-    }
-    if secagg is None and needs_bias(methods):
-        byte_counts["for the bias vector"] = release_bytes({"bias": np.zeros(num_classes, "f4")})
     has_teachers = scenario.plan.has_teachers
     usage = Usage(scenario, federation)
     forecast = usage.forecast
@@ -111,28 +92,14 @@ def dry_run(scenario: Scenario) -> DryRun:
         and is_independent
         and resolved.policies.get(client.name, policies[0]).permits_instance_weights
     ]
-    if weighted and not masked:
-        byte_counts["for instance weights"] = sum(
-            instance_weight_bytes(size, num_classes, run.chunk_size)
-            for size in (rounds.num_queries(num_transfer), num_test * predicts_test)
-        )
-    queries = _describe_queries(federation, byte_counts["for the transfer set"])
-    if not is_independent:
-        byte_counts.clear()
-        queries = iter(())
-    byte_counts |= forecast.upload_bytes(scenario, num_classes)
-    if scenario.plan.privacy.released_statistics:
-        names = " and ".join(scenario.plan.privacy.released_statistics).replace("_", " ")
-        byte_counts[f"for {names}"] = usage.statistic_bytes
-    clients = tuple(_plan_clients(scenario, federation, sum(byte_counts.values())))
-    extra = max(client.sent_bytes for client in clients) - sum(byte_counts.values())
-    if extra:
-        byte_counts["at most for subclasses or embeddings"] = extra
+    indices = range(len(federation.clients))
+    uploads = list(map(usage.upload_bytes, indices))
+    clients = tuple(_plan_clients(scenario, federation, uploads))
+    byte_counts = max(uploads, key=Counter.total)
     space_warnings = [warning for space in spaces.values() for warning in space.warnings]
     stand_in = "the generator's classifier" if federation.is_sampled else "class prototypes"
     evaluation = f"{num_test} test samples"
     if not num_test and scenario.plan.has_student:
-        byte_counts.pop("for the test set", None)
         num_queried = rounds.num_queries(num_original)
         num_held_out = num_queried - held_out_start(num_queried)
         metric = "teacher agreement" if has_teachers else f"agreement with {stand_in}"
@@ -147,7 +114,7 @@ def dry_run(scenario: Scenario) -> DryRun:
             ("engine", f"{run.backend}: {plan_placement(scenario)}"),
             ("classes", describe_labels(spaces[scenario.labels.geometry], with_cost=bool(methods))),
             ("transfer", f"{num_original} {describe_samples(scenario)}; {evaluation}"),
-            *queries,
+            *(_describe_queries(federation, byte_counts[PREDICT]) if is_independent else ()),
             *(("text", note) for note in federation.text_loss),
             *_describe_server(scenario.server, federation.server),
         ),
@@ -166,7 +133,10 @@ def dry_run(scenario: Scenario) -> DryRun:
             ),
             *_describe_uploads(scenario, byte_counts, policies, forecast.schedule),
             *forecast.describe(scenario),
-            ("limits", usage.describe(seeds_per_budget(scenario))),
+            (
+                "limits",
+                describe_limits(list(map(usage.limits, indices)), seeds_per_budget(scenario)),
+            ),
             *_describe_privacy(scenario, federation, resolved),
             *(("forecast", note) for note in signal if note.code != "low_signal"),
             *(
@@ -329,15 +299,15 @@ def _describe_privacy(
 
 
 def _plan_clients(
-    scenario: Scenario, federation: Federation, base_bytes: int
+    scenario: Scenario, federation: Federation, uploads: Sequence[Counter[str]]
 ) -> Iterator[PlannedClient]:
     teachers = parse_teachers(scenario.teacher, [client.name for client in federation.clients])
-    for client, teacher in zip(federation.clients, teachers, strict=True):
+    for client, teacher, sizes in zip(federation.clients, teachers, uploads, strict=True):
         yield PlannedClient.of(
             client,
             len(federation.class_names),
             teacher=teacher.model,
-            sent_bytes=base_bytes + follow_up_bytes(scenario, federation, teacher.feature_dim),
+            sent_bytes=sizes.total(),
         )
 
 
@@ -347,14 +317,14 @@ def _describe_uploads(
     policies: Sequence[PrivacyPolicy],
     schedule: Schedule,
 ) -> Iterator[PlanItem]:
-    """Describe each client's uploads, given their size in bytes by purpose."""
+    """Describe each client's uploads, given their size in bytes by step."""
     masked = scenario.plan.privacy.secure_aggregation
     predicts = scenario.plan.has_teachers or any(
         isinstance(step.release, Predictions) for step in schedule
     )
     encoding = str(scenario.release.encoding) if predicts else "int64"
     encoding = "masked, 4 bytes per value" if masked else f"{encoding}, before compression"
-    parts = ", ".join(f"{format_bytes(count)} {purpose}" for purpose, count in byte_counts.items())
+    parts = ", ".join(f"{format_bytes(count)} for {name}" for name, count in byte_counts.items())
     total = format_bytes(sum(byte_counts.values()))
     is_private = all(policy.protected_unit for policy in policies)
     extra = "metrics" if scenario.plan.has_student and not is_private else "metadata"
@@ -373,7 +343,7 @@ def _describe_uploads(
         sampling = describe_client_sampling(rounds, scenario.clients.count)
         yield (
             "rounds",
-            f"repeated in each of {rounds.count} rounds, with {sampling}; between rounds, "
+            f"{rounds.count} rounds, with {sampling}; between rounds, "
             "teachers train on the consensus of all predictions",
         )
     if scenario.plan.clients.evaluate_student:

@@ -13,6 +13,7 @@ from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.consent import check_scenario_entries
 from fedkd.app.tasks.classification.limits import Usage
 from fedkd.app.tasks.classification.privacy_units import client_policy, count_people, public_sizes
+from fedkd.app.tasks.classification.schedule import simulated_admission
 from fedkd.app.tasks.classification.synthetic import forecast_split
 from fedkd.data.federation import Federation
 from fedkd.errors import Notice, PolicyError
@@ -38,19 +39,15 @@ from fedkd.federation.privacy.policy import (
     accept_policy,
     calibrate_policy,
     check_policy,
-    check_requests,
     check_teacher,
-    restrict_requests,
     scenario_error_paths,
 )
 from fedkd.federation.privacy.secure_aggregation.terms import max_noise_shares
 from fedkd.federation.privacy.utility import forecast_utility
 from fedkd.federation.protocol.sampling import Template, no_statistics_error
 from fedkd.federation.releases import EVALUATION
-from fedkd.federation.releases.steps import Sums
-from fedkd.federation.requests import RequestKind, step_requests
-from fedkd.federation.schedule import Admission, Schedule
-from fedkd.methods import Method, needs_bias, parse_methods
+from fedkd.federation.releases.steps import Sums, TeacherProbabilities
+from fedkd.federation.schedule import Schedule
 
 
 @dataclass(frozen=True)
@@ -76,17 +73,16 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
             clients would participate to reach the quorum.
     """
     resolved = ClientPolicies({}, {}, {})
-    if scenario.plan.privacy == PrivacyConfig():
+    if scenario.plan.privacy == PrivacyConfig() and not scenario.algorithm:
         return resolved
     _check_evaluation_share(scenario)
     seeds = seeds_per_budget(scenario)
-    queries = count_queries(scenario, len(federation.transfer))
+    schedule = scenario.plan.schedule(federation.class_names, federation.transfer.inputs)
+    queries = count_queries(scenario, schedule)
     num_classes = len(federation.class_names)
     rounds = scenario.plan.rounds
     sizes = public_sizes(scenario, federation)
     usage = Usage(scenario, federation)
-    schedule = scenario.plan.schedule(federation.class_names, federation.transfer.inputs)
-    secure = scenario.plan.privacy.secure_aggregation
     check_scenario_entries(scenario.plan.privacy, schedule.allow_entries)
     _check_masked_range(scenario, schedule, sizes)
     for index, client in enumerate(federation.clients):
@@ -116,16 +112,14 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
         size = sizes[index] or setup.model.settings.get("num_train_samples")
         try:
             with error_scope():
-                if not scenario.plan.has_student:
-                    admission = Admission(policy, setup.model, deployed=False, secure=secure)
-                    schedule.check_required(admission)
+                schedule.check_required(simulated_admission(scenario, index, client.name))
                 check_policy(policy, size)
                 check_teacher(policy, setup.model)
                 calibrated = accept_policy(
                     policy, calibrated, scenario.plan.privacy, deployed=False
                 )
-                check_requests(policy, _required_requests(scenario, parse_methods(scenario.method)))
-                usage.check(policy, index, seeds)
+                if policy.max_queries or policy.max_bytes:
+                    usage.limits(index).check(policy, seeds)
                 first = event and event_for_first_rounds(event, 1, num_rounds)
                 _check_budget(policy, first, queries // num_rounds, seeds)
                 check_unmasked_epsilon([first] * seeds if first else [], policy)
@@ -189,12 +183,12 @@ def _require_quorum(scenario: Scenario, refusals: Mapping[str, PolicyError]) -> 
         raise PolicyError.from_errors(refusals.values())
 
 
-def count_queries(scenario: Scenario, num_transfer: int) -> int:
+def count_queries(scenario: Scenario, schedule: Schedule) -> int:
     """Count the predictions that a client sends per seed, or the statistics that replace them."""
     if not scenario.plan.has_teachers:
         return scenario.plan.num_budget_parts
-    rounds = scenario.plan.rounds
-    return rounds.count * rounds.num_queries(num_transfer)
+    predictions = (step for step in schedule if isinstance(step.release, TeacherProbabilities))
+    return sum(step.num_queries for step in predictions if step.required)
 
 
 def seeds_per_budget(scenario: Scenario) -> int:
@@ -296,55 +290,6 @@ def forecast_signal(scenario: Scenario, data: Federation, resolved: ClientPolici
     counts_people = bool(count_people(scenario, data))
     num_classes = len(data.class_names)
     return [forecast_utility(plan, sizes, noise, num_classes, schema, counts_people=counts_people)]
-
-
-def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:
-    """Restrict a client's privacy policy to the server requests that the scenario needs."""
-    required = _required_requests(scenario, parse_methods(scenario.method))
-    optional: tuple[RequestKind, ...] = ("predict_test", "evaluate")  # for baselines
-    if not scenario.plan.has_teachers:  # There is no teacher to compare with.
-        optional = ()
-    if scenario.plan.anchored or scenario.plan.shares_budget or not scenario.plan.has_student:
-        optional = (*optional, "send", "step")
-    if scenario.plan.clients.evaluate_student:
-        optional = (*optional, "send_student", "evaluate")
-        if EVALUATION in policy.served_statistics:
-            optional = (*optional, "statistic")
-    return restrict_requests(policy, (*required, *optional))
-
-
-def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[RequestKind, str]:
-    """Map each request kind needed for distillation to the setting that requires it."""
-    privacy = scenario.plan.privacy
-    if not scenario.plan.has_student:
-        needed = step_requests(
-            secure=privacy.secure_aggregation, statistics=bool(privacy.statistics)
-        )
-        return dict.fromkeys(needed, "[algorithm]")
-    kinds: dict[RequestKind, str] = {"describe": "every scenario"}
-    has_teachers = scenario.plan.has_teachers
-    if has_teachers:
-        kinds["train"] = "every scenario"
-    if scenario.plan.rounds.count > 1:
-        kinds["codistill"] = "[rounds]"
-    if scenario.plan.privacy.secure_aggregation:
-        secure: tuple[RequestKind, ...] = (
-            "secagg_keys",
-            "secagg_shares",
-            "secagg_masked",
-            "secagg_unmask",
-        )
-        return kinds | dict.fromkeys(secure, "privacy.secure_aggregation")
-    if scenario.plan.privacy.released_statistics:
-        kinds["statistic"] = "privacy.statistics"
-    if has_teachers:
-        kinds["predict_transfer"] = "every scenario"
-    if needs_bias(methods):
-        kinds["bias"] = "weights = 'bias'"
-    for method in methods:
-        if method.requirements.follow_ups and not scenario.plan.shares_budget:
-            kinds["follow_up"] = repr(method.key)
-    return kinds
 
 
 def event_for_first_rounds(

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Self
 
 from fedkd.app.report.terminal.dry_run import PlanItem, describe_client_sampling
 from fedkd.app.scenario.config import Scenario
-from fedkd.app.tasks.classification.communication import step_bytes
 from fedkd.app.tasks.classification.synthetic import forecast_split
 from fedkd.data.federation import Federation
 from fedkd.data.samples import format_truncated
@@ -70,13 +68,6 @@ class RoundsForecast:
         """Whether private votes would share the DP budget of the statistics."""
         return self.schedule.statistics_share < 1
 
-    def upload_bytes(self, scenario: Scenario, classes: int) -> dict[str, int]:
-        """Return the most that a client uploads in the rounds, under descriptions."""
-        counts: Counter[str] = Counter()
-        for step in self.schedule:
-            counts[f"for the {step.name} steps"] += step_bytes(scenario, step.release, classes)
-        return {purpose: count for purpose, count in counts.items() if count}
-
     def source(self, stand_in: str) -> str:
         """Name what students learn from without independent teachers: votes, or ``stand_in``."""
         return "the soft labels from the noisy votes" if self.has_votes else stand_in
@@ -92,6 +83,25 @@ class RoundsForecast:
             yield "step", notice
 
 
+def simulated_schedule(scenario: Scenario, data: Federation) -> Schedule:
+    """Return the algorithm's steps for the data of one seed."""
+    is_deployed = scenario.run.backend == "remote"  # The test set then stays on the server.
+    return scenario.plan.schedule(
+        data.class_names,
+        data.transfer.inputs,
+        num_augmented=data.num_augmented,
+        num_test=0 if is_deployed else sum(len(client.test) for client in data.clients),
+    )
+
+
+def simulated_admission(scenario: Scenario, index: int, name: str) -> Admission:
+    """Return the rule by which one of a scenario's clients accepts steps."""
+    privacy = scenario.plan.privacy
+    teacher = scenario.teacher.for_client(index, name)
+    policy = privacy.for_client(index, name)
+    return Admission(policy, teacher, deployed=False, secure=privacy.secure_aggregation)
+
+
 def _declined_steps(schedule: Schedule, members: Mapping[str, Member]) -> Iterator[Notice]:
     for step in schedule.kinds:
         if clients := [name for name, member in members.items() if step not in member.steps]:
@@ -103,11 +113,8 @@ def _declined_steps(schedule: Schedule, members: Mapping[str, Member]) -> Iterat
 
 def _member(scenario: Scenario, schedule: Schedule, index: int, name: str, size: int) -> Member:
     """Return what a simulated client would say about itself."""
-    privacy = scenario.plan.privacy
-    teacher = scenario.teacher.for_client(index, name)
-    policy = privacy.for_client(index, name)
-    admission = Admission(policy, teacher, deployed=False, secure=privacy.secure_aggregation)
+    admission = simulated_admission(scenario, index, name)
     student = parse_model(scenario.student, "student")
-    is_same = has_same_architecture(parse_teacher(teacher, "teacher"), student)
+    is_same = has_same_architecture(parse_teacher(admission.teacher, "teacher"), student)
     has_data = size or not (scenario.data.has_source or scenario.plan.has_student)  # if deployed
     return Member(size, list(schedule.admitted(admission).kinds) if has_data else (), is_same)

@@ -205,16 +205,16 @@ def _try_plugin(plan: Plan, data: Federation, facts: PublicFacts) -> GeneratorKi
     return kind
 
 
-def statistic_bytes(scenario: Scenario, data: Federation) -> int:
-    """Return the size of one client's upload of all statistics."""
+def statistic_bytes(scenario: Scenario, data: Federation) -> dict[str, int]:
+    """Return the size of one client's upload of each statistic, by name."""
     plan = scenario.plan
     queries = forecast_generator(scenario, data)[1] if plan.generator else {}
     dtype = np.uint32 if plan.privacy.secure_aggregation else np.int64
-    total = 0
+    sizes = {}
     for name, statistic in plan.privacy.released_statistics.items():
         num_values = statistic.num_values(queries.get(name) or _plain_query(plan, data))
-        total += release_bytes({name: np.zeros(num_values, dtype)})
-    return total
+        sizes[name] = release_bytes({name: np.zeros(num_values, dtype)})
+    return sizes
 
 
 def _plain_query(plan: Plan, data: Federation) -> Query:

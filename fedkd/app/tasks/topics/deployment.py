@@ -20,7 +20,6 @@ from fedkd.app.tasks.topics.prepare import (
     check_lsa_corpus,
     corpus_class_names,
     corpus_to_dataset,
-    needed_requests,
     read_corpus,
     split_corpus,
 )
@@ -33,10 +32,9 @@ from fedkd.data.types.text import Texts
 from fedkd.errors import DataError, Notice
 from fedkd.federation.client_settings import ClientDataConfig, ClientSettings, PrivateFile
 from fedkd.federation.privacy.config import PrivacyPolicy
-from fedkd.federation.privacy.policy import check_topic_policy, restrict_requests
+from fedkd.federation.privacy.policy import check_topic_policy
 from fedkd.federation.protocol.client_config import ClientConfig
 from fedkd.federation.protocol.job import PublicData
-from fedkd.federation.requests import RequestKind
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.topics.client_config import topic_client_config
 from fedkd.models.determinism import single_thread
@@ -152,18 +150,9 @@ class TopicClientSetup(ClientSetup[TopicScenario]):
             )
         return Samples.of(Texts(texts), np.zeros(len(texts), np.int64)), notices
 
-    def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
-        """Validate a client's privacy policy and restrict it to the requests this run needs."""
+    def check(self, policy: PrivacyPolicy) -> None:
+        """Refuse a policy with a privacy mechanism, or with statistics of classifiers."""
         check_topic_policy(policy)
-        steps = self.scenario.plan.full_schedule(
-            policy, self.public.class_names, self.public.transfer
-        )
-        return restrict_requests(policy, needed_requests(self.scenario, steps))
-
-    def describe_releases(self) -> Mapping[RequestKind, str]:
-        """Describe nothing, since the review lists each step of the schedule."""
-        steps = self.scenario.plan.schedule(self.public.class_names, self.public.transfer)
-        return {step.request: "" for step in steps}
 
     def write(
         self, folder: Path, config: ClientConfig, private: Samples, test: Samples

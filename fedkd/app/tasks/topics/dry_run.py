@@ -15,8 +15,10 @@ from fedkd.app.report.terminal.dry_run import (
 )
 from fedkd.app.scenario.config import TopicScenario
 from fedkd.app.tasks.data_size import check_data_size
+from fedkd.app.tasks.limits import describe_limits
 from fedkd.app.tasks.topics import word_plan
 from fedkd.app.tasks.topics.advice import advise
+from fedkd.app.tasks.topics.limits import client_limits
 from fedkd.app.tasks.topics.prepare import (
     CorpusSplit,
     baseline_warnings,
@@ -34,7 +36,6 @@ from fedkd.errors import (
     DataError,
     FedkdError,
     Notice,
-    PolicyError,
     QuorumError,
     ScenarioError,
     add_seed_to_errors,
@@ -112,6 +113,9 @@ def dry_run(scenario: TopicScenario) -> DryRun:
             ("privacy", _describe_privacy(topics.vocabulary)),
         )
         students = tuple((method.key, _describe_targets(method)) for method in methods)
+    if clients:
+        limits = describe_limits(client_limits(scenario, federation, vocab_size))
+        releases = (*releases, ("limits", limits))
     return DryRun(
         scenario=scenario,
         class_names=corpus_class_names(corpus),
@@ -146,12 +150,17 @@ def _check_seed(
     topics = scenario.topics
     count = scenario.clients.count
     federation = check_encoders(topics, build_topic_federation(scenario, corpus, seed))
-    build_policies(scenario, federation)
+    policies = build_policies(scenario, federation)
     teachers = resolve_teachers(topics, federation)
     words, warnings = _estimate_vocabulary(topics, federation, corpus)
     vocab_size = min(len(words), topics.effective_vocabulary.max_size or len(words))
+    # With noise, the vocabulary can be far smaller than its bound.
+    if scenario.plan.privacy.max_bytes and topics.vocabulary.epsilon is None:
+        needed = client_limits(scenario, federation, vocab_size)
+        for limits, policy in zip(needed, policies.values(), strict=True):
+            limits.check(policy)
     if topics.queries_words:
-        word_plan.check_responses(scenario, federation, vocab_size)
+        word_plan.check_responses(scenario, federation)
         return federation, teachers, vocab_size, (*federation.warnings, *warnings)
     student = resolve_student(topics)
     _check_dataset(federation.transfer, student, words, "topics.student.num_topics", ScenarioError)
@@ -162,30 +171,8 @@ def _check_seed(
             code="empty_test_documents",
             hint="Lower `topics.vocabulary.min_df` or use longer documents.",
         )
-    if topics.vocabulary.epsilon is None:  # Otherwise the vocabulary size depends on the noise.
-        _check_bytes(scenario, federation, teachers, vocab_size)
     excluded = _check_clients(federation, teachers, words, scenario.clients.quorum or count)
     return federation, teachers, vocab_size, (*federation.warnings, *excluded, *warnings)
-
-
-def _check_bytes(
-    scenario: TopicScenario,
-    federation: Federation,
-    teachers: list[TopicModelSettings],
-    vocab_size: int,
-) -> None:
-    top_k = scenario.topics.upload.effective_top_k
-    num_queries = len(distinct_queries(parse_topic_methods(scenario.method)))
-    limit = scenario.plan.privacy.max_bytes
-    row = max(TopicOutputs.of(vocab_size, t.num_topics, top_k).payload_bytes(1) for t in teachers)
-    required = num_queries * len(federation.transfer) * row
-    if limit is not None and limit < required:
-        raise PolicyError(
-            f"$key is $value, but one round of predictions needs {required} bytes.",
-            key="privacy.max_bytes",
-            value=limit,
-            hint="Increase it or lower `data.transfer.max_samples`.",
-        )
 
 
 def _load_corpus(scenario: TopicScenario, seed: int) -> tuple[TopicCorpus, CorpusSplit]:

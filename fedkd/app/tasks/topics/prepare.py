@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -18,6 +18,7 @@ from fedkd._utils.seeds import make_rng
 from fedkd._utils.text import normalize_text
 from fedkd.app.scenario.config import TopicScenario
 from fedkd.app.tasks.data_size import check_data_size
+from fedkd.app.tasks.limits import Limits
 from fedkd.app.tasks.topics.advice import advise
 from fedkd.app.tasks.topics.scoring import REFERENCE_FILE
 from fedkd.data.federation import ClientDataset, Federation, source_names
@@ -28,14 +29,11 @@ from fedkd.errors import DataError, Notice, PolicyError, ScenarioError
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import (
     check_policy,
-    check_requests,
-    check_statistics,
     scenario_error_paths,
     write_policy,
 )
-from fedkd.federation.requests import RequestKind, step_requests
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.federation.schedule import Admission, Step
+from fedkd.federation.schedule import Admission, Schedule
 from fedkd.federation.topics.client_config import topic_client_config
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.hub import local_model_files
@@ -278,10 +276,15 @@ def prepare(scenario: TopicScenario, seed: int, folder: RunDirectory) -> Federat
     return federation
 
 
-def needed_requests(scenario: TopicScenario, steps: Iterable[Step]) -> list[RequestKind]:
-    """Return the kinds of request that these steps need."""
-    others = step_requests(secure=scenario.plan.privacy.secure_aggregation, statistics=False)
-    return [kind for kind in others if kind not in ("send", "step")] + [s.request for s in steps]
+def client_steps(scenario: TopicScenario, federation: Federation, index: int) -> Schedule:
+    """Return the steps that a client takes. Raise ``PolicyError`` if the run needs others."""
+    plan = scenario.plan
+    policy = plan.privacy.for_client(index, federation.clients[index].name)
+    schedule = plan.full_schedule(policy, federation.class_names, federation.transfer)
+    secure = plan.privacy.secure_aggregation
+    admission = Admission(policy, ModelSpec(), deployed=False, secure=secure)
+    schedule.check_required(admission)
+    return schedule.admitted(admission)
 
 
 def build_policies(scenario: TopicScenario, federation: Federation) -> dict[str, PrivacyPolicy]:
@@ -290,27 +293,12 @@ def build_policies(scenario: TopicScenario, federation: Federation) -> dict[str,
     policies = {}
     for index, client in enumerate(federation.clients):
         policy = policies[client.name] = plan.privacy.for_client(index, client.name)
-        schedule = plan.full_schedule(policy, federation.class_names, federation.transfer)
-        secure = plan.privacy.secure_aggregation
-        admission = Admission(policy, ModelSpec(), deployed=False, secure=secure)
         with scenario_error_paths(plan.privacy, index, client.name):
             check_policy(policy, len(client.train))
-            check_requests(policy, dict.fromkeys(needed_requests(scenario, ()), "topic models"))
-            check_statistics(policy, deployed=False)
-            schedule.check_required(admission)
+            steps = client_steps(scenario, federation, index)
             _check_vocabulary_budget(policy, scenario.topics.vocabulary)
-            _check_query_limit(policy, schedule.admitted(admission).num_queries)
+            Limits(steps.num_queries, 0).check(policy)  # The bytes depend on the vocabulary.
     return policies
-
-
-def _check_query_limit(policy: PrivacyPolicy, required: int) -> None:
-    if policy.max_queries is not None and policy.max_queries < required:
-        raise PolicyError(
-            f"$key is $value, but the run needs {required} queries.",
-            key="privacy.max_queries",
-            value=policy.max_queries,
-            hint="Increase it or lower `data.transfer.max_samples`.",
-        )
 
 
 def _check_vocabulary_budget(policy: PrivacyPolicy, vocabulary: VocabularyConfig) -> None:

@@ -8,7 +8,7 @@ from fedkd.app.report.terminal.dry_run import DryRun, PlanItem
 from fedkd.app.scenario.config import TopicScenario
 from fedkd.app.tasks.topics.prepare import DEFAULT_CLASS_NAME, baseline_warnings, check_lsa_corpus
 from fedkd.data.federation import Federation
-from fedkd.errors import DataError, PolicyError
+from fedkd.errors import DataError
 from fedkd.federation.plan import TopicPlan
 from fedkd.federation.privacy.description import describe_statistics
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
@@ -45,22 +45,13 @@ def upload_bytes(scenario: TopicScenario, vocab_size: int) -> int:
     return response_bytes(scenario, vocab_size) + sketch_bytes
 
 
-def check_responses(scenario: TopicScenario, federation: Federation, vocab_size: int) -> None:
+def check_responses(scenario: TopicScenario, federation: Federation) -> None:
     """Raise :class:`FedkdError` if the responses would be empty or too large."""
     topics = scenario.topics
     privacy = scenario.plan.privacy
     min_df = topics.vocabulary.min_client_df
     if not any(release_word_counts(c.train.text, min_df=min_df) for c in federation.clients):
         raise empty_responses_error()
-    required = response_bytes(scenario, vocab_size)
-    is_size_known = topics.vocabulary.epsilon is None
-    if is_size_known and privacy.max_bytes is not None and privacy.max_bytes < required:
-        raise PolicyError(
-            f"$key is $value, but the responses to word queries need {required} bytes.",
-            key="privacy.max_bytes",
-            value=privacy.max_bytes,
-            hint="Increase it or lower `topics.vocabulary.max_size`.",
-        )
     if privacy.secure_aggregation:
         num_documents = sum(len(client.train) for client in federation.clients)
         NoiseShare(0.0, WEIGHT_PER_DOCUMENT).check_range(num_documents * WEIGHT_PER_DOCUMENT)
