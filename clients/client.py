@@ -47,8 +47,8 @@ from fedkd.federation.run_directory import ROUNDS_DIR, RunDirectory, run_name
 from fedkd.federation.schedule import Schedule
 from fedkd.generators.perturbation import Perturbation
 from fedkd.models import is_pretrained, is_trainable, parse_model, parse_teacher
+from fedkd.models.architecture import has_same_architecture
 from fedkd.models.base import ModelConfig
-from fedkd.models.training.anchored import has_same_architecture
 from fedkd.models.training.rare_features import drop_rare_features
 from fedkd.pipeline.local_data import LocalData
 

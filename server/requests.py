@@ -35,7 +35,7 @@ from fedkd.federation.privacy.ledger import (
     release_entry,
 )
 from fedkd.federation.protocol.compression import compress_request, decompress_reply
-from fedkd.federation.protocol.fields import Scalar
+from fedkd.federation.protocol.fields import TRAINS, Scalar
 from fedkd.federation.protocol.messages import (
     METADATA,
     PROCESS_DIED,
@@ -127,6 +127,7 @@ class RequestDispatcher:
         without_statistics: Clients that decline the statistics of a synthetic transfer set.
         without_size: Clients that report no training set size, since their teacher is pretrained.
         descriptions: What each client has said about itself.
+        training_steps: The steps that train or pass over each record, which may take any time.
         reveals: Describes the releases of the current step, for the ledger.
         title_prefix: Starts every progress label, to name the round of co-distillation.
     """
@@ -146,6 +147,7 @@ class RequestDispatcher:
     without_statistics: set[str] = field(default_factory=set, init=False)
     without_size: set[str] = field(default_factory=set, init=False)
     descriptions: dict[str, dict[str, Scalar]] = field(default_factory=dict, init=False)
+    training_steps: set[str] = field(default_factory=set, init=False)
     reveals: str = field(default="", init=False)
     title_prefix: str = field(default="", init=False)
 
@@ -356,6 +358,8 @@ class RequestDispatcher:
             "attempt": attempt,
             "limit": request.max_reply_bytes,
         }
+        if request.fields.get("step") in self.training_steps:
+            fields[TRAINS] = 1
         if failure is not None:
             fields["rejected"] = failure.reason
         last = None if self.registry is None else self.registry.last_receipt(request.client)

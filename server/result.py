@@ -9,8 +9,7 @@ from pathlib import Path
 from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_json_or_none, slugify
 from fedkd.app.report.results import SeedResult
-from fedkd.app.report.seed_warnings import warning_code
-from fedkd.federation.plan import revise_choices
+from fedkd.app.report.seed_warnings import revise_choices, warning_code
 from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.run_directory import RunDirectory
 

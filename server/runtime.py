@@ -34,6 +34,7 @@ from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields, Scalar
 from fedkd.federation.releases.base import ArrayRelease, Arrays
 from fedkd.federation.releases.statistic import Query, Statistic
 from fedkd.federation.releases.steps import (
+    ClippedSums,
     IntegerSums,
     Outputs,
     Predictions,
@@ -100,6 +101,11 @@ class GridFederation:
         # Only the steps of classifiers read more than what all plans have.
         self._context: RunContext = context
         self._schedule = algorithm.checked_schedule(self.facts)
+        context.dispatcher.training_steps = {
+            step.name
+            for step in self._schedule
+            if step.trains or isinstance(step.release, ClippedSums)
+        }
         self._generator = generator
         self._students = students
         self._topic_students = topic_students

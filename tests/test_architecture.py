@@ -95,15 +95,21 @@ def test_nothing_imports_the_simulated_adversaries_and_faults():
     assert not [module for module in graph.keys() - simulation if graph[module] & simulation]
 
 
-@pytest.mark.parametrize(
-    "file",
-    [
-        *(f"clients/{name}.py" for name in ("runtime", "site", "inputs", "downloads")),
-        *(f"fedkd/federation/{name}.py" for name in ("schedule", "algorithm", "releases/steps")),
-        "server/runtime.py",
-    ],
-)
-def test_runtime_names_no_algorithm(file):
+RUNTIME = ("clients/", "server/", "fedkd/federation/", "fedkd/app/deploy/")
+# Where the name of an algorithm means something else.
+HOMONYMS = {
+    ("fedkd/federation/privacy/mechanisms/pate.py", "votes"),  # those of PATE's teachers
+    ("fedkd/federation/rounds.py", "consensus"),  # a removed key
+    # A statistic, whose name is in policies and ledgers.
+    ("fedkd/federation/releases/__init__.py", "topic words"),
+    ("fedkd/federation/releases/topic_statistics.py", "topic words"),
+    # The library module with the mathematics of another statistic.
+    ("fedkd/federation/releases/topic_statistics.py", "word queries"),
+    ("clients/topics/client.py", "word queries"),
+}
+
+
+def test_runtime_names_no_algorithm():
     """Neither by its key, class or module, nor as a part of an identifier or in a comment."""
 
     def words(text: str) -> str:
@@ -112,8 +118,15 @@ def test_runtime_names_no_algorithm(file):
     names = {"anchor", "anchoring"}
     for key, kind in ALGORITHMS.built_in().items():
         names |= {key, kind.__name__, kind.__module__.rpartition(".")[2]}
-    source = words((ROOT / file).read_text(encoding="utf-8"))
-    assert not [name for name in names if words(name) in source]
+    files = [file for file in TREES if file.startswith(RUNTIME)]
+    sources = {file: words((ROOT / file).read_text(encoding="utf-8")) for file in files}
+    found = {
+        (file, words(name).strip())
+        for file in files
+        for name in names
+        if words(name) in sources[file]
+    }
+    assert found == HOMONYMS
 
 
 def test_parties_find_algorithms_only_through_the_registry():

@@ -114,8 +114,10 @@ class ClassifierClient:
         with single_thread():
             mechanism = get_mechanism(self.client.policy)
             setup = replace(self.client.teacher_setup, cache_dir=self.client.public_cache_dir)
-            votes = mechanism.predict_ensemble(setup, inputs)
-            return trainer.predict_proba(self.teacher(), inputs) if votes is None else votes
+            fractions = mechanism.predict_ensemble(setup, inputs)
+            if fractions is not None:
+                return fractions
+            return trainer.predict_proba(self.teacher(), inputs)
 
     def learn(self, inputs: Sequence[Any], soft_labels: Float32Array, digest: str) -> None:
         """Train this round's teacher from the last one, unless it is already saved.

@@ -10,7 +10,6 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, GenericArray, Int64Array
-from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.errors import PolicyError
@@ -18,14 +17,10 @@ from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.protocol.encoding import encode_top_k, quantize_sqrt, value_dtype
 from fedkd.losses.subclass.assignment import SubclassConfig, project_embeddings
 from fedkd.methods.subclass.query import FollowUpKind, FollowUpQuery
-from fedkd.models import parse_model, parse_teacher
-from fedkd.models.base import EstimatorModel, ModelConfig, TrainableModel
+from fedkd.models.base import ModelConfig
 from fedkd.models.determinism import single_thread
-from fedkd.models.training.anchored import AnchoredTask
 from fedkd.models.training.embeddings import embed, head_weights
-from fedkd.models.training.trainer import predict_proba
 from fedkd.pipeline.follow_up import compute_follow_up
-from fedkd.pipeline.local_data import finite_logits
 
 from ..client import load_latest_client
 from .client import ClassifierClient
@@ -65,55 +60,8 @@ def validation_indices(folder: Path) -> Int64Array:
     return np.union1d(held_out, train[early_stopping])
 
 
-@single_thread()
-def probe_anchored(
-    start: Path, folders: Sequence[Path], queries: Inputs, inputs: Inputs, num_rounds: int
-) -> Float64Array:
-    """Train anchored teachers with the largest share that a server can ask for.
-
-    Each round's teacher is sent back as the next student, so that the updates add up.
-
-    Args:
-        start: The directory of a client whose teacher stands in for the student.
-        folders: The clients to train on. Their pooled data stands in for a secure sum.
-        queries: The round's queries.
-        inputs: The samples to predict.
-        num_rounds: The number of rounds.
-
-    Returns:
-        The last teacher's probabilities, shape (num_samples, num_classes).
-    """
-    client = load_latest_client(start)
-    settings = parse_model(client.config.teacher, "teacher")
-    private, labels = _pooled_data(folders, settings)
-    model = ClassifierClient(client).teacher()
-    for index in range(num_rounds):
-        task = AnchoredTask(queries, private, labels, share=1.0, seed=client.config.seed + index)
-        task.teach_from_student(model, settings)
-    return predict_proba(model, inputs)
-
-
-@single_thread()
-def probe_correction(start: Path, folders: Sequence[Path], queries: Inputs) -> Float64Array:
-    """Like :func:`probe_anchored`, for a teacher with another architecture than the student.
-
-    Such a teacher starts anew in every round, and only answers the round's ``queries``.
-
-    Returns:
-        Its probabilities without the anchor's temperature, shape (num_queries, num_classes).
-    """
-    client = load_latest_client(start)
-    settings = parse_teacher(client.config.teacher, "teacher")
-    assert isinstance(settings, TrainableModel | EstimatorModel), "others decline the rounds"
-    private, labels = _pooled_data(folders, settings)
-    student = ClassifierClient(client).teacher()
-    offsets = np.concatenate([finite_logits(student, part) for part in (queries, private)])
-    task = AnchoredTask(queries, private, labels, share=1.0, seed=client.config.seed)
-    probs = task.teach_correction(offsets, settings, client.cache_dir) ** ANCHOR_TEMPERATURE
-    return np.asarray(probs / probs.sum(axis=1, keepdims=True))
-
-
-def _pooled_data(folders: Sequence[Path], model: ModelConfig) -> tuple[Inputs, Int64Array]:
+def pooled_data(folders: Sequence[Path], model: ModelConfig) -> tuple[Inputs, Int64Array]:
+    """Return the inputs and labels on which these clients would train a model."""
     parts = [load_latest_client(folder).training_data(model) for folder in folders]
     labels = np.array([label for part in parts for label in part["label"]], np.int64)
     return concat_inputs(part["inputs"] for part in parts), labels
@@ -146,7 +94,7 @@ def probe_follow_up(
         folder: The client's directory.
         inputs: The transfer set.
         kind: Which of the two to return.
-        split: The query's settings. The teacher's own predictions serve as the consensus.
+        split: The query's settings. The teacher's own predictions serve as the soft labels.
 
     Returns:
         Shape (num_samples, embedding_dim) or (num_samples, num_classes, num_subclasses).

@@ -25,7 +25,12 @@ from fedkd.federation.protocol.client_config import Facts
 from fedkd.federation.releases.base import Arrays
 from fedkd.federation.releases.replies import TrainingReceipt
 from fedkd.federation.releases.steps import Scalars
-from fedkd.federation.releases.word_queries import SKETCH, TopicWords, WordAnswers, WordFrequencies
+from fedkd.federation.releases.topic_statistics import (
+    SKETCH,
+    TopicWords,
+    WordAnswers,
+    WordFrequencies,
+)
 from fedkd.federation.schedule import Step
 from fedkd.federation.topics.algorithm import TopicReplies
 from fedkd.topics.data.vocabulary import Vocabulary

@@ -15,7 +15,6 @@ from fedkd.config import BaseConfig
 from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.server_config import ServerConfig
-from fedkd.errors import Notice
 from fedkd.federation.algorithm import Algorithm
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy, sends_only_statistics
 from fedkd.federation.privacy.secure_aggregation.plan import (
@@ -60,15 +59,6 @@ class Choice(NamedTuple):
         return f"{subject}, because {self.reason}"
 
 
-def revise_choices(choices: Sequence[Choice], warnings: Sequence[str]) -> tuple[Choice, ...]:
-    """Replace the choices about anchored rounds if the clients turn out too small for them."""
-    if not any(isinstance(w, Notice) and w.code == "too_little_validation" for w in warnings):
-        return tuple(choices)
-    about_rounds = ("rounds.", "anchored teachers", "some teachers")
-    one_shot = Choice("rounds.protocol", "one-shot", "the clients have too few samples to validate")
-    return (one_shot, *(choice for choice in choices if not choice.key.startswith(about_rounds)))
-
-
 @dataclass(frozen=True)
 class RequestSettings:
     """How the server asks the clients. The attributes are those of the ``[run]`` table."""
@@ -90,7 +80,7 @@ class BasePlan:
     Attributes:
         name: The scenario's name.
         algorithm: What the runtime runs.
-        rounds: The ``[rounds]`` table of several consensus rounds, or else a single round.
+        rounds: The ``[rounds]`` table if each of several rounds has new students, else one round.
         sampling: How the transfer set is drawn from a generator, or None if it has real samples.
         trains_baselines: Whether a simulation trains the student's architecture again, to compare.
         choices: The automatic choices, with their reasons.
@@ -177,8 +167,8 @@ class Plan(BasePlan):
     """The plan of a classification ``Scenario``.
 
     Attributes:
-        anchored: The ``[rounds]`` table if clients validate students, in one or more rounds.
-        private_rounds: The same if the algorithm ``shares_budget``.
+        student_rounds: The ``[rounds]`` table if rounds improve the soft labels of one set of
+            students.
         requires_rounds: Whether the scenario asks for these rounds, whatever their noise.
         compares_sites: Whether a simulation trains each site's own model, to show what it gains.
         may_cross_validate: Whether it reruns the federation if a site's test set is too small.
@@ -196,8 +186,7 @@ class Plan(BasePlan):
     student: ModelSpec
     server: ServerConfig | None
     release: ReleaseConfig
-    anchored: RoundsConfig | None
-    private_rounds: RoundsConfig | None
+    student_rounds: RoundsConfig | None
     requires_rounds: bool
     compares_sites: bool
     may_cross_validate: bool
@@ -206,7 +195,7 @@ class Plan(BasePlan):
     @property
     def tables(self) -> dict[str, BaseConfig]:
         """The tables that can differ from the scenario's, by name."""
-        return super().tables | {"rounds": self.anchored or self.private_rounds or self.rounds}
+        return super().tables | {"rounds": self.student_rounds or self.rounds}
 
     @property
     def has_student(self) -> bool:
@@ -224,7 +213,7 @@ class Plan(BasePlan):
 
         The clients' sizes decide; see :func:`fedkd.federation.public_facts.choose_split`.
         """
-        return self.algorithm is not None and self.algorithm.statistics_share < 1
+        return self.algorithm.statistics_share < 1
 
     @property
     def num_budget_parts(self) -> int:

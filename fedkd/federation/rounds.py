@@ -1,9 +1,9 @@
-"""The ``[rounds]`` table: anchored rounds, and co-distillation on a consensus."""
+"""The settings of rounds that the runtime applies: their clients, queries and training."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any, ClassVar, Literal, Self
+from typing import Annotated, ClassVar, Literal, Self
 
 from pydantic import Field, model_validator
 
@@ -37,7 +37,7 @@ class BaseRoundsConfig(BaseConfig):
     """Co-distillation: each round, teachers train on their aggregated output and predict again.
 
     The aggregate sent to clients consists of soft labels for transfer samples or, for topic models,
-    the first student's topics. Clients send the same kind of data as in one-shot distillation.
+    the first student's topics. Clients send the same kind of data as in the first round.
     """
 
     removed: ClassVar[Mapping[str, str]] = dict.fromkeys(
@@ -46,7 +46,7 @@ class BaseRoundsConfig(BaseConfig):
         "client, run `fedkd personalize`.",
     )
 
-    count: PositiveInt = Field(3, description="Communication rounds; 1 is one-shot.")
+    count: PositiveInt = Field(3, description="Number of communication rounds.")
     clients_per_round: Annotated[int, Field(ge=1, strict=True)] | None = Field(
         None,
         description="Number of clients sampled per round. An alternative to `client_fraction`.",
@@ -78,39 +78,20 @@ class BaseRoundsConfig(BaseConfig):
 
 
 class RoundsConfig(BaseRoundsConfig):
-    """The rounds of a classification run. Without this table, the plan chooses them.
-
-    Anchored teachers start from the student and learn what it gets wrong on their data. The
-    clients' held-out loss stops the rounds and calibrates the student, also if there is only one
-    round of independent teachers. With a consensus, independent teachers train on each other's soft
-    labels between rounds, as in FedMD, FedDF and DS-FL. One-shot teachers answer once, and the
-    clients receive nothing.
-    """
+    """How often classifiers answer, on which queries, and how they train in between."""
 
     count: PositiveInt = Field(
         DEFAULT_NUM_ROUNDS, description="Largest number of rounds in which teachers answer."
     )
-    protocol: Literal["anchored", "consensus", "one-shot", "votes"] | None = Field(
-        None,
-        description="What clients receive between rounds: the student, soft labels or nothing. The "
-        "default is `anchored`, unless the first method is FedMD, FedDF or DS-FL, or another "
-        "setting rules it out. `one-shot` is the papers' single round, without validation. Under "
-        "DP without public data, the default is `votes`: noisy gradients on the queries.",
-    )
-    bounded: bool | None = Field(
-        None,
-        description="Strictly limit each client's influence on anchored rounds, which stops "
-        "backdoors but slows learning. By default, only in deployments without secure aggregation.",
-    )
     samples_per_round: PositiveInt | None = Field(
         None,
-        description="Number of new transfer samples queried in each consensus round, as in DS-FL. "
+        description="Number of new transfer samples queried in each co-distillation round (DS-FL). "
         "By default, every round uses the whole transfer set.",
     )
     private_training: Literal["every-round", "first-round"] = Field(
         "every-round",
-        description="Consensus rounds in which teachers train on private data. With first-round "
-        "and DP training, later rounds consume no additional privacy budget.",
+        description="Co-distillation rounds in which teachers train on private data. With "
+        "first-round and DP training, later rounds consume no additional privacy budget.",
     )
     digest_epochs: PositiveInt = Field(
         5,
@@ -120,16 +101,6 @@ class RoundsConfig(BaseRoundsConfig):
         5,
         description="Maximum epochs of training on private data per round (FedMD's revisit phase).",
     )
-
-    @model_validator(mode="before")
-    @classmethod
-    def _count_one_shot(cls, values: Any) -> Any:
-        if not isinstance(values, dict) or values.get("protocol") != "one-shot":
-            return values
-        if values.get("count", 1) != 1:
-            message = "$key is $value, but the protocol 'one-shot' has one round. Remove either."
-            raise ScenarioError(message, key="count", value=values["count"])
-        return {**values, "count": 1}
 
     @property
     def num_trainings(self) -> int:

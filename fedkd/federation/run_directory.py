@@ -283,11 +283,7 @@ class RunDirectory:
         """
         simulated = read_json_or_none(self.client(0) / "client.json") or {}
         has_no_schedule = simulated and not simulated.get("algorithm")
-        if (
-            has_no_schedule
-            or simulated.get("anchored")
-            or (self.root / ROUNDS_DIR / "roster.json").is_file()
-        ):
+        if has_no_schedule or (self.root / ROUNDS_DIR / "roster.json").is_file():
             raise DataError(
                 "This run was started by fedkd 0.4, whose rounds cannot be resumed.",
                 code="outdated_run",

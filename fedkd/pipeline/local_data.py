@@ -14,9 +14,10 @@ from fedkd._utils.arrays import Float64Array, Int64Array, softmax
 from fedkd._utils.seeds import make_rng
 from fedkd.calibration.validation import VALIDATION_FRACTION, ValidationSums, held_out_losses
 from fedkd.generators.perturbation import Perturbation, sample_weight
+from fedkd.models.architecture import has_same_architecture
 from fedkd.models.base import Classifier, EstimatorModel, ModelConfig, TrainableModel
 from fedkd.models.determinism import single_thread
-from fedkd.models.training.anchored import AnchoredTask, has_same_architecture
+from fedkd.models.training.anchored import AnchoredTask
 from fedkd.models.training.rare_features import drop_rare_features
 from fedkd.models.training.trainer import predict_logits
 

@@ -24,8 +24,8 @@ from ..task import RunContext
 from .client_evaluation import ClientEvaluation
 from .result import (
     client_metrics,
-    describe_anchored_rounds,
     describe_calibration,
+    describe_student_rounds,
     epsilon_by_round,
     result_hashes,
     write_labels,
@@ -50,7 +50,7 @@ def evaluate_agreement(
     """Compare the students with the clients' size-weighted mean on held-out transfer samples.
 
     The mean ignores the aggregation settings and any server teacher, so all models are scored
-    against the same targets. If all teachers were anchored, the rounds' soft labels take its place.
+    against the same targets. Without independent teachers, the rounds' soft labels take its place.
 
     Args:
         context: The run's settings and public data.
@@ -128,7 +128,7 @@ def _compare(probs: FloatArray, targets: FloatArray) -> dict[str, float]:
 def _describe_rounds(context: RunContext, history: Sequence[RoundOutcome]) -> list[dict[str, Any]]:
     """Score each round's students against that round's teachers; empty for a single round."""
     if len(history) == 1:
-        return describe_anchored_rounds(history[0])
+        return describe_student_rounds(history[0])
     spent = epsilon_by_round(history[-1].folder, len(history))
     records = []
     for outcome, epsilon in zip(history, spent, strict=True):

@@ -185,7 +185,7 @@ class StudentTrainer:
         rows: Int64Array | None,
         start: RoundStudent | None,
     ) -> RoundStudent:
-        """Train and save the student of an anchored round, unless it is cached.
+        """Train and save the student of one round, unless it is cached.
 
         Args:
             method: The main distillation method.

@@ -222,7 +222,7 @@ def describe_rounds(
         return metrics
 
     if len(history) == 1:
-        return describe_anchored_rounds(history[0], score)
+        return describe_student_rounds(history[0], score)
     return [
         {
             "students": {key: score(probs) for key, probs in outcome.students.items()},
@@ -233,19 +233,19 @@ def describe_rounds(
     ]
 
 
-def describe_anchored_rounds(
+def describe_student_rounds(
     outcome: RoundOutcome, score: Callable[[Float64Array], dict[str, float]] | None = None
 ) -> list[dict[str, Any]]:
-    """Return a record for student 0 and each anchored round, or none if there were no rounds.
+    """Return a record for student 0 and each later student, or none if there were no rounds.
 
     Args:
         outcome: The run's only outcome.
         score: Computes metrics from a student's test probabilities, if there is a test set.
     """
-    if outcome.anchored is None:
+    if outcome.rounds is None:
         return []
     records = []
-    for index, entry in enumerate(outcome.anchored.history):
+    for index, entry in enumerate(outcome.rounds.history):
         outputs = read_arrays(outcome.folder.at_round(index).round_dir / ROUND_OUTPUTS_FILE)
         probs = outputs["test"].astype(np.float64)
         records.append(
@@ -255,7 +255,7 @@ def describe_anchored_rounds(
                 "clients": {},
                 "teachers": entry.teachers,
                 "held_out_loss": entry.loss,
-                "kept": index == outcome.anchored.best,
+                "kept": index == outcome.rounds.best,
             }
         )
     return records

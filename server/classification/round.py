@@ -29,7 +29,7 @@ class RoundOutcome:
         agreement_scores: Agreement of each teacher with the others.
         students: Test probabilities by method key, shape (num_samples, num_classes).
         ensembles: Test probabilities of each method's teacher ensemble, if available.
-        anchored: The anchored rounds that followed these replies, if any.
+        rounds: The rounds that followed these replies, if any.
         has_teachers: Whether the replies are those of teachers, and not of the generator alone.
     """
 
@@ -40,7 +40,7 @@ class RoundOutcome:
     agreement_scores: AgreementScores
     students: Mapping[str, Float64Array]
     ensembles: Mapping[str, Float32Array]
-    anchored: RoundsResult | None = None
+    rounds: RoundsResult | None = None
     has_teachers: bool = True
 
 

@@ -54,7 +54,7 @@ def test_consenting_clients_run_rounds_that_are_bounded_unless_they_are_masked(t
     assert anchoring_clients(run) == set(hospitals.NAMES)
     assert None not in held_out_losses(run)
     assert not events(run, event="unusable reply")
-    assert bool(read_scenario(run.scenario).plan.anchored.bounded) != secure
+    assert bool(read_scenario(run.scenario).plan.student_rounds.bounded) != secure
 
 
 @pytest.mark.parametrize("agreed_size", [40, 5000])

@@ -72,7 +72,10 @@ def test_writing_out_the_choices_changes_nothing(tmp_path):
 )
 def test_plan_chooses_the_rounds(tmp_path, changes, validated, on_consensus):
     plan = hospitals(tmp_path, **changes).plan
-    assert (plan.anchored and plan.anchored.count, plan.rounds.count) == (validated, on_consensus)
+    assert (plan.student_rounds and plan.student_rounds.count, plan.rounds.count) == (
+        validated,
+        on_consensus,
+    )
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ import pytest
 from flwr.app import RecordDict
 
 from fedkd.errors import PolicyError, QuorumError, ReleaseError
+from fedkd.federation._flower.executor import _Pending
 from fedkd.federation.protocol.compression import compress_reply
 from fedkd.federation.protocol.messages import (
     Failure,
@@ -19,6 +20,7 @@ from fedkd.federation.protocol.release import PrivacyCost, Release
 from server.classification.store import PredictionStore
 from server.outages import failure_reasons
 from server.requests import (
+    Request,
     RequestDispatcher,
     require_quorum,
     wait_for_nodes,
@@ -211,3 +213,11 @@ def test_each_reply_is_handled_before_the_next_is_computed(tmp_path):
     requests = [step_request(client, "train", client) for client in CLIENTS]
     server.send(requests, lambda request, content: order.append(request.client))
     assert order == list("aabbcc")
+
+
+def test_only_training_steps_are_exempt_from_the_timeout(tmp_path):
+    server = dispatcher(tmp_path, lambda client, fields: VALID_REPLY)
+    server.training_steps = {"train"}
+    for name in ("train", "predict_transfer"):
+        message = server._message(Request("a", "train.step", name, {"step": name}), 0, None)
+        assert _Pending(message, 0).is_training == (name == "train")

@@ -78,7 +78,9 @@ def test_supplied_test_set_is_not_mixed_into_folds(tmp_path):
 def test_folds_keep_a_method_that_determines_the_protocol(tmp_path):
     methods = [{"name": "cross-entropy"}, {"name": "knot", "weights": "uniform"}]
     scenario = tiny(tmp_path, SITES, {"method": methods})
-    assert scenario.plan.anchored is None and fold_scenario(scenario).plan.anchored is None
+    assert (
+        scenario.plan.student_rounds is None and fold_scenario(scenario).plan.student_rounds is None
+    )
 
 
 @pytest.mark.parametrize("privacy", [{}, {"privacy": {"epsilon": 8.0, "secure_aggregation": True}}])

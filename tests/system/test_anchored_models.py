@@ -63,7 +63,7 @@ def test_plan_says_which_estimators_answer_one_round(
     tmp_path, checkerboard, changes, count, chosen
 ):
     plan = federation(tmp_path, checkerboard, **changes).plan
-    assert (plan.anchored and plan.anchored.count) == count
+    assert (plan.student_rounds and plan.student_rounds.count) == count
     keys = {choice.key for choice in plan.choices}
     assert keys & {"rounds.count", "teachers", "some teachers"} == chosen
 

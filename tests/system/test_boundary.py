@@ -271,7 +271,7 @@ def test_messages_about_public_samples_contain_only_expected_fields(record):
     assert names == {
         ("down", "query.describe"): set(),
         ("up", "query.describe"): {"client", "num_samples", "label_id", "teacher", "steps"},
-        ("down", "train"): set(),
+        ("down", "train"): {"trains"},
         ("up", "train"): {"num_samples", "epochs"},
         ("down", "predict_transfer"): {"start", "stop", "transfer_id"},
         ("down", "predict_test"): {"start", "stop", "transfer_id"},

@@ -15,7 +15,7 @@ from fedkd.app.scenario.load import load_scenario
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import DataError, FedkdError, PolicyError, ReleaseError
 from fedkd.federation.releases.statistic import Query
-from fedkd.federation.releases.word_queries import WEIGHT_PER_DOCUMENT, WordAnswers
+from fedkd.federation.releases.topic_statistics import WEIGHT_PER_DOCUMENT, WordAnswers
 from fedkd.topics.model.files import load_topic_model
 from fedkd.topics.model.lda import LDA, fold_in
 from fedkd.topics.word_queries import (

@@ -20,6 +20,7 @@ from fedkd._utils.text import tokenize
 from fedkd.aggregation.open_set import MAX_WEIGHT
 from fedkd.algorithms import client_schedule
 from fedkd.algorithms.anchored import teach, validate
+from fedkd.app.audit.anchored import probe_anchored, probe_correction
 from fedkd.app.audit.attacks.forgery import (
     crafted_student_scores,
     forged_generator_scores,
@@ -48,7 +49,7 @@ from fedkd.federation.releases import EVALUATION, WORDS
 from fedkd.generators import GENERATORS
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.models import is_pretrained, is_trainable, parse_model, parse_teacher
-from fedkd.models.training.anchored import has_same_architecture
+from fedkd.models.architecture import has_same_architecture
 from fedkd.models.training.open_set import MIN_BACKGROUND, open_set_config
 
 MAX_ATTACKED_ROUNDS = 10
@@ -316,16 +317,15 @@ class _Attacker:
         rounds = self.job.config.algorithm
         if rounds is None or not self.job.attacks_anchored_teachers:
             return {}
-        probe = import_app_module(PROBE_MODULE)
         clients = [target, *self.job.peers]
         candidates = self._candidates
         teacher = parse_teacher(self.job.config.teacher, "teacher")
         if has_same_architecture(teacher, parse_model(rounds.student, "student")):
             count = min(self.job.num_anchored, MAX_ATTACKED_ROUNDS)
             anchor = queries[:MAX_ANCHOR_QUERIES]
-            after = probe.probe_anchored(reference, clients, anchor, candidates.inputs, count)
+            after = probe_anchored(reference, clients, anchor, candidates.inputs, count)
         else:
-            after = probe.probe_correction(reference, clients, candidates.inputs)
+            after = probe_correction(reference, clients, candidates.inputs)
         before = self._query(reference, candidates.inputs).probs
         own, expected = (confidence_scores(probs, candidates.label) for probs in (after, before))
         return {"anchored-update": own - expected}

@@ -20,6 +20,7 @@ from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_json, read_jsonl, write_json
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY
 from fedkd._utils.progress import LogFunction
+from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.app.audit.attacks.canary import CANARY_NOTE, audit_canaries
 from fedkd.app.audit.attacks.embeddings import compare_embeddings
 from fedkd.app.audit.attacks.label_distribution import infer_label_distributions
@@ -187,7 +188,7 @@ def audit_seed(
     predictions: dict[str, ReceivedPredictions] = {}
     aggregated = privacy.secure_aggregation
     has_predictions = read_result(folder).has_independent_teachers
-    notes += [Notice(_ANCHORED_NOTE, code="anchored_rounds")] if scenario.plan.anchored else []
+    notes += _rounds_notes(scenario)
     if has_predictions:
         predictions, aggregated = read_predictions(folder, clients, len(manifest["class_names"]))
         notes += _describe_predictions(entries, predictions)
@@ -357,3 +358,8 @@ def _embed(client: Path, part: str, split: SubclassConfig) -> Float64Array:
         return np.empty((0, 1))
     vectors: Float64Array = import_app_module(PROBE_MODULE).probe_embeddings(client, inputs, split)
     return vectors
+
+
+def _rounds_notes(scenario: Scenario) -> list[Notice]:
+    is_anchored = isinstance(scenario.plan.algorithm, AnchoredRounds)
+    return [Notice(_ANCHORED_NOTE, code="anchored_rounds")] if is_anchored else []

@@ -10,7 +10,7 @@ work:
 - Each cell is tokenized once, whichever words a schema looks for. A schema cannot repeat a word,
   and its spellings and formats are bounded. A received student is evaluated without subnormal
   numbers.
-- A deployed client charges DP-SGD, or all approved votes of PATE, when training starts. An
+- A deployed client charges DP-SGD, or all approved labels of PATE, when training starts. An
   interrupted training resumes at no further cost, even in a new job.
 
 This is no formal guarantee. Time still shows the rough size of the data, and averaging many slow

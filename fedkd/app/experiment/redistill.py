@@ -21,14 +21,14 @@ from fedkd.app.experiment.settings import flatten_keys
 from fedkd.app.report.results import kept_round, read_result
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.load import load_scenario
+from fedkd.app.scenario.rounds import RoundsTable
 from fedkd.app.tasks.task_type import check_execution, get_task
 from fedkd.config import unknown_client_error
 from fedkd.errors import Notice, ScenarioError
-from fedkd.federation.rounds import RoundsConfig
 from fedkd.federation.run_directory import RunDirectory, completed_seeds, lock_run_directory
 from fedkd.methods import parse_methods
 from fedkd.models import parse_model
-from fedkd.models.training.anchored import has_same_architecture
+from fedkd.models.architecture import has_same_architecture
 
 _SERVER_SIDE = re.compile(
     r"(name|seeds|metrics|plugins|student|method|aggregation|topics\.student"
@@ -72,7 +72,7 @@ def redistill_run(
         clients = scenario.clients.model_copy(update={"evaluate_student": False})
         changes |= {"clients": clients, "baseline": ()}
         if not scenario.plan.shares_budget:  # Those are skipped in any case.
-            changes["rounds"] = RoundsConfig(protocol="one-shot")
+            changes["rounds"] = RoundsTable(protocol="one-shot")
     task = get_task(scenario)
     scenario = scenario.model_copy(update=changes)
     task.check(scenario, deployed=original.run.backend == "remote")

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from fedkd.app.report.formatting import join_words
 from fedkd.errors import Notice
+from fedkd.federation.plan import Choice
 
 
 def warning_code(text: str) -> str:
@@ -44,3 +45,12 @@ def merge_warnings(by_seed: Mapping[str, Iterable[str]]) -> list[str]:
 
 def _name_seeds(seeds: list[str]) -> str:
     return f"{'seeds' if len(seeds) > 1 else 'seed'} {join_words(seeds)}"
+
+
+def revise_choices(choices: Sequence[Choice], warnings: Sequence[str]) -> tuple[Choice, ...]:
+    """Replace the choices about anchored rounds if the clients turn out too small for them."""
+    if not any(isinstance(w, Notice) and w.code == "too_little_validation" for w in warnings):
+        return tuple(choices)
+    about_rounds = ("rounds.", "anchored teachers", "some teachers")
+    one_shot = Choice("rounds.protocol", "one-shot", "the clients have too few samples to validate")
+    return (one_shot, *(choice for choice in choices if not choice.key.startswith(about_rounds)))

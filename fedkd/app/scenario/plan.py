@@ -18,6 +18,7 @@ from fedkd.app.scenario.algorithm import parse_algorithm
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.consent import check_scenario_entries
 from fedkd.app.scenario.generators import choose_generator, frozen_encoder, input_type
+from fedkd.app.scenario.rounds import RoundsTable
 from fedkd.app.scenario.tables import BaseScenario, ClassificationTables, TopicTables
 from fedkd.data.clients_config import NATURAL_PARTITIONS, ClientsConfig
 from fedkd.data.config import SAMPLED_ORIGINS, DataConfig
@@ -58,13 +59,13 @@ class _Draft(Generic[TablesT]):
     def is_anchored(self) -> bool:
         """Whether the protocol of anchored rounds and validation has been asked for or chosen."""
         rounds = self.tables.rounds
-        return isinstance(rounds, RoundsConfig) and rounds.protocol == "anchored"
+        return isinstance(rounds, RoundsTable) and rounds.protocol == "anchored"
 
     @property
     def is_private(self) -> bool:
         """Whether private votes may share the DP budget of the generator's statistics."""
         rounds = self.tables.rounds
-        return isinstance(rounds, RoundsConfig) and rounds.protocol == "votes"
+        return isinstance(rounds, RoundsTable) and rounds.protocol == "votes"
 
     @property
     def has_anchored_rounds(self) -> bool:
@@ -100,8 +101,8 @@ class _Draft(Generic[TablesT]):
             and tables.rounds.count > 1
             and not (self.is_anchored or self.is_private)
         ):
-            count = {"count": tables.rounds.count}  # Topics have their own default.
-            rounds = RoundsConfig.from_base(tables.rounds).model_copy(update=count)
+            written = tables.rounds.model_dump(include=set(RoundsConfig.model_fields))
+            rounds = RoundsConfig(**written)
         return {
             "name": tables.name,
             "data": DataConfig.from_base(tables.data),
@@ -131,7 +132,6 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
     else:
         for step in _CLASSIFICATION_STEPS:
             step(draft)
-    anchored = draft.tables.rounds if draft.is_anchored else None
     return Plan(
         **draft.shared_settings(),
         labels=scenario.labels,
@@ -141,8 +141,7 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
         release=scenario.release,
         sampling=Sampling(0) if custom and not custom.needs_queries else _sampling(draft),
         algorithm=custom or _built_in_algorithm(draft),
-        anchored=anchored,
-        private_rounds=draft.tables.rounds if draft.is_private else None,
+        student_rounds=draft.tables.rounds if draft.is_anchored or draft.is_private else None,
         requires_rounds=draft.is_private and bool(_key_asking_for_rounds(scenario)),
         compares_sites=draft.compares_sites,
         may_cross_validate=draft.compares_sites and _can_run_folds(scenario),
@@ -323,7 +322,7 @@ def _key_asking_for_rounds(tables: ClassificationTables) -> str:
 def _choose_private_rounds(draft: _Draft[ClassificationTables]) -> None:
     """Under DP and without public data, let private votes share the budget of the statistics."""
     tables = draft.tables
-    rounds = tables.rounds or RoundsConfig()
+    rounds = tables.rounds or RoundsTable()
     if not draft.privacy.has_noisy_generator or draft.privacy.statistics_only:
         return
     cause = _key_asking_for_rounds(tables)
@@ -345,7 +344,7 @@ def _choose_private_rounds(draft: _Draft[ClassificationTables]) -> None:
 def _choose_rounds(draft: _Draft[ClassificationTables]) -> None:
     """Run anchored rounds if nothing rules them out, and else one round or those on a consensus."""
     tables = draft.tables
-    rounds = tables.rounds or RoundsConfig()
+    rounds = tables.rounds or RoundsTable()
     asks_for_several = tables.rounds is not None and rounds.count > 1
     if rounds.protocol or (sends_only_statistics(draft.privacy) and not asks_for_several):
         return
@@ -357,7 +356,7 @@ def _choose_rounds(draft: _Draft[ClassificationTables]) -> None:
         draft.choices.append(Choice("teachers", "answer one round, without validation", obstacle))
         return
     if tables.rounds is None and (reason := _reason_for_one_round(tables)):
-        rounds = RoundsConfig(count=1)
+        rounds = RoundsTable(count=1)
         draft.choices.append(Choice("rounds.count", 1, reason))
     draft.set("rounds", rounds)
     reason = f"up to {rounds.count} rounds can correct the student's errors"

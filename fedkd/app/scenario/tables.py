@@ -19,6 +19,7 @@ from fedkd.app.scenario.baselines import BaselineConfig
 from fedkd.app.scenario.config_hash import config_hash
 from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.app.scenario.paths import unresolve_paths
+from fedkd.app.scenario.rounds import RoundsTable
 from fedkd.app.scenario.sweep import SweepConfig
 from fedkd.config import (
     BaseConfig,
@@ -38,7 +39,7 @@ from fedkd.federation.plan import BasePlan
 from fedkd.federation.privacy.config import BasePrivacyConfig, PrivacyConfig
 from fedkd.federation.protocol.config import ReleaseConfig
 from fedkd.federation.releases import TOPIC_STATISTICS, WORD_ANSWERS
-from fedkd.federation.rounds import BaseRoundsConfig, RoundsConfig
+from fedkd.federation.rounds import BaseRoundsConfig
 from fedkd.methods.spec import MethodSpec
 from fedkd.models.spec import ModelSpec, TeacherSpec
 from fedkd.topics.config import TopicsConfig
@@ -227,7 +228,7 @@ class ClassificationTables(BaseScenario):
     clients: ClientsConfig
     method: Annotated[tuple[MethodSpec, ...], Field(min_length=1)] = ()
     algorithm: AlgorithmSpec | None = None
-    rounds: RoundsConfig | None = Field(
+    rounds: RoundsTable | None = Field(
         None, description="The rounds. Without DP, the default is up to five."
     )
     aggregation: AggregationConfig = Field(

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.app.report.metrics import Metric
 from fedkd.app.scenario.config import AnyScenario, TopicScenario
 from fedkd.app.scenario.load import load_scenario
@@ -164,7 +165,10 @@ def _check_scored_method(scenarios: Sequence[AnyScenario], settings: SweepConfig
     scored = settings.scored_method
     # Between rounds, all teachers learn from the first method's consensus or student.
     plans = [scenario.plan for scenario in scenarios]
-    has_rounds = any(p.rounds.count > 1 or (isinstance(p, Plan) and p.anchored) for p in plans)
+    has_rounds = any(
+        p.rounds.count > 1 or (isinstance(p, Plan) and isinstance(p.algorithm, AnchoredRounds))
+        for p in plans
+    )
     for key, index in settings.swept_methods.items():
         if index != scored and not (index == 0 and has_rounds):
             raise ScenarioError(

@@ -56,6 +56,7 @@ from fedkd.federation._flower.chunking import (
 from fedkd.federation._flower.node import MAX_BACKOFF, LongPollInterceptor, RunConfig, backoff
 from fedkd.federation._flower.runtime import set_identity
 from fedkd.federation._flower.serde import content_bytes
+from fedkd.federation.protocol.fields import TRAINS
 
 ReplyLimit = Callable[[RecordDict], float]
 ACQUIRE_TASK = "/flwr.proto.Runtime/AcquireTask"
@@ -72,7 +73,7 @@ class _Pending:
 
     @property
     def is_training(self) -> bool:
-        return self.request.metadata.message_type.startswith("train")
+        return any(TRAINS in record for record in self.request.content.config_records.values())
 
 
 class LongPollingGrid(HttpGrid):

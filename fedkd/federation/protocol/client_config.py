@@ -122,7 +122,7 @@ class ClientConfig:
         plugins: Python files to import, chosen by the operator or by a simulated scenario.
         ground_cost: Cost matrix between classes, if the teacher has a transport loss.
         instance_weights: Whether the scenario asks for open-set odds and class frequencies.
-        rounds: Co-distillation settings. If None, the client does not train on a consensus.
+        rounds: Co-distillation settings. If None, the teacher is trained only once.
         algorithm: The algorithm whose steps the client may be asked for, if any.
         student: Model settings of the student that the client agrees to evaluate, if any.
         pretrain_teacher: Whether the teacher is pretrained on the server's labeled data.
@@ -186,8 +186,8 @@ def read_client_config(folder: Path) -> ClientConfig:
     values["plugins"] = load_plugins(values["plugins"])
     if values.get("rounds"):
         # Only the server uses these, and a job from an earlier version may have removed values.
-        for key in ("early_stopping", *RoundsConfig.removed):
-            values["rounds"].pop(key, None)
+        known = RoundsConfig.model_fields.keys() - {"early_stopping"}
+        values["rounds"] = {key: value for key, value in values["rounds"].items() if key in known}
     return _ADAPTER.validate_python(values)
 
 

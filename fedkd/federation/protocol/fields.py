@@ -6,3 +6,4 @@ Scalar = int | float | str
 Fields = Mapping[str, Scalar]
 
 GENERATOR_FIELD = "generator"
+TRAINS = "trains"  # marks a request that may take longer than the timeout

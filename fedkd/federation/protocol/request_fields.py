@@ -80,7 +80,6 @@ TERM_SETTINGS: Mapping[str, RequestField] = {
     "transfer_id": RequestField(str, "derived", "the fingerprint of the client's own draw"),
     "inputs": RequestField(str, "derived", "the hash of the step, its inputs, queries and total"),
     "history": RequestField(str, "derived", "the same for the steps whose state it inherits"),
-    "consensus": RequestField(str, "derived", "the hash of what the teacher learned from"),
 }
 """The same for the ``settings`` in the terms of a secure aggregation."""
 

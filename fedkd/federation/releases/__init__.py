@@ -3,17 +3,14 @@
 Validation, size limits, secure aggregation, DP noise, ledger descriptions and approval texts all
 derive from these classes. Whatever they do not declare is refused.
 
-==============================================  ================================================
-:mod:`~fedkd.federation.releases.predictions`   a classifier's outputs on public samples
-:mod:`~fedkd.federation.releases.topics`        word counts and a topic model's outputs
-:mod:`~fedkd.federation.releases.statistic`     additive statistics, which plugins can add
-:mod:`~fedkd.federation.releases.generators`    the statistics behind a synthetic transfer set
-:mod:`~fedkd.federation.releases.evaluation`    the statistic behind a student's test metrics
-:mod:`~fedkd.federation.releases.validation`    the statistic that judges a student under DP
-:mod:`~fedkd.federation.releases.steps`         the sums and predictions of an algorithm's steps
-:mod:`~fedkd.federation.releases.word_queries`  a topic model's responses to word queries
-:mod:`~fedkd.federation.releases.replies`       scalar replies, such as metrics
-==============================================  ================================================
+- :mod:`~fedkd.federation.releases.predictions`: a classifier's outputs on public samples
+- :mod:`~fedkd.federation.releases.topics`: word counts and a topic model's outputs
+- :mod:`~fedkd.federation.releases.statistic`: additive statistics, which plugins can add
+- :mod:`~fedkd.federation.releases.generators`: the statistics behind a synthetic transfer set
+- :mod:`~fedkd.federation.releases.evaluation`: the statistic behind a student's test metrics
+- :mod:`~fedkd.federation.releases.steps`: the sums and predictions of an algorithm's steps
+- :mod:`~fedkd.federation.releases.topic_statistics`: a topic model's responses to words
+- :mod:`~fedkd.federation.releases.replies`: scalar replies, such as metrics
 """
 
 from __future__ import annotations
@@ -45,7 +42,7 @@ CLASS_SUMS = "class_sums"
 WORDS = "words"
 EVALUATION = "evaluation"
 WORD_ANSWERS = "word_answers"
-# All that word queries can need. Only secure aggregation builds the vocabulary from statistics.
+# All that a topic job can sum. Only secure aggregation builds the vocabulary from statistics.
 TOPIC_STATISTICS = ("topic_words", "word_frequencies", WORD_ANSWERS)
 
 
@@ -77,8 +74,8 @@ STATISTICS = _StatisticRegistry(
         "class_sums": "fedkd.federation.releases.class_sums:ClassSums",
         "evaluation": "fedkd.federation.releases.evaluation:StudentEvaluation",
         "words": "fedkd.federation.releases.generators:Words",
-        "topic_words": "fedkd.federation.releases.word_queries:TopicWords",
-        "word_frequencies": "fedkd.federation.releases.word_queries:WordFrequencies",
-        "word_answers": "fedkd.federation.releases.word_queries:WordAnswers",
+        "topic_words": "fedkd.federation.releases.topic_statistics:TopicWords",
+        "word_frequencies": "fedkd.federation.releases.topic_statistics:WordFrequencies",
+        "word_answers": "fedkd.federation.releases.topic_statistics:WordAnswers",
     },
 )

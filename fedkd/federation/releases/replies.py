@@ -78,7 +78,7 @@ class TrainingReceipt(TrainingMetrics):
 
 
 class CodistillationMetrics(TrainingMetrics):
-    """The result of training on a consensus."""
+    """The result of training on the server's targets."""
 
     kind = "codistill"
     reveals = "co-distillation metrics"

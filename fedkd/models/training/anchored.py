@@ -27,7 +27,7 @@ from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
-from fedkd.models.base import Classifier, EstimatorModel, ModelConfig, StepConfig, TrainableModel
+from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
 from fedkd.models.bow.model import BowClassifier
 from fedkd.models.determinism import fork_rng
 from fedkd.models.head import output_layer
@@ -44,22 +44,6 @@ NUM_STEPS = 120
 MIN_FINE_TUNING_STEPS = 30
 WARMUP_STEPS = 5  # The first steps of Adam move every weight, and the server sums all such errors.
 DAMPING = 1e-3  # added to the curvature of a Newton step, which vanishes for a confident student
-_OPTIMIZER_KEYS = {
-    *TrainableModel.model_fields,
-    *vars(StepConfig()),
-    *("solver", "l2_strength", "gradient_checkpointing", "eval_batch_size"),
-} - {"model"}
-
-
-def has_same_architecture(teacher: ModelConfig, student: ModelConfig) -> bool:
-    """Return whether a teacher can start from the student's weights.
-
-    >>> from fedkd.models.tabular.mlp import MLP
-    >>> [has_same_architecture(m, MLP()) for m in (MLP(epochs=5), MLP(hidden_sizes=()))]
-    [True, False]
-    """
-    first, second = (model.model_dump(exclude=_OPTIMIZER_KEYS) for model in (teacher, student))
-    return first == second
 
 
 def _train_without_noise(module: nn.Module) -> None:

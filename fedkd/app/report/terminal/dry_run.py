@@ -10,10 +10,11 @@ import numpy as np
 
 from fedkd._utils.text import sanitize
 from fedkd.app.report.formatting import format_bytes, shorten
+from fedkd.app.report.seed_warnings import revise_choices
 from fedkd.app.report.terminal.table import format_table
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.data.federation import ClientDataset
-from fedkd.federation.plan import Choice, revise_choices
+from fedkd.federation.plan import Choice
 from fedkd.federation.privacy.description import describe_disclosure
 from fedkd.federation.rounds import RoundsConfig
 

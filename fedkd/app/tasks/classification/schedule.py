@@ -15,7 +15,7 @@ from fedkd.errors import Notice
 from fedkd.federation.algorithm import Member, common_steps
 from fedkd.federation.schedule import Admission, Schedule
 from fedkd.models import parse_model, parse_teacher
-from fedkd.models.training.anchored import has_same_architecture
+from fedkd.models.architecture import has_same_architecture
 from fedkd.pipeline.rounds import check_shared_labels
 
 
@@ -74,7 +74,7 @@ class RoundsForecast:
 
     def describe(self, scenario: Scenario) -> Iterator[PlanItem]:
         """Say what these releases reveal."""
-        rounds = scenario.plan.anchored
+        rounds = scenario.plan.student_rounds
         if rounds and any(step.trains for step in self.schedule):
             sampling = describe_client_sampling(rounds, scenario.clients.count)
             text = f"up to {rounds.count}, with {sampling} that accept"

@@ -16,6 +16,7 @@ from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import read_json
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.means import mixture
+from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.app.report.metrics import Metric
 from fedkd.app.report.results import read_result
 from fedkd.app.report.summary import AGREEMENT_SPECS, METRIC_SPECS, REGRESSION_SPECS, RISK_SPECS
@@ -74,7 +75,7 @@ def selection_metrics(scenario: Scenario) -> dict[str, Metric]:
 
 def _clients_validate(scenario: Scenario) -> bool:
     """Return whether the plan has validation, and the clients have enough samples for it."""
-    if scenario.plan.anchored is None:
+    if not isinstance(scenario.plan.algorithm, AnchoredRounds):
         return False
     clients = build_federation(scenario, scenario.seeds[0]).clients
     return can_validate(sum(len(client.train) for client in clients))

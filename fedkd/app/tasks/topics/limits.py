@@ -13,8 +13,8 @@ from fedkd.app.tasks.topics.word_plan import response_bytes
 from fedkd.data.federation import Federation
 from fedkd.federation.releases import WORD_ANSWERS
 from fedkd.federation.releases.steps import Outputs
+from fedkd.federation.releases.topic_statistics import SKETCH
 from fedkd.federation.releases.topics import TopicOutputs, TopicSummary
-from fedkd.federation.releases.word_queries import SKETCH
 from fedkd.federation.schedule import Step
 from fedkd.federation.topics.vocabulary import release_word_counts
 

@@ -12,7 +12,7 @@ from fedkd.errors import DataError
 from fedkd.federation.plan import TopicPlan
 from fedkd.federation.privacy.description import describe_statistics
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
-from fedkd.federation.releases.word_queries import SKETCH, WEIGHT_PER_DOCUMENT
+from fedkd.federation.releases.topic_statistics import SKETCH, WEIGHT_PER_DOCUMENT
 from fedkd.federation.topics.vocabulary import release_word_counts
 from fedkd.topics.method import WORD_COUNT_CONTROL, word_query_students
 from fedkd.topics.model.settings import resolve_student

@@ -1,4 +1,4 @@
-"""Discrete Gaussian noise on additive statistics, and on the gradients of anchored teachers.
+"""Discrete Gaussian noise on additive statistics, and on the clipped sums of steps.
 
 Proof. A statistic's integers have the L2 sensitivity that it declares, and every value gets
 discrete Gaussian noise in proportion to it. Each statistic is therefore one Gaussian event. At
