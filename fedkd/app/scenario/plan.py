@@ -5,14 +5,14 @@ A deployed client runs this on the approved job, so the server cannot send it an
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Generic, TypeVar
 
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.algorithms import ALGORITHMS
 from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.algorithms.consensus import ConsensusRounds
-from fedkd.algorithms.one_shot import OneShot, TeacherRequests
+from fedkd.algorithms.one_shot import FollowUp, OneShot, TeacherRequests
 from fedkd.algorithms.votes import PrivateVotes
 from fedkd.app.scenario.algorithm import parse_algorithm
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
@@ -30,7 +30,7 @@ from fedkd.federation.protocol.client_config import Sampling
 from fedkd.federation.releases import CLASS_SUMS, TOPIC_STATISTICS, WORD_ANSWERS, WORDS
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.generators import GENERATORS
-from fedkd.methods import needs_bias, parse_methods
+from fedkd.methods import METHODS, Method, needs_bias, parse_methods
 from fedkd.models import can_anchor, is_deep, is_pretrained
 from fedkd.models.spec import ModelSpec, TeacherSpec
 from fedkd.topics.method import distinct_queries, parse_topic_methods
@@ -553,6 +553,18 @@ def _built_in_algorithm(draft: _Draft[ClassificationTables]) -> Algorithm:
     return OneShot(teachers=teachers)
 
 
+def _distinct_follow_ups(methods: Sequence[Method]) -> tuple[FollowUp, ...]:
+    """List a request once for all variants of a built-in method that have the same soft labels."""
+    distinct = {}
+    for method in methods:
+        ensemble = method.model_dump_json(
+            include={"name", "weights", "normalize_weights", "aggregation"}
+        )
+        source = ensemble if method.name in METHODS.builtin_paths else method.key
+        distinct |= {(source, asked): asked for asked in method.requirements.follow_ups}
+    return tuple(distinct.values())
+
+
 def _teacher_requests(draft: _Draft[ClassificationTables]) -> TeacherRequests:
     """Ask independent teachers for all that the methods and baselines need."""
     tables = draft.tables
@@ -562,7 +574,7 @@ def _teacher_requests(draft: _Draft[ClassificationTables]) -> TeacherRequests:
     has_baselines = tables.run.has_baselines and tables.data.has_test_set
     return TeacherRequests(
         num_bias_inputs=tables.release.num_bias_inputs if needs_bias(methods) else 0,
-        follow_ups=tuple(asked for method in methods for asked in method.requirements.follow_ups),
+        follow_ups=_distinct_follow_ups(methods),
         predicts_test=has_baselines,
         evaluates=has_baselines,
     )
