@@ -555,7 +555,7 @@ def _built_in_algorithm(draft: _Draft[ClassificationTables]) -> Algorithm:
 
 def _distinct_follow_ups(methods: Sequence[Method]) -> tuple[FollowUp, ...]:
     """List a request once for all variants of a built-in method that have the same soft labels."""
-    distinct = {}
+    distinct: dict[tuple[str, FollowUp], FollowUp] = {}
     for method in methods:
         ensemble = method.model_dump_json(
             include={"name", "weights", "normalize_weights", "aggregation"}
