@@ -1,35 +1,58 @@
-"""Serve the ``Outputs`` or ``Scalars`` of a step that sees the private samples."""
+"""Read which part of a step's release a request asks for, and cut it from the arrays."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import numpy as np
-from flwr.app import RecordDict
 
+from fedkd.errors import ReleaseError
 from fedkd.federation.protocol.fields import Fields
-from fedkd.federation.protocol.messages import metrics_content
-from fedkd.federation.protocol.release import Release
+from fedkd.federation.protocol.release import Release, RowRange
+from fedkd.federation.releases.base import Arrays
 from fedkd.federation.releases.steps import Outputs
-from fedkd.federation.releases.topics import WordCounts
+from fedkd.federation.schedule import Step
 
-from .classification.steps import requested_rows
-from .site import LocalSite
+from .client import Client
 
 
-def release_outputs(site: LocalSite, fields: Fields) -> Release | RecordDict:
-    """Take the step once, and return its release or the requested chunk of it."""
-    release = site.step.release
-    if not isinstance(release, Outputs):
-        return metrics_content({name: value.item() for name, value in site.outputs().items()})
-    if isinstance(release.declared, WordCounts):  # Only the runtime may draw their noise.
-        return site.topic_model.release_word_counts(site.queries_id)
+def requested_rows(fields: Fields, rows: range) -> RowRange:
+    """Return the chunk in a request, or raise ``ReleaseError`` unless it is within ``rows``."""
+    start = int(fields["start"])
+    stop = int(fields["stop"])
+    if not rows.start <= start < stop <= rows.stop:
+        message = f"This step's queries are samples {rows.start}–{rows.stop}, not $value."
+        raise ReleaseError(message, key="row_range", value=(start, stop))
+    return start, stop
+
+
+def is_masked(is_required: bool, step: Step, fields: Fields) -> bool:
+    """Return whether a request is part of a secure sum, or raise ``ReleaseError`` if it must be."""
+    if is_required and "terms" not in fields:
+        message = "This client requires secure aggregation, and refuses to send $value alone."
+        raise ReleaseError(message, key="query", value=step.name)
+    return "terms" in fields
+
+
+def release_chunk(
+    client: Client, release: Outputs, fields: Fields, compute: Callable[[], Arrays]
+) -> Release:
+    """Return the requested chunk of a step's outputs, or all if they have no row per query.
+
+    Args:
+        client: The client.
+        release: The step's release.
+        fields: The request, whose ``transfer_id`` has been checked.
+        compute: Returns all arrays. It is only called for a valid request.
+    """
     rows = release.rows
     start, stop = requested_rows(fields, rows) if release.is_chunked else (rows.start, rows.stop)
     chunk = slice(start - rows.start, stop - rows.start) if release.is_chunked else slice(None)
     return Release(
         release.declared.kind,
-        {name: np.ascontiguousarray(array[chunk]) for name, array in site.outputs().items()},
-        site.queries_id,
-        site.client.label_id,
+        {name: np.ascontiguousarray(array[chunk]) for name, array in compute().items()},
+        str(fields["transfer_id"]),
+        client.label_id,
         (start, stop),
         mechanism=release.processing,
     )

@@ -31,18 +31,20 @@ from fedkd.federation.releases.steps import (
     ClippedSums,
     Delivery,
     IntegerSums,
+    Outputs,
     Predictions,
     StatisticSums,
     Sums,
 )
+from fedkd.federation.releases.topics import WordCounts
 from fedkd.federation.schedule import Step
 
 from .budget_split import check_share_is_left
 from .classification.client import ClassifierClient
-from .classification.steps import is_masked, requested_rows, serve_teacher_step
+from .classification.steps import serve_teacher_step
 from .client import Client
 from .gate import get_gate
-from .outputs import release_outputs
+from .outputs import is_masked, release_chunk, requested_rows
 from .secure_aggregation import SecureAggregationClient
 from .site import LocalSite
 from .statistics import StatisticRequest
@@ -95,7 +97,7 @@ def serve_step(
     site.check_ready()
     site.pin()
     if step.has_outputs:
-        return release_outputs(site, fields)
+        return _release_outputs(site, fields)
     if isinstance(step.release, Predictions):
         return _release_predictions(site, step.release.rows, fields, session)
     if isinstance(step.release, Sums):
@@ -160,6 +162,15 @@ def _header(site: LocalSite) -> Release:
         applied_mechanism=get_mechanism(site.client.policy).name,
         reveals=step.reveals,
     )
+
+
+def _release_outputs(site: LocalSite, fields: Fields) -> Release | RecordDict:
+    release = site.step.release
+    if not isinstance(release, Outputs):
+        return metrics_content({name: value.item() for name, value in site.outputs().items()})
+    if isinstance(release.declared, WordCounts):  # Only the runtime may draw their noise.
+        return site.topic_model.release_word_counts(site.queries_id)
+    return release_chunk(site.client, release, fields, site.outputs)
 
 
 def _release_predictions(

@@ -6,64 +6,55 @@ A resumed run calls the server function again, and so asks for nothing twice.
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Callable, Collection, Iterator, Mapping
 from copy import copy
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from functools import cached_property, partial, reduce
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, FloatArray
-from fedkd._utils.files import atomic_open, read_arrays, read_json, write_arrays, write_json
-from fedkd._utils.spool import LazySequence
+from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
 from fedkd.callbacks import RoundMetrics
 from fedkd.data.samples import format_truncated
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import Notice, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.algorithm import Algorithm, Member, Part, Total, common_steps
-from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting, fixed_point_scale
-from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
+from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.privacy.secure_aggregation.sizes import size_settings
-from fedkd.federation.privacy.secure_aggregation.terms import extend_history, session_name
+from fedkd.federation.privacy.secure_aggregation.terms import extend_history
 from fedkd.federation.protocol.client_config import Facts
-from fedkd.federation.protocol.encoding import probability_dtype, round_trip
-from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields, Scalar
+from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.releases.base import ArrayRelease, Arrays
-from fedkd.federation.releases.statistic import Query, Statistic
+from fedkd.federation.releases.statistic import Statistic
 from fedkd.federation.releases.steps import (
     ClippedSums,
-    IntegerSums,
     Outputs,
-    Predictions,
     Scalars,
-    Sums,
     TeacherProbabilities,
     Values,
 )
-from fedkd.federation.requests import SEND, STEP
+from fedkd.federation.requests import STEP
 from fedkd.federation.run_directory import ROUNDS_DIR
-from fedkd.federation.schedule import Input, Step
+from fedkd.federation.schedule import Step
 from fedkd.federation.teachers import Students
 from fedkd.federation.topics.algorithm import TopicStudents
-from fedkd.models.safe_load import architecture_hash, pack_weights, weights_hash
 from fedkd.pipeline.rounds import Distiller, RoundsResult, RoundStudent
 
-from .classification.secure_aggregation import eligible_members, eligible_teachers, store_aggregate
-from .classification.store import PredictionStore
+from .additive import AdditiveStep
+from .classification.secure_aggregation import eligible_teachers
 from .classification.teachers import TeacherStep
+from .inputs import Outbox
 from .outputs import collect_outputs, collect_scalars
-from .protocol import accept_metrics, collect_chunks, discover_clients, send_value
+from .protocol import discover_clients
 from .requests import Request, require_quorum
-from .secure_aggregation import SecureAggregationServer, unmasked_sums
+from .secure_aggregation import unmasked_sums
 from .secure_protocol import checkpoint
-from .statistics import collect, discover_contributors, sum_statistic
+from .statistics import discover_contributors, sum_statistic
 from .task import Context, RunContext
 
 _EXHAUSTED_FILE = "out_of_budget.json"
-_SUMS_FILE = "sums.npz"
 
 
 class GridFederation:
@@ -106,14 +97,12 @@ class GridFederation:
             for step in self._schedule
             if step.trains or isinstance(step.release, ClippedSums)
         }
-        self._generator = generator
+        self._outbox = Outbox(context, self._schedule, generator)
         self._students = students
         self._topic_students = topic_students
         self._distiller: Distiller | None = None
         self._is_secure = context.plan.privacy.secure_aggregation
         self._journal = context.folder.root / ROUNDS_DIR
-        self._sent: dict[tuple[str, int], tuple[Path, str]] = {}  # each input's file and hash
-        self._recipients: dict[tuple[str, int], set[str]] = {}
         self._history: list[str] = []  # the digests of the steps that changed the sites' state
 
     def run_rounds(self, rounds: Callable[[], RoundsResult], distiller: Distiller) -> RoundsResult:
@@ -183,23 +172,7 @@ class GridFederation:
 
     def send(self, name: str, index: int, value: Mapping[str, Any] | RoundStudent) -> None:
         """Check and store an input."""
-        slot = self._schedule.input(name, index)
-        if slot.is_student:
-            if not isinstance(value, RoundStudent):
-                message = "The input $value declares no $key, so it must be a student."
-                raise ReleaseError(message, key="shapes", value=name)
-            self._sent[name, index] = (value.folder, weights_hash(value.folder))
-            return
-        data = slot.encode(value)
-        file = self._journal / str(index) / "inputs" / f"{name}.bin"
-        if not file.is_file():
-            with atomic_open(file) as stream:
-                stream.write(data)
-        if file.read_bytes() != data:
-            message = f"The input $value of round {index} was already sent with other values."
-            hint = "Compute what is not reproducible in `federation.once`."
-            raise ReleaseError(message, value=name, code="second_input", hint=hint)
-        self._sent[name, index] = (file, hashlib.sha256(data).hexdigest())
+        self._outbox.store(name, index, value)
 
     def sum(
         self,
@@ -228,7 +201,7 @@ class GridFederation:
             if name in member.steps and (among is None or client in among)
         }
         total_samples = sum(sizes.values()) if step.weighted else 0
-        digest = step.digest(self._hash_of, self._context.transfer.id, total_samples)
+        digest = self._outbox.digest(step, total_samples)
         fields: dict[str, Scalar] = {"step": name, "inputs": digest}
         if step.weighted:
             fields["total_samples"] = total_samples
@@ -236,7 +209,7 @@ class GridFederation:
         clients = tuple(checkpoint(self._folder(step), "clients", take))
         if clients and step.keeps_state and digest not in self._history:
             self._history.append(digest)
-        return self._read_total(step, clients)
+        return self._additive(self._context, step).read(clients)
 
     def gather(
         self,
@@ -283,7 +256,9 @@ class GridFederation:
         context = self._context
         dispatcher = context.dispatcher
         sizes = discover_clients(dispatcher, context.clients, context.quorum, context.label_id)
-        members = {c: asdict(self._member(c, size)) for c, size in self._eligible(sizes).items()}
+        members = {
+            c: asdict(self._member(c, size)) for c, size in self._outbox.eligible(sizes).items()
+        }
         return {"members": members, "noise": dispatcher.noise_multipliers}
 
     def _secure_members(self, members: Mapping[str, Member]) -> dict[str, Member]:
@@ -299,20 +274,6 @@ class GridFederation:
         text = f"{format_truncated(idle)} declined every step, so {outcome} in secure aggregation."
         self.report(Notice(text, code="declined_steps", clients=idle))
         return common_steps({c: m for c, m in members.items() if must_stay or m.steps})
-
-    def _eligible(self, sizes: Mapping[str, int]) -> dict[str, int]:
-        """Return those that may answer, or raise ``QuorumError`` if a secure sum would lack one."""
-        if self._is_secure:
-            return eligible_members(self._context.dispatcher.folder, sizes)
-        return dict(sizes)
-
-    def _hash_of(self, slot: Input) -> str:
-        if (slot.name, slot.round) not in self._sent:
-            message = f"A step reads the input $value of round {slot.round}, which was not sent."
-            hint = "Call `federation.send` first."
-            raise ReleaseError(message, value=slot.name, code="missing_input", hint=hint)
-        _, sha256 = self._sent[slot.name, slot.round]
-        return sha256
 
     def _folder(self, step: Step) -> Path:
         return self._journal / str(step.round) / "steps" / step.name
@@ -330,16 +291,16 @@ class GridFederation:
         )
         if isinstance(step.release, TeacherProbabilities):
             lessons = (s for s in self._schedule if s.changes_teacher and s.round <= step.round)
-            digests = (lesson.digest(self._hash_of, context.transfer.id, 0) for lesson in lessons)
+            digests = map(self._outbox.digest, lessons)
             return asked.probabilities(step.release, reduce(extend_history, digests, ""))
+        self._outbox.digest(step)  # It raises if an input is missing.
         for slot in step.inputs.values():
-            self._hash_of(slot)
-            clients = self._deliver(slot.name, slot.round, clients)
+            clients = self._outbox.deliver(slot.name, slot.round, clients)
         if isinstance(step.release, Outputs):
             return asked.outputs(step.release, clients, save_as)
         assert isinstance(step.release, Scalars), "the schedule allows no other release"
         is_first = step.trains and not step.changes_teacher
-        return asked.scalars(step.release, clients, self._generator if is_first else {})
+        return asked.scalars(step.release, clients, self._outbox.generator if is_first else {})
 
     def _ask_sites(
         self,
@@ -358,11 +319,11 @@ class GridFederation:
             exhausted.update(read_json(file))
         clients = [c for c in (self.present() if among is None else among) if c not in exhausted]
         quorum = self.quorum if step.required and step.round == (self.folder.round or 0) else 0
-        digest = step.digest(self._hash_of, context.transfer.id, 0)
+        digest = self._outbox.digest(step)
         fields: dict[str, Scalar] = {"step": step.name, "inputs": digest}
         fields["transfer_id"] = context.transfer.id
         with context.in_round(step.round, step.name):
-            ready = self._deliver_inputs(step, dict.fromkeys(clients, 0), quorum)
+            ready = self._outbox.prepare(step, dict.fromkeys(clients, 0), quorum)
             requests = [Request(c, STEP, f"{step.name}/{c}", fields, step=step) for c in ready]
             release = step.release
             if isinstance(release, Scalars):
@@ -377,14 +338,25 @@ class GridFederation:
         write_json(record, sorted(exhausted.intersection(clients)))
         return total
 
+    def _additive(self, context: RunContext, step: Step) -> AdditiveStep:
+        share = self._schedule.budget_share
+        return AdditiveStep(
+            context, step, self._folder(step), self.facts.num_classes, share, self._is_secure
+        )
+
     def _take(self, step: Step, sizes: Mapping[str, int], fields: Fields) -> list[str]:
         """Store the clients' releases for a step, and return who completed it."""
         context = copy(self._context)
         required = context.plan.clients.required_replies(len(sizes), deployed=context.is_deployed)
         context.quorum = max(1, required) if step.required else 1
+        history = fingerprint(self._history if step.keeps_state else [])
+        terms = {"inputs": fields["inputs"], "history": history}
+        if step.weighted:
+            terms |= size_settings(SumWeighting(), sizes)
         try:
             with context.in_round(step.round, step.name, reveals=step.reveals):
-                clients = self._collect(context, step, sizes, fields)
+                ready = self._outbox.prepare(step, sizes, context.quorum)
+                clients = self._additive(context, step).collect(ready, fields, terms)
                 if not self._is_secure or step.release is None:  # Else budget may be spent.
                     require_quorum(step.name, len(clients), context.quorum)
         except (PolicyError, QuorumError, ReleaseError) as error:
@@ -399,58 +371,6 @@ class GridFederation:
             self.report(Notice(text, code="missing_replies", step=step.name, clients=absent))
         return clients
 
-    def _collect(
-        self, context: RunContext, step: Step, sizes: Mapping[str, int], fields: Fields
-    ) -> list[str]:
-        ready = self._deliver_inputs(step, sizes, context.quorum)
-        history = fingerprint(self._history if step.keeps_state else [])
-        terms = {"inputs": fields["inputs"], "history": history}
-        if step.weighted:
-            terms |= size_settings(SumWeighting(), sizes)
-        if isinstance(step.release, Sums):
-            return self._collect_sums(context, step, ready, fields, terms)
-        fields = {**fields, "transfer_id": context.transfer.id}
-        requests = [Request(client, STEP, f"{step.name}/{client}", fields) for client in ready]
-        title = f"round {step.round}: {step.name}"
-        if step.release is None:
-            return context.dispatcher.send(requests, accept_metrics, title)
-        store = self._prediction_store(step)
-        if not self._is_secure:
-            collect_chunks(context.dispatcher, store, requests, title)
-            return [client for client in ready if not store.missing_chunks(client)]
-        privacy = context.plan.privacy
-        server = SecureAggregationServer(
-            context.dispatcher, store.public, list(ready), terms, privacy, context.quorum, fields
-        )
-        total, survivors = server.run(store.label_id, store.num_classes)
-        unit = fixed_point_scale(len(server.terms.members), "uniform")
-        store_aggregate(store, (total / (unit * len(survivors))).astype(np.float32))
-        return survivors
-
-    def _collect_sums(
-        self, context: RunContext, step: Step, sizes: dict[str, int], fields: Fields, terms: Fields
-    ) -> list[str]:
-        sums = step.release
-        assert isinstance(sums, Sums)
-        integers = IntegerSums(name=step.name, sums=sums)
-        total = collect(
-            context,
-            integers,
-            Query(self.facts.num_classes, (), fields),
-            sizes,
-            secure=self._is_secure,
-            budget_share=self._schedule.budget_share,
-            with_parts=True,
-            given=terms,
-        )
-        parts = [integers.decode(arrays) for arrays in total.parts.values() or [total.arrays]]
-        if self._is_secure and sums.check:  # No client's part of it could be checked.
-            sums.check(parts[0], total.num_samples, len(total.clients))
-        stacked = {name: np.stack([part[name] for part in parts]) for name in sums.shapes}
-        stddev = np.array(total.stddev / sums.scale)
-        write_arrays(self._folder(step) / _SUMS_FILE, {**stacked, "_stddev": stddev})
-        return total.clients
-
     def _sum_statistic(
         self, statistic: Statistic, parameters: Fields, among: Collection[str] | None
     ) -> Total:
@@ -459,7 +379,9 @@ class GridFederation:
         file = context.folder.statistic(statistic.name)
         if not file.is_file():
             sizes = discover_contributors(context)
-            sizes = self._eligible({c: n for c, n in sizes.items() if among is None or c in among})
+            sizes = self._outbox.eligible(
+                {c: n for c, n in sizes.items() if among is None or c in among}
+            )
             total = sum_statistic(context, statistic, parameters, sizes)
             metadata = {"_clients": np.array(total.clients), "_stddev": np.array(total.stddev)}
             write_arrays(file, {**total.arrays, **metadata}, compress=True)
@@ -467,72 +389,6 @@ class GridFederation:
         clients = tuple(stored["_clients"].tolist())
         arrays = {k: np.asarray(v, np.float64) for k, v in stored.items() if not k.startswith("_")}
         return Total(clients, [Part(clients, arrays)], float(stored["_stddev"]))
-
-    def _deliver_inputs(self, step: Step, sizes: Mapping[str, int], quorum: int) -> dict[str, int]:
-        """Send each client what it lacks for a step; return the sizes of those that have it all."""
-        context = self._context
-        session = session_name(step.name, context.transfer.id, step.round)
-        if (context.folder.root / "secure" / session / "terms.json").is_file():
-            return dict(sizes)  # The sum resumes with its own members, even if some have left.
-        clients = list(self._eligible(sizes))
-        keys = [(GENERATOR_FIELD, 0)] if self._generator else []
-        keys += [(slot.name, slot.round) for slot in step.inputs.values()]
-        for key in keys:
-            recipients = self._recipients.setdefault(key, set())
-            if lacking := [client for client in clients if client not in recipients]:
-                recipients.update(self._deliver(*key, lacking))
-            clients = [client for client in clients if client in recipients]
-        require_quorum(step.name, len(clients), quorum)
-        return self._eligible({client: sizes[client] for client in clients})
-
-    def _deliver(self, name: str, index: int, clients: list[str]) -> list[str]:
-        dispatcher = self._context.dispatcher
-        fields: dict[str, Scalar] = {"input": name, "input_round": index}
-        if name == GENERATOR_FIELD:
-            fields.update(self._generator)
-            requests = [
-                Request(client, SEND, f"send/{name}/{client}", fields) for client in clients
-            ]
-            return dispatcher.send(requests, accept_metrics)
-        path, _ = self._sent[name, index]
-        if self._schedule.input(name, index).is_student:
-            fields["structure"] = architecture_hash(path)
-            data = pack_weights(path)
-        else:
-            data = path.read_bytes()
-        requests = [Request(c, SEND, f"send/{name}-{index}/{c}", fields) for c in clients]
-        return send_value(dispatcher, requests, data, f"sending the {name} to clients")
-
-    def _prediction_store(self, step: Step) -> PredictionStore:
-        assert isinstance(step.release, Predictions)
-        context = self._context
-        rows = step.release.rows
-        public = replace(context.transfer, name=step.name, query_range=(rows.start, rows.stop))
-        folder = self._folder(step) / "predictions"
-        return PredictionStore(folder, public, context.label_id, self.facts.num_classes)
-
-    def _read_total(self, step: Step, clients: tuple[str, ...]) -> Total:
-        if not (clients and step.release):
-            return Total(clients)
-        groups = {AGGREGATE_NAME: clients} if self._is_secure else {c: (c,) for c in clients}
-        if isinstance(step.release, Sums):
-            stored = read_arrays(self._folder(step) / _SUMS_FILE)
-            parts = [
-                Part(group, {name: stored[name][row] for name in step.release.shapes})
-                for row, group in enumerate(groups.values())
-            ]
-            return Total(clients, parts, float(stored["_stddev"]))
-        predictions = self._prediction_store(step).load_predictions(dict.fromkeys(groups, 1))
-
-        def read(position: int) -> Part:
-            group = groups[predictions.clients[position]]
-            mean = predictions.read(position, slice(0, step.num_queries)).astype(np.float64)
-            if predictions.mask is not None:
-                mean[~predictions.mask[position]] = 0
-            return Part(group, {"probs": len(group) * mean})
-
-        encode = partial(as_received, self._context)
-        return Total(clients, LazySequence(read, range(len(groups))), encode=encode)
 
 
 class _ByClient(Mapping[str, Values]):
@@ -550,11 +406,3 @@ class _ByClient(Mapping[str, Values]):
 
     def __len__(self) -> int:
         return len(self._positions)
-
-
-def as_received(context: RunContext, probs: Float64Array) -> FloatArray:
-    """Round probabilities of shape (num_samples, num_classes) as a client does to send them."""
-    release = context.plan.release
-    if context.plan.privacy.secure_aggregation:  # Masked values are not quantized.
-        return probs.astype(probability_dtype(release.encoding))
-    return round_trip(probs, release.encoding, release.top_k)

@@ -14,13 +14,14 @@ from fedkd.data.types.base import Inputs
 from fedkd.errors import ReleaseError
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import metrics_content
-from fedkd.federation.protocol.release import Release, RowRange
+from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases.replies import Evaluation
 from fedkd.federation.releases.steps import Outputs, Scalars, TeacherProbabilities
 from fedkd.federation.schedule import Step, built_in
 from fedkd.models.base import Classifier
 
 from ..inputs import input_hash, load_input
+from ..outputs import is_masked, release_chunk, requested_rows
 from ..public_sets import public_fingerprint
 from .client import ClassifierClient
 from .secure_aggregation import mask_probabilities
@@ -50,35 +51,8 @@ def serve_teacher_step(
     assert isinstance(release, Outputs), "the schedule allows no other release of a teacher"
     if step.compute is built_in:
         return teacher.release_bias(public_id)
-    start, stop = requested_rows(fields, release.rows)
     teacher.client.check_public_set("transfer", public_id)
-    chunk = slice(start - release.rows.start, stop - release.rows.start)
-    return Release(
-        release.declared.kind,
-        {name: np.ascontiguousarray(a[chunk]) for name, a in _compute(teacher, step).items()},
-        public_id,
-        teacher.client.label_id,
-        (start, stop),
-        mechanism=release.processing,
-    )
-
-
-def requested_rows(fields: Fields, rows: range) -> RowRange:
-    """Return the chunk in a request, or raise ``ReleaseError`` unless it is within ``rows``."""
-    start = int(fields["start"])
-    stop = int(fields["stop"])
-    if not rows.start <= start < stop <= rows.stop:
-        message = f"This step's queries are samples {rows.start}–{rows.stop}, not $value."
-        raise ReleaseError(message, key="row_range", value=(start, stop))
-    return start, stop
-
-
-def is_masked(is_required: bool, step: Step, fields: Fields) -> bool:
-    """Return whether a request is part of a secure sum, or raise ``ReleaseError`` if it must be."""
-    if is_required and "terms" not in fields:
-        message = "This client requires secure aggregation, and refuses to send $value alone."
-        raise ReleaseError(message, key="query", value=step.name)
-    return "terms" in fields
+    return release_chunk(teacher.client, release, fields, lambda: _compute(teacher, step))
 
 
 def _compute(teacher: ClassifierClient, step: Step) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from fedkd.algorithms import Total
 from fedkd.errors import QuorumError
 from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
 from fedkd.federation.run_directory import RunDirectory
-from server import runtime
+from server import inputs, runtime
 from server.classification.run import ClassificationServer
 from server.secure_aggregation import SecureAggregationServer
 from tests.errors import codes, events, raises
@@ -160,7 +160,7 @@ def refusals(scenario, num_opened):
 
 @pytest.mark.parametrize(("attack", "key"), [("other-labels", "history"), ("skip", "session")])
 def test_server_cannot_treat_one_teacher_differently(attack, key, tmp_path, monkeypatch):
-    honest_send, honest_sum = runtime.send_value, runtime.GridFederation.sum
+    honest_send, honest_sum = inputs.send_value, runtime.GridFederation.sum
 
     def send_other_labels(dispatcher, requests, data, title):
         crafted = np.full(len(data) // 2, 1 / 7, np.float16).tobytes()
@@ -175,7 +175,7 @@ def test_server_cannot_treat_one_teacher_differently(attack, key, tmp_path, monk
     if attack == "skip":
         monkeypatch.setattr(runtime.GridFederation, "sum", skip)
     else:
-        monkeypatch.setattr(runtime, "send_value", send_other_labels)
+        monkeypatch.setattr(inputs, "send_value", send_other_labels)
     scenario = five_clients(tmp_path, rounds=rounds(), privacy=SECURE)
     assert refusals(scenario, num_opened=1) == {"client-0": key}
 
