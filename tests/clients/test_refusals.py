@@ -20,7 +20,7 @@ def test_data_dependent_errors_are_redacted_and_eventually_pause_the_client(depl
 
     monkeypatch.setattr(ClassifierClient, "train", fail)
     monkeypatch.setattr(refusals, "MAX_REDACTED_REFUSALS", 4)
-    runs = [RUN, RUN, "0123456789ab/1"] * 2  # Failures are counted across runs.
+    runs = [f"{RUN[:-1]}{seed}" for seed in range(6)]  # Failures are counted across runs.
     replies = [deployed.request(run, "train", run) for run in runs]
     assert len({encode_content(reply) for reply in replies[:4]}) == 1
     assert_refused(replies[0], DataError, key=None, code="withheld")

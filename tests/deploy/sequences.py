@@ -100,7 +100,7 @@ class Session:
 
     def upload(self, **fields) -> list[str]:
         """Return the clients that send masked values."""
-        return list(self.step("masked", lambda _: fields))
+        return list(self.step("masked", lambda _: {"step": "predict_transfer"} | fields))
 
     def unmask(self, survivors: Sequence[str]) -> list[str]:
         """Declare all other clients absent, and return those that reveal their shares."""

@@ -139,12 +139,14 @@ def test_masks_of_a_round_serve_no_other_round_or_release(server):
         StepRequest(TEACHING, 2, server.transfer_id, [student], 200).fields,
         StepRequest(VALIDATION, 1, server.transfer_id, [student, student]).fields,
         {"round_number": 0},  # the independent teacher
-        {"round_number": 1},
-        {"round_number": 1, "set": TEACHING},
+        {"round_number": 0, "set": TEACHING},
     ):
         session.active = ["a"]
         assert not session.upload(**{"transfer_id": server.transfer_id} | request)
         assert refused_keys(session) == {"a": "session"}
+    session.active = ["a"]
+    assert not session.upload(transfer_id=server.transfer_id, round_number=1, set=TEACHING)
+    assert refused_keys(session) == {"a": "round"}
 
 
 def test_signed_keys_cannot_be_replayed_in_another_round_or_job(server):

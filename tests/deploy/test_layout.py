@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -97,6 +98,8 @@ def test_deployed_client_files_match_simulation(deployment: Path, simulated: Run
         transfer = (simulated.public / "transfer.jsonl").read_bytes()
         assert (actual / "texts" / "transfer.jsonl").read_bytes() == transfer
         config, other = (vars(read_client_config(folder)) for folder in (actual, expected))
+        job = other["algorithm"]  # Only simulated clients have the test set.
+        other["algorithm"] = replace(job, facts=replace(job.facts, num_test=0))
         ignored = {"public_dir": "", "deployed": True, "teacher_dir": ""}
         assert config | ignored == other | ignored
         assert config["deployed"] and not other["deployed"]

@@ -10,13 +10,14 @@ from scipy import stats
 
 from fedkd.aggregation.ensemble import PROB_FLOOR
 from fedkd.aggregation.weights import scheme_weights
+from fedkd.algorithms import Input, Step
 from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.secure_aggregation import fixed_point, masking
 from fedkd.federation.privacy.secure_aggregation.sharing import deal, reconstruct_secret
 from fedkd.federation.privacy.secure_aggregation.terms import (
     committee_size,
-    consensus_digest,
+    extend_history,
     plan_tolerance,
 )
 from tests.errors import raises
@@ -148,7 +149,10 @@ def test_no_claimed_total_concentrates_capped_weights(cap, expected):
         assert weights.min() / weights.sum() >= 0.05 - 1e-12
 
 
-def test_consensus_digest_covers_earlier_rounds_and_the_rows():
-    probs = np.eye(2)
-    arguments = [("", 2, 0, probs), ("a", 2, 0, probs), ("", 1, 0, probs), ("", 2, 2, probs)]
-    assert len({consensus_digest(*a) for a in (*arguments, ("", 2, 0, 1 - probs))}) == 5
+def test_teacher_history_covers_earlier_rounds_the_queries_and_the_soft_labels():
+    def history(previous="", index=2, queries="q", labels="a"):
+        step = Step("learn", index, print, inputs={"labels": Input("labels", index, {"p": (2,)})})
+        return extend_history(previous, step.digest(lambda _: labels, queries, 0))
+
+    changes = {}, {"previous": "a"}, {"index": 1}, {"queries": "r"}, {"labels": "b"}
+    assert len({history(**change) for change in changes}) == 5

@@ -27,7 +27,6 @@ from tests.cache.tiny import TOPICS, complete, tiny
 from tests.deploy.distributed_dp import charges, deploy
 from tests.deploy.jobs import run_job, submit
 from tests.errors import codes, events, raises
-from tests.runtime.requests import STEP
 from tests.system.dropouts import DropoutClients
 from tests.system.small import run as run_scenario
 
@@ -166,7 +165,7 @@ def test_dropout_between_two_masked_statistics_does_not_waste_the_budget(tmp_pat
     privacy = {"statistics": LISTED, "epsilon": 4, "secure_aggregation": True}
     changes = {"clients.count": 5, "clients.quorum": 3, "run.max_retries": 0, "privacy": privacy}
     scenario = tiny(tmp_path, changes, {"plugins": [PLUGIN], "run.baselines": False}, public=True)
-    run = run_scenario(scenario, client_app=DropoutClients({(0, STEP): 1}))
+    run = run_scenario(scenario, client_app=DropoutClients({(0, LISTED[0]["name"]): 0}))
     left_out = [event["left_out"] for event in events(run, event="secure aggregation")]
     assert left_out == [[], ["client-0"]]
     assert sum(bool(entry["event"]) for entry in read_ledger(run.client(1) / "ledger.jsonl")) == 2

@@ -169,7 +169,8 @@ def test_rounds_pretraining_and_federated_evaluation_match_inline(deployment, tm
     remote, inline = run_both(deployment, scenario)
     actual, expected = (read_json(folder.result)["clients"] for folder in (remote, inline))
     assert all(actual[name]["student"] == expected[name]["student"] for name in NAMES)
-    assert sum("refused" in entry["metric_names"] for entry in remote.records("ledger")) == 2
+    trained = [e["client"] for e in remote.records("ledger") if e["kind"] == "codistill"]
+    assert len(trained) == 6 and "work" not in trained
 
 
 @pytest.mark.slow

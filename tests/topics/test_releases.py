@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from clients.outputs import release_outputs
+from clients.runtime import _release_outputs
 from clients.topics.client import TopicClient
 from fedkd._utils.files import read_json
 from fedkd.app.experiment.runner import run_scenario
@@ -187,7 +187,7 @@ HOSTILE = {  # client: (step to corrupt, corruption, key of the server's error)
 
 def test_round_completes_without_malicious_clients(tmp_path, monkeypatch):
     def corrupted(site, fields):
-        reply = release_outputs(site, fields)
+        reply = _release_outputs(site, fields)
         step, corrupt, _ = HOSTILE.get(site.client.config.name, ("", None, ""))
         if step != site.step.name:
             return reply
@@ -196,7 +196,7 @@ def test_round_completes_without_malicious_clients(tmp_path, monkeypatch):
         return metrics_content(corrupt(parse_metrics(reply)))
 
     monkeypatch.setattr("clients.declarations.check_layout", lambda *_: None)  # They skip it.
-    monkeypatch.setattr("clients.runtime.release_outputs", corrupted)
+    monkeypatch.setattr("clients.runtime._release_outputs", corrupted)
     scenario = small_topics(
         tmp_path,
         clients={"count": 6, "quorum": 2, "partition": {"by": "iid"}},
