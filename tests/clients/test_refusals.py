@@ -27,7 +27,7 @@ def test_data_dependent_errors_are_redacted_and_eventually_pause_the_client(depl
     assert not any(b"gout" in encode_content(reply) for reply in replies)
     for reply in replies[4:]:
         assert_refused(reply, PolicyError, code="too_many_refusals")
-    log = (deployed.directory(RUN) / "errors.log").read_text()
+    log = "".join((deployed.directory(run) / "errors.log").read_text() for run in runs[:2])
     assert "only 3 rows say 'gout'" in log and "KeyError" in log
 
 

@@ -171,7 +171,7 @@ def test_completed_dp_job_states_its_epsilon_and_claims_no_teachers(tmp_path):
     assert "teacher" not in card.text.lower()
     results = [read_result(run)]
     report = render_report(results, summarize(results))
-    assert report.count("teachers") == 1, "only the reason why there are none"
+    assert "teachers" not in report and "decline the rounds" in report
 
 
 def test_job_cannot_smuggle_rows_or_ask_for_too_many(tmp_path):

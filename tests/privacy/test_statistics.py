@@ -134,6 +134,8 @@ def inflate_first_client(monkeypatch):
 
     def release(client, fields):
         reply = honest(client, fields)
+        if fields["step"] not in client.policy.released_statistics:
+            return reply
         huge = {name: np.full_like(array, 2**62) for name, array in reply.arrays.items()}
         return reply if int(client.folder.name) else replace(reply, arrays=huge)
 
