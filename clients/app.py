@@ -38,6 +38,7 @@ from fedkd.federation.protocol.messages import (
 )
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.protocol.request_fields import CheckedFields
+from fedkd.federation.releases.steps import StatisticSums
 from fedkd.federation.requests import request_kind
 from fedkd.federation.schedule import Step
 from fedkd.models.training.checkpoints import checkpointing
@@ -119,6 +120,8 @@ def _reply(handler: Handler, client: Client, message: Message) -> RecordDict:
     asked = requested_step(client, fields) if kind == "step" else kind
     has_new_teacher = isinstance(asked, Step) and asked.changes_teacher
     client = replace(client, round=index) if has_new_teacher else client.at_round(index)
+    if isinstance(asked, Step) and isinstance(asked.release, StatisticSums):
+        client = client.for_statistics()
     activity = ACTIVITY.busy() if message_type.startswith("train.") else nullcontext()
     with activity, open_gate(client, fields) as gate:
         gate.authorize(asked, fields)

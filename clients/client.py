@@ -38,7 +38,7 @@ from fedkd.federation.privacy.mechanisms.base import TeacherSetup
 from fedkd.federation.privacy.policy import (
     read_policy,
 )
-from fedkd.federation.protocol.client_config import ClientConfig, read_client_config
+from fedkd.federation.protocol.client_config import STATISTICS_DIR, ClientConfig, read_client_config
 from fedkd.federation.protocol.fields import Scalar
 from fedkd.federation.protocol.receipts import EntrySigner, receipt_signer
 from fedkd.federation.protocol.release import RowRange
@@ -65,11 +65,13 @@ class Client:
         folder: Directory with the client's data and models for one run.
         config: Run configuration that the client has accepted.
         round: Round whose teacher is used. Round 0 precedes any co-distillation.
+        serves_statistics: Whether this is the result of :meth:`for_statistics`.
     """
 
     folder: Path
     config: ClientConfig
     round: int = 0
+    serves_statistics: bool = False
 
     @property
     def round_dir(self) -> Path:
@@ -79,7 +81,12 @@ class Client:
     @property
     def teacher_dir(self) -> Path:
         """Directory of the first round's teacher, which outlives a job in a deployment."""
-        return Path(os.path.normpath(self.folder / self.config.teacher_dir))
+        folder = Path(os.path.normpath(self.folder / self.config.teacher_dir))
+        return folder / STATISTICS_DIR if self.serves_statistics else folder
+
+    def for_statistics(self) -> Client:
+        """Return a copy with the statistics' own mechanism and files, if the teacher has others."""
+        return replace(self, serves_statistics=True) if self.policy.shared_mechanism else self
 
     def at_round(self, number: int) -> Client:
         """Return a copy of this client set to its latest trained round, at most ``number``."""
@@ -143,7 +150,8 @@ class Client:
     @property
     def policy(self) -> PrivacyPolicy:
         """The client's privacy policy, or the permissive default if it has no policy file."""
-        return read_policy(self.folder) or PrivacyPolicy()
+        policy = read_policy(self.folder) or PrivacyPolicy()
+        return policy.for_statistics() if self.serves_statistics else policy
 
     @property
     def sends_instance_weights(self) -> bool:
@@ -305,7 +313,7 @@ class Client:
     def describe(self) -> dict[str, Scalar]:
         """Return the client's metadata for the server. An unknown sample count is sent as 0."""
         policy = self.policy
-        mechanism = get_mechanism(policy)
+        mechanism = get_mechanism(policy.for_statistics())
         sampling = self.config.sampling
         declines = sampling is not None and sampling.statistic != policy.generator_statistic
         return {

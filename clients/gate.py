@@ -319,7 +319,8 @@ def open_gate(client: Client, fields: Fields) -> Iterator[Gate]:
 
 def get_gate(client: Client) -> Gate:
     """Return the enforcer of a client's privacy policy, without locking its privacy budget."""
-    return Gate(client, read_policy(client.folder), open_budget(client.root, client.run_name))
+    policy = client.policy if client.serves_statistics else read_policy(client.folder)
+    return Gate(client, policy, open_budget(client.root, client.run_name))
 
 
 def charge_training(client: Client) -> None:

@@ -224,7 +224,10 @@ class SecureAggregationClient:
 
         Otherwise all sums of a job must have the same survivors, and only these can vouch for that.
         """
-        return get_mechanism(self.client.policy).protection == "noisy-sums"
+        policy = self.client.policy
+        if self.terms.session.partition("-")[0] == policy.generator_statistic:
+            policy = policy.for_statistics()
+        return get_mechanism(policy).protection == "noisy-sums"
 
     @property
     def _members_key(self) -> str:

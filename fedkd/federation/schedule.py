@@ -259,7 +259,8 @@ class Admission:
     def check(self, step: Step) -> None:
         """Raise ``PolicyError``, with the responsible key, if the client declines a step."""
         subject = f"the step {step.name!r}"
-        mechanism = get_mechanism(self.policy)
+        is_statistic = isinstance(step.release, StatisticSums)
+        mechanism = get_mechanism(self.policy.for_statistics() if is_statistic else self.policy)
         if mechanism.protection not in step.protections:
             raise PolicyError(
                 f"$key is $value, which does not protect {subject}.",
@@ -270,7 +271,7 @@ class Admission:
                 "'gaussian' and `ClippedSums`.",
             )
         check_accepts(self.policy, *self.needed_entries(step), deployed=self.deployed)
-        if isinstance(step.release, StatisticSums):
+        if is_statistic:
             check_statistics(self.policy, deployed=self.deployed)
         if step.individual and self.secure:
             message = f"$key hides each client's own reply, which {subject} needs."

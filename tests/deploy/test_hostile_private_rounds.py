@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import shutil
 from pathlib import Path
 
+import dp_accounting
 import numpy as np
 import pytest
 import torch
@@ -14,12 +16,13 @@ from clients.client import load_client
 from clients.evaluation import load_test_data
 from clients.public_sets import accept_generator, public_fingerprint
 from fedkd.algorithms.votes import STATISTICS_SHARE
+from fedkd.app.audit.attacks.scoring import evaluate_attack
 from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DeployError
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.secure_aggregation.terms import session_name
-from fedkd.federation.protocol.messages import read_refusal
+from fedkd.federation.protocol.messages import ARRAYS, read_refusal
 from fedkd.federation.protocol.sampling import Template, encode_generator
 from fedkd.generators import TableKind
 from fedkd.generators.query_weights import query_weights
@@ -37,6 +40,7 @@ from tests.runtime.requests import FINAL_STUDENT, SEND, STEP, StepRequest, array
 POLICY = "epsilon = 20\nallow = ['defaults', 'votes', 'validation', 'student_evaluation']\n"
 # Rows of an odd width differ in their alignment, and thus in how BLAS rounds their products.
 JOB = ("privacy.epsilon=4", "rounds.count=2", "student.hidden_sizes=[13]")
+NUM_TRIALS = 40
 STATISTICS = {"moments": 0, "num_bins": 4}
 
 
@@ -189,3 +193,52 @@ def test_second_approval_counts_what_the_job_can_still_spend(tmp_path):
     shutil.rmtree(server.client("a").folder)  # The job could now start over.
     with raises(DeployError, code="deleted_job"):
         JobPlan(folder, server.job)
+
+
+def released_values(approved, name, root):
+    """Return a new copy of a hospital's replies to the statistics and to both rounds."""
+    shutil.copytree(approved.root / "clients" / name, root / "clients" / name, symlinks=True)
+    server = Coordinator(root, approved.job, name)
+    fields = STATISTICS | {"step": "table_statistics", "budget_share": STATISTICS_SHARE}
+    replies = [server.ask(name, STEP, 0, transfer_id=server.template.id, **fields)]
+    queries = server.send_generator(name)
+    for index in (1, 2):  # At equal scores, every residual is clipped.
+        scores = array_fields("model", index, np.zeros((50, 2)))
+        server.ask(name, SEND, index, **scores)
+        request = StepRequest("votes", index, queries, [scores["sha256"]])
+        replies.append(server.ask(name, STEP, index, **request.fields))
+    return [np.hstack([a.numpy().ravel() for a in reply[ARRAYS].values()]) for reply in replies]
+
+
+@pytest.mark.slow
+def test_canary_in_real_replies_refutes_epsilon_only_without_noise(tmp_path, monkeypatch):
+    """Hospital a has one patient more than b, and the attacker knows all the others."""
+    root = hospitals.deploy(tmp_path, POLICY)
+    job = submit(root, *JOB, "privacy.epsilon=1", "data.transfer.max_samples=50")
+    for name, size in (("a", 31), ("b", 30)):
+        patients(31)[:size].to_csv(root / "clients" / name / "train.csv", index=False)
+        approve(root / "clients" / name, job)
+    server = Coordinator(root, job, "ab")
+    copies = (tmp_path / str(index) for index in itertools.count())
+
+    def observe():
+        """Return each release, shape (2, NUM_TRIALS, num_values)."""
+        names = "a" * NUM_TRIALS + "b" * NUM_TRIALS
+        trials = [released_values(server, name, next(copies)) for name in names]
+        return [np.reshape(values, (2, NUM_TRIALS, -1)) for values in zip(*trials, strict=True)]
+
+    noisy = observe()
+    monkeypatch.setattr(NoiseShare, "add_to", lambda share, values, stream: values)
+    exact = observe()
+    stddevs = np.hstack([[np.std(n - e)] * e.shape[2] for n, e in zip(noisy, exact, strict=True)])
+    canary = np.hstack([values[0, 0] - values[1, 0] for values in exact]) / stddevs
+
+    def audit(releases):
+        likelihood_ratios = np.dstack(releases) / stddevs @ canary
+        return evaluate_attack(*likelihood_ratios, delta=1e-5, seed=0).epsilon_lower_adjusted
+
+    # So few trials prove little with noise. Its measured size gives the optimal attack's epsilon.
+    measured = dp_accounting.get_epsilon_gaussian(1 / np.linalg.norm(canary), 1e-5)
+    print("AUDIT", audit(noisy), audit(exact), measured)
+    assert audit(noisy) < 1 < audit(exact)
+    assert 0.85 < measured < 1.03

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
-from opacus.grad_sample import GradSampleModuleFastGradientClipping
 
 from fedkd.app.deploy.approval.decisions import receive_job
 from fedkd.app.deploy.approval.plan import JobPlan
@@ -35,11 +34,10 @@ def test_overflowing_record_takes_no_extra_pass_and_adds_nothing():
     layer = torch.nn.Linear(3, 2)
     passes = []
     layer.register_forward_hook(lambda _, inputs, __: passes.append(len(inputs[0])))
-    wrapped = GradSampleModuleFastGradientClipping(layer, max_grad_norm=1, loss_reduction="sum")
 
     def run(features):
         passes.clear()
-        sums = dp_sgd_training._clipped_sum(wrapped, features, torch.arange(len(features)) % 2)
+        sums = dp_sgd_training._clipped_sum(layer, 1, features, torch.arange(len(features)) % 2)
         return list(passes), sums
 
     normal = torch.linspace(-1, 1, 12).reshape(4, 3)

@@ -7,7 +7,6 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
-from opacus.grad_sample import GradSampleModuleFastGradientClipping
 from scipy.stats import kstest, laplace, norm
 from torch.nn.utils import parameters_to_vector
 
@@ -134,6 +133,33 @@ def test_dp_sgd_gradient_has_the_accounted_sensitivity_and_noise(model, monkeypa
     assert float(full.var(dim=0).mean().sqrt()) == pytest.approx(3 * clip, rel=0.1)
 
 
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("axis", ["forward", "backward"])
+def test_planted_weights_cannot_amplify_rounding_beyond_the_sensitivity(monkeypatch, axis, seed):
+    """The logits, or the hidden layer's gradients, consist of rounding errors alone."""
+    seen = []
+
+    def record(optimizer):
+        seen.append(torch.cat([p.grad.ravel() for p in optimizer.param_groups[0]["params"]]))
+
+    monkeypatch.setattr(torch.optim.SGD, "step", record)
+    model = MLP(hidden_sizes=(13,))
+    rows = texts_for(model)
+    rng = np.random.default_rng(seed)
+    terms = 2**33 * rng.normal(size=(3, 6))
+    weight = rng.permuted(np.hstack([terms, -terms, np.zeros((3, 1))]), axis=1)
+    for start in (0, 1):
+        teacher = model.build(3, seed=1, public_inputs=rows, fit_inputs=rows)
+        first, *_, last = teacher.as_dense().layers
+        first.weight.data.zero_()
+        first.bias.data.fill_(1 if axis == "forward" else 1e-12)
+        last.weight.data[:] = torch.from_numpy(weight if axis == "forward" else weight[0])
+        data = teacher.featurize(rows[start:]), LABEL[start:], teacher.featurize(rows)
+        options = {"max_grad_norm": 1e-3, "key": KEY, "declared_samples": 120}
+        fit_dp_sgd(teacher.as_dense(), *data, event=PrivacyEvent("gaussian", 3.0, 1), **options)
+    assert (seen[0] - seen[1]).norm() <= 1.0001e-3
+
+
 def test_clipped_sum_matches_per_sample_autograd():
     with fork_rng(0):
         layers = torch.nn.Sequential(torch.nn.Linear(3, 4), torch.nn.Tanh(), torch.nn.Linear(4, 2))
@@ -143,8 +169,7 @@ def test_clipped_sum_matches_per_sample_autograd():
     gradients = torch.stack([parameters_to_vector(parts) for parts in each])
     norms = gradients.norm(dim=1)
     clip = float(norms.median())  # Half of the gradients must stay unchanged.
-    wrapped = GradSampleModuleFastGradientClipping(layers, max_grad_norm=clip, loss_reduction="sum")
-    actual = parameters_to_vector(_clipped_sum(wrapped, features, targets))
+    actual = parameters_to_vector(_clipped_sum(layers, clip, features, targets)).float()
     torch.testing.assert_close(actual, (clip / norms).clamp(max=1) @ gradients)
 
 

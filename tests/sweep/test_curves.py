@@ -84,6 +84,19 @@ def test_budgets_with_teachers_get_another_run_for_the_statistics_alone(scenario
     assert table.loc[("feddf", 8), "mean"] == runs[1].methods["feddf"]["accuracy"]
 
 
+@pytest.mark.slow
+def test_votes_are_one_curve_and_methods_are_compared_on_dp_teachers(scenario):
+    changes = {"seeds": [0], "rounds": {"protocol": "votes", "count": 2}}
+    changes |= {"teacher.hidden_sizes": [], "privacy.epsilon": 8}
+    results = fedkd.sweep(scenario, {"privacy.epsilon": [4, 8]}, changes)
+    scores = results.table.query("epsilon == 8").set_index("model")["mean"]
+    others = {"private-votes", "statistics-alone", "dp-fedavg"}
+    assert set(scores.index) == {"cross-entropy", "feddf"} | others
+    trials = (entry.trial for entry in results.trials)
+    *_, taught = (t for t in trials if t.scenario.plan.privacy.mechanism.name == "dp-sgd")
+    assert scores["feddf"] == read_result(taught.folders[0]).methods["feddf"]["accuracy"]
+
+
 def test_statistics_alone_get_the_whole_budget_and_the_same_trust():
     changes = ["privacy.mechanism.name=dp-sgd", "privacy.delta=1e-6", "privacy.epsilon=1"]
     changes += ["data.transfer={from='train', max_samples=1000}"]

@@ -80,7 +80,7 @@ def plan_statistic(
         public: The job's transfer set, or its template.
         cache_dir: The cache of the client's features, if any.
     """
-    mechanism = get_mechanism(policy)
+    mechanism = get_mechanism(policy.for_statistics())
     noise = mechanism.scale if mechanism.protection == "noisy-sums" else 0.0
     known = trial.reference.inputs
     kind = find_by_statistic(name)

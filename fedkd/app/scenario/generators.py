@@ -9,6 +9,7 @@ from typing import Any
 from fedkd.data.config import DataConfig
 from fedkd.errors import ScenarioError
 from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism
+from fedkd.federation.privacy.mechanisms.base import SharesBudget
 from fedkd.generators import GENERATORS, GeneratorKind
 from fedkd.models.spec import ModelSpec, TeacherSpec
 
@@ -94,6 +95,7 @@ def _obstacle(
         index, name = (client, "") if isinstance(client, int) else (-1, client)
         teachers.append(teacher.for_client(index, name))
     readers = [student] if is_noisy or privacy.statistics_only else teachers
+    is_noisy |= isinstance(get_mechanism(privacy), SharesBudget)
     shares_features = all(shares_encoder(model, student) for model in readers)
     missing = [name for name in ("reveals", "class_array") if not hasattr(kind, name)]
     obstacles = {

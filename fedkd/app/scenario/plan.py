@@ -26,6 +26,7 @@ from fedkd.errors import ScenarioError
 from fedkd.federation.algorithm import Algorithm
 from fedkd.federation.plan import Choice, Plan, RequestSettings, TopicPlan
 from fedkd.federation.privacy.config import MechanismSpec, PrivacyConfig, sends_only_statistics
+from fedkd.federation.privacy.mechanisms.base import SharesBudget
 from fedkd.federation.protocol.client_config import Sampling
 from fedkd.federation.releases import CLASS_SUMS, TOPIC_STATISTICS, WORD_ANSWERS, WORDS
 from fedkd.federation.rounds import RoundsConfig
@@ -270,6 +271,27 @@ def _choose_mechanism(draft: _Draft[ClassificationTables]) -> None:
         reason = "the teacher is not a linear model on frozen features"
     draft.set("privacy.mechanism", MechanismSpec(name=name))
     draft.choices.append(Choice("privacy.mechanism", name, reason, "privacy.epsilon"))
+
+
+def _choose_statistics_cost(draft: _Draft[ClassificationTables]) -> None:
+    """Let one round of DP teachers share their budget with the statistics behind their queries."""
+    privacy = draft.privacy
+    mechanism = privacy.mechanism.resolve()
+    if not isinstance(mechanism, SharesBudget):
+        return
+    key = "privacy.mechanism.statistics_cost"
+    rounds = draft.tables.rounds
+    is_one_shot = not privacy.statistics_only and (rounds is None or rounds.count == 1)
+    if not (privacy.generator_statistic and is_one_shot):
+        if mechanism.statistics_cost:
+            message = "$key needs synthetic queries and one round of teachers."
+            raise ScenarioError(message, key=key, code="conflict", hint="Remove it.")
+    elif "statistics_cost" not in mechanism.model_fields_set:
+        cost = mechanism.with_noise(1).teacher_event(draft.tables.data.transfer.num_sampled).count
+        shared = mechanism.model_copy(update={"statistics_cost": cost})
+        draft.set("privacy.mechanism", MechanismSpec.from_mechanism(shared))
+        reason = "the statistics behind the queries get half of the budget"
+        draft.choices.append(Choice(key, cost, reason))
 
 
 def _choose_teachers(draft: _Draft[ClassificationTables]) -> None:
@@ -605,6 +627,7 @@ _CLASSIFICATION_STEPS: tuple[Callable[[_Draft[ClassificationTables]], None], ...
     _choose_transfer_set,
     _check_listed_statistics,
     _choose_mechanism,
+    _choose_statistics_cost,
     _choose_private_rounds,
     _choose_rounds,
     _explain_one_round_teachers,

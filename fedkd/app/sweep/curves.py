@@ -25,8 +25,9 @@ from fedkd.federation.privacy.guarantee import weakest_guarantee
 from fedkd.methods import parse_methods
 
 STATISTICS_ALONE = "statistics-alone"
+PRIVATE_VOTES = "private-votes"
 REFERENCES = ("fedavg", CENTRALIZED_BASELINE)  # FedAvg only if the scenario lists it
-# What the statistics alone keep of [privacy]: the guarantee, and whom the clients must trust.
+# What derived trials keep of [privacy]: the guarantee, and whom the clients must trust.
 _GUARANTEE_KEYS = ("epsilon", "delta", "unit")
 _TRUST_KEYS = ("secure_aggregation", "max_colluding", "max_dropout", "min_clients", "spare_clients")
 PointKind = Literal["method", "baseline", "reference"]
@@ -42,12 +43,14 @@ class BudgetRuns:
         statistics: The same budget for the statistics alone, or None if they cannot replace the
             teachers. It only runs if ``trial`` turns out to have teachers.
         reference: The methods without DP.
+        teachers: If ``trial`` has private votes, the same budget for one round of DP-SGD teachers.
     """
 
     setting: str
     trial: Trial
     statistics: Trial | None
     reference: Trial | None
+    teachers: Trial | None = None
 
 
 @dataclass(frozen=True)
@@ -128,6 +131,7 @@ def plan_budgets(trials: Sequence[Trial]) -> tuple[BudgetRuns, ...]:
         has_baselines = trial.scenario.plan.trains_baselines
         if has_baselines and trial.scenario.plan.privacy.epsilon is not None:
             runs = replace(runs, trial=_with_dp_fedavg(trial), statistics=_statistics_alone(trial))
+            runs = replace(runs, teachers=_with_teachers(trial) if _has_votes(trial) else None)
         if has_baselines or asks_for_reference:
             runs = replace(runs, reference=_without_dp(trial, in_grid=asks_for_reference))
         budgets.append(runs)
@@ -148,12 +152,26 @@ def _with_dp_fedavg(trial: Trial) -> Trial:
     return _derive(trial, trial.params, baseline=[*tables, {"name": DP_FEDAVG}]) or trial
 
 
+def _has_votes(trial: Trial) -> bool:
+    return isinstance(trial.scenario.plan, Plan) and trial.scenario.plan.shares_budget
+
+
+def _common_privacy(trial: Trial) -> dict[str, Any]:
+    kept = (*_GUARANTEE_KEYS, *_TRUST_KEYS)
+    return {key: value for key, value in _written(trial)["privacy"].items() if key in kept}
+
+
+def _with_teachers(trial: Trial) -> Trial | None:
+    """Return a trial whose methods distill DP-SGD teachers, or None if they cannot."""
+    privacy = _common_privacy(trial) | {"mechanism": {"name": "dp-sgd"}}
+    params = {**trial.params, "mechanism": "dp-sgd"}
+    return _derive(trial, params, privacy=privacy, rounds=None, baseline=None)
+
+
 def _statistics_alone(trial: Trial) -> Trial | None:
     """Return a trial that spends the whole budget on statistics, or None if there are none."""
     written = _written(trial)
-    kept = (*_GUARANTEE_KEYS, *_TRUST_KEYS)
-    privacy = {key: value for key, value in written["privacy"].items() if key in kept}
-    privacy["statistics_only"] = True
+    privacy = _common_privacy(trial) | {"statistics_only": True}
     params = {**trial.params, "statistics_only": True}
     # The first method would train this student if the plan itself chose statistics.
     for method in (written["method"][0], {"name": "cross-entropy"}):
@@ -171,7 +189,11 @@ def _without_dp(trial: Trial, *, in_grid: bool) -> Trial | None:
         data["on_bad_cells"] = plan.data.on_bad_cells
     params = {key: value for key, value in trial.params.items() if not key.startswith("privacy")}
     tables = [table for table in _written(trial).get("baseline", ()) if table["name"] != DP_FEDAVG]
-    return _derive(trial, params | {"privacy": "none"}, privacy=None, baseline=tables, data=data)
+    rounds = _written(trial).get("rounds")
+    if rounds and rounds.get("protocol") == "votes":
+        del rounds["protocol"]
+    params["privacy"] = "none"
+    return _derive(trial, params, privacy=None, baseline=tables, data=data, rounds=rounds)
 
 
 def _written(trial: Trial) -> dict[str, Any]:
@@ -194,7 +216,8 @@ def list_trials(budgets: Sequence[BudgetRuns], grid: Sequence[Trial]) -> tuple[T
     """Return the trials with DP, and then the distinct ones without: references or in the grid."""
     others = [trial for trial in grid if not trial.scenario.plan.privacy.uses_dp]
     references = filter(None, (budget.reference for budget in budgets))
-    return _distinct([*(budget.trial for budget in budgets), *references, *others])
+    teachers = filter(None, (budget.teachers for budget in budgets))
+    return _distinct([*(budget.trial for budget in budgets), *teachers, *references, *others])
 
 
 def list_statistics(budgets: Sequence[BudgetRuns], completed: Sequence[Trial]) -> tuple[Trial, ...]:
@@ -266,14 +289,18 @@ def _models(
     budget: BudgetRuns, summaries: Mapping[str, Summary]
 ) -> Iterator[tuple[str, PointKind, SummaryRow, bool]]:
     """Yield the name, kind and scores of each model, and whether it learned from teachers."""
-    own, statistics, reference = (
+    own, statistics, reference, teachers = (
         summaries.get(trial.scenario.config_hash) if trial else None
-        for trial in (budget.trial, budget.statistics, budget.reference)
+        for trial in (budget.trial, budget.statistics, budget.reference, budget.teachers)
     )
     assert own is not None
-    for index, method in enumerate(parse_methods(budget.trial.scenario.method)):
+    names = [method.key for method in parse_methods(budget.trial.scenario.method)]
+    # All methods learn the same soft labels from votes, so the first stands for them.
+    for index, name in enumerate([PRIVATE_VOTES] if _has_votes(budget.trial) else names):
         # Without teachers, the only student is what every method would have learned.
-        yield method.key, "method", own.students[index if own.has_teachers else 0], own.has_teachers
+        yield name, "method", own.students[index if own.has_teachers else 0], own.has_teachers
+    if teachers:
+        yield from ((row.name, "method", row, True) for row in teachers.students)
     if not own.has_teachers:
         statistics = own
     if statistics:

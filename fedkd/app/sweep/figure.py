@@ -21,7 +21,7 @@ from fedkd.app.report.charts.svg import BACKGROUND_COLOR, GRID_COLOR, MUTED_COLO
 from fedkd.app.report.formatting import format_epsilon, shorten
 from fedkd.app.report.metrics import Metric
 from fedkd.app.report.summary import CENTRALIZED_BASELINE
-from fedkd.app.sweep.curves import STATISTICS_ALONE, CurvePoint, PrivacyCurves
+from fedkd.app.sweep.curves import PRIVATE_VOTES, STATISTICS_ALONE, CurvePoint, PrivacyCurves
 from fedkd.app.tasks.classification.dp_fedavg import DP_FEDAVG
 
 FIGURE_NAME = "privacy-utility"
@@ -52,6 +52,7 @@ _BASELINE_STYLES: dict[str, dict[str, Any]] = {
     CENTRALIZED_BASELINE: {"color": MUTED_COLOR, "ls": ":"},
 }
 _LABELS = {
+    PRIVATE_VOTES: "Private votes",
     STATISTICS_ALONE: "Statistics alone",
     DP_FEDAVG: "DP-FedAvg",
     "fedavg": "FedAvg (no DP)",
@@ -136,7 +137,11 @@ def draw_curves(figure: Figure, curves: PrivacyCurves) -> None:
         Line2D([], [], label=_label(model, styles), **style) for model, style in styles.items()
     ]
     if any(point.kind == "method" and not point.has_teachers for point in curves.points):
-        handles.append(Patch(label="No teachers trained", **_SHADE))
+        handles.append(
+            Patch(
+                label="No teachers trained" if PRIVATE_VOTES not in styles else "No votes", **_SHADE
+            )
+        )
     figure.legend(
         handles=handles,
         title=_describe_bars(curves),
@@ -160,6 +165,8 @@ def _label(model: str, models: Iterable[str]) -> str:
     label = _LABELS.get(name, name)
     if variant and sum(other.partition("/")[0] == name for other in models) > 1:
         label = f"{label} ({variant})"
+    if PRIVATE_VOTES in models and model not in (PRIVATE_VOTES, *_BASELINE_STYLES):
+        label += ", teachers"
     return shorten(label, _MAX_LABEL_LENGTH)
 
 

@@ -20,7 +20,7 @@ from fedkd.app.report.metrics import aggregate_seeds
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import SeedResult, read_result, seed_guarantee
 from fedkd.app.report.terminal.table import print_notes, print_table, print_text
-from fedkd.app.sweep.curves import STATISTICS_ALONE, PrivacyCurves
+from fedkd.app.sweep.curves import PRIVATE_VOTES, STATISTICS_ALONE, PrivacyCurves
 from fedkd.app.sweep.figure import FIGURE_NAME, FORMATS, draw_curves, figure_size, write_figures
 from fedkd.app.sweep.points import Trial
 from fedkd.app.sweep.results import SweepResults
@@ -66,7 +66,7 @@ def tabulate_curves(curves: PrivacyCurves, setting: str) -> tuple[list[str], lis
         for point in points:
             cells[point.epsilon] = format_interval(point.stats.interval, curves.metric.decimals)
             if point.kind == "method" and not point.has_teachers:
-                cells[point.epsilon] = "no teachers"
+                cells[point.epsilon] = "no votes" if model == PRIVATE_VOTES else "no teachers"
         rows.append([model, *cells.values()])
     title = curves.metric.noun or curves.metric.title
     return [title, *(f"ε = {format_epsilon(epsilon)}" for epsilon in epsilons)], rows
@@ -85,11 +85,20 @@ def describe_curves(curves: PrivacyCurves) -> list[str]:
     """Say where the methods coincide, and what each baseline is or why it is missing."""
     notes: list[str] = []
     methods = [point for point in curves.points if point.kind == "method"]
-    if epsilons := sorted({point.epsilon for point in methods if not point.has_teachers}):
+    has_votes = any(point.model == PRIVATE_VOTES for point in methods)
+    if has_votes:
         text = (
-            f"At ε = {join_words(map(format_epsilon, epsilons))}, no teacher is trained, so every "
-            f"method gives the student of {STATISTICS_ALONE}. To compare the methods there too, "
-            "set `privacy.statistics_only = false`."
+            f"{PRIVATE_VOTES} releases noisy gradients, and the first method distills their soft "
+            "labels. Under DP, any methods shown distill one round of DP-SGD teachers instead, "
+            "with the same total budget."
+        )
+        notes.append(Notice(text, code="private_votes"))
+    if epsilons := sorted({point.epsilon for point in methods if not point.has_teachers}):
+        lacking = "votes" if has_votes else "teachers"
+        text = (
+            f"At ε = {join_words(map(format_epsilon, epsilons))}, the scenario has no {lacking}, "
+            f"and gives the student of {STATISTICS_ALONE}. To have them there too, set "
+            "`privacy.statistics_only = false`."
         )
         notes.append(Notice(text, code="no_teachers", epsilons=epsilons))
     if len(curves.seeds) < _MIN_SEEDS:
@@ -129,7 +138,13 @@ def write_curves(results: SweepResults, curves: PrivacyCurves) -> Path:
     completed = [entry.trial for entry in results.trials if not entry.result.error]
     privacy = [trial_privacy(list(map(read_result, trial.folders))) for trial in completed]
     audited = any(interval for trial in privacy for interval in trial.leakage.values())
-    header = ["Run", "Teachers", "Unit", "ε", *(LEAKAGE_TITLES.values() if audited else ())]
+    header = [
+        "Run",
+        "Teachers or votes",
+        "Unit",
+        "ε",
+        *(LEAKAGE_TITLES.values() if audited else ()),
+    ]
     page = render_page(
         "pages/privacy_sweep.html",
         (),

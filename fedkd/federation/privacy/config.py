@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from functools import reduce
-from typing import Annotated, ClassVar, Literal, Self
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import AfterValidator, Field, field_validator, model_validator
 
@@ -29,7 +29,7 @@ from fedkd.federation.privacy.allow_list import (
     removed_flag_error,
 )
 from fedkd.federation.privacy.mechanisms import MECHANISMS, check_not_removed
-from fedkd.federation.privacy.mechanisms.base import Mechanism, PrivacyUnit
+from fedkd.federation.privacy.mechanisms.base import Mechanism, PrivacyUnit, SharesBudget
 from fedkd.federation.releases import (
     ARRAY_RELEASES,
     CLASS_SUMS,
@@ -282,6 +282,24 @@ class PrivacyPolicy(BasePolicy, _PerClientBudget):
         """Name of the statistic behind a synthetic transfer set, or "" if there is none."""
         kinds = (spec.resolve().generator for spec in self.statistics)
         return next((kind.statistic for kind in kinds if kind and kind.has_sampler), "")
+
+    @property
+    def shared_mechanism(self) -> SharesBudget | None:
+        """The teacher's mechanism, if its budget pays for the only statistic, a generator's."""
+        mechanism = self.mechanism.resolve()
+        if not (isinstance(mechanism, SharesBudget) and mechanism.statistics_cost):
+            return None
+        return mechanism if len(self.statistics) == 1 and self.generator_statistic else None
+
+    def for_statistics(self) -> Self:
+        """Return the policy for statistics: 'gaussian' in place of any :attr:`shared_mechanism`."""
+        shared = self.shared_mechanism
+        if shared is None:
+            return self
+        values: dict[str, Any] = {"name": "gaussian"}
+        if shared.is_calibrated:
+            values["noise_multiplier"] = shared.teacher_event(1).noise / shared.statistics_cost**0.5
+        return self.model_copy(update={"mechanism": MechanismSpec(**values)})
 
     @property
     def has_noisy_generator(self) -> bool:

@@ -80,6 +80,7 @@ def _describe_content(kind: str, arrays: Collection[str], *, uses_dp: bool) -> s
 
 def describe_statistics(policy: PrivacyPolicy, *, secure: bool) -> dict[str, str]:
     """Say what each of a policy's statistics reveals, and with what protection, by name."""
+    policy = policy.for_statistics()
     uses_dp = get_mechanism(policy).unit is not None
     noise = get_mechanism(policy).description if uses_dp else "with no privacy guarantee"
     receiver = "masked, so that the server sees their sum" if secure else "sent individually"
@@ -133,7 +134,7 @@ def describe_disclosure(count: int) -> Notice:
 
 def describe_trust(policy: PrivacyPolicy) -> str:
     """Describe the assumption behind secure aggregation and distributed DP."""
-    shared = get_mechanism(policy).protection == "noisy-sums"
+    shared = get_mechanism(policy.for_statistics()).protection == "noisy-sums"
     loss = "Epsilon no longer holds" if shared else "Replies can be unmasked"
     return f"{loss} if over {policy.max_colluding:.0%} of the clients collude with the server."
 

@@ -7,14 +7,13 @@ directions in which the public samples vary most. See
 
 from __future__ import annotations
 
-import logging
 import math
+from contextlib import ExitStack
 from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
 import torch
-from opacus.grad_sample import GradSampleModuleFastGradientClipping
 from torch import Tensor, nn
 from torch.nn import functional as F
 
@@ -27,10 +26,9 @@ from fedkd.federation.privacy.public_features import latent_basis, sample_featur
 from fedkd.generators.prototypes import fit_projection, signal_to_noise
 from fedkd.models.determinism import flush_denormals
 from fedkd.models.inputs import ModelInputs
+from fedkd.models.rowwise import RowwiseLinear
 from fedkd.models.shallow import DenseNetwork
 from fedkd.models.training.checkpoints import Checkpoint
-
-logging.getLogger("opacus").setLevel(logging.WARNING)
 
 # Chosen on held-out training samples of banking77, ag_news, sst2 and adult.
 BASE_DIM = 32  # Components at a signal-to-noise ratio of 1, growing with its square root.
@@ -95,9 +93,14 @@ def fit_dp_sgd(
     public_features = sample_features(network, public)
     adapter = _Adapter(first, *_fit_components(public_features, dim))
     layers = nn.Sequential(adapter, *rest)
+
+    def precompute(row: Int64Array) -> Tensor:
+        """Take one record at a time, since a batch would round it according to its position."""
+        return adapter.precompute(network.features(inputs, row))
+
     batches = [
         _Batch(
-            adapter.precompute(network.features(inputs, rows)),
+            torch.cat([precompute(row) for row in np.array_split(rows, len(rows) or 1)]),
             torch.from_numpy(label[rows]),
             torch.from_numpy(weights[rows]).float(),
         )
@@ -112,7 +115,7 @@ def fit_dp_sgd(
         # One query with the noise divided by √n costs exactly as much as n steps.
         stddev = RESIDUAL_SENSITIVITY * event.noise / math.sqrt(num_reserved)
         noise = key.stream("residuals", "dp-sgd intercepts").normal((num_classes,))
-        with flush_denormals():
+        with flush_denormals(), RowwiseLinear():
             residuals = (_residual_sum(layers, batches) + stddev * noise) / size
         public_probs = _predict(layers, adapter.precompute(public_features)).numpy()
         bias = [*network.layers.parameters()][-1].detach()
@@ -172,15 +175,13 @@ def _train(
     key: NoiseKey,
 ) -> None:
     """Take ``event.count`` steps, each on the noisy sum of all clipped gradients."""
-    wrapped = GradSampleModuleFastGradientClipping(
-        layers.train(), max_grad_norm=max_grad_norm, loss_reduction="sum", use_ghost_clipping=True
-    )
     # Resuming adds no step, and the steps lost since the checkpoint were never released.
     checkpoint = Checkpoint(event, layers, optimizer)
     steps = range(checkpoint.restore(0), event.count)
     with Progress("DP-SGD teacher", len(steps)) as bar, flush_denormals():
         for step in steps:
-            sums = zip(*(_clipped_sum(wrapped, *batch) for batch in batches), strict=True)
+            clipped = (_clipped_sum(layers.train(), max_grad_norm, *batch) for batch in batches)
+            sums = zip(*clipped, strict=True)
             for (name, parameter), parts in zip(layers.named_parameters(), sums, strict=True):
                 noise = key.stream(f"step {step}", f"dp-sgd {name}").normal(tuple(parameter.shape))
                 noise *= event.noise * max_grad_norm
@@ -188,7 +189,6 @@ def _train(
             optimizer.step()
             checkpoint.save(step + 1)
             bar.advance()
-    wrapped.to_standard_module()
 
 
 class _Adapter(nn.Module):
@@ -232,32 +232,58 @@ def _fit_components(features: Tensor, dim: int) -> tuple[Tensor, Tensor]:
 
 
 def _clipped_sum(
-    wrapped: GradSampleModuleFastGradientClipping,
+    layers: nn.Module,
+    max_grad_norm: float,
     features: Tensor,
     targets: Tensor,
     sample_weight: Tensor | None = None,
 ) -> tuple[Tensor, ...]:
     """Return the weighted sum of the clipped per-sample gradients for each parameter.
 
-    Ghost clipping (Li et al., 2022) uses one backward pass for the norms and one for the weighted
-    sum. Samples with a non-finite gradient norm cannot be clipped and contribute zero. They are
-    masked without a branch, or a job could make the time depend on whether a record overflows.
+    A sample's gradient in a linear layer is the outer product of its input and its output's
+    gradient. Both the norms and the sums come from these same factors (Bu et al., 2023). Ghost
+    clipping would take a second backward pass, whose rounding hostile weights could amplify.
+
+    Samples whose gradient overflows contribute zero. They are masked without a branch, or a job
+    could make the time depend on whether a record overflows.
     """
     # With a masked row in every batch, the effect of masked rows cannot depend on the data either.
     features = F.pad(features, (0, 0, 0, 1), value=torch.nan)
-    targets = F.pad(targets, (0, 1))
-    wrapped.zero_grad()
-    # Opacus's backward hooks need an input that requires gradients.
-    logits = wrapped(features.detach().requires_grad_())
-    torch.autograd.backward(F.cross_entropy(logits, targets, reduction="sum"))
-    finite = torch.isfinite(wrapped.get_norm_sample())
-    weights = torch.where(finite, wrapped.get_clipping_coef(), 0)
+    factors = _gradient_factors(layers, features, F.pad(targets, (0, 1)))
+    squares = torch.stack([a.square().sum(1) * b.square().sum(1) for a, b in factors]).sum(0)
+    weights = (max_grad_norm / squares.sqrt()).clamp(max=1)
     if sample_weight is not None:
         weights = weights * F.pad(sample_weight, (0, 1))
-    wrapped.disable_hooks()
-    # Zero times NaN is still NaN, so the second pass must not see the masked samples.
-    logits = wrapped(torch.where(finite[:, None], features, 0).requires_grad_())
-    loss = F.cross_entropy(logits, targets * finite, reduction="none")
-    sums = torch.autograd.grad((weights * loss).sum(), [*wrapped.parameters()])
-    wrapped.enable_hooks()
-    return sums
+    finite = squares.float().isfinite()[:, None]
+    sums = (
+        torch.where(finite, weights[:, None] * slopes, 0).T @ torch.where(finite, inputs, 0)
+        for slopes, inputs in factors
+    )
+    return tuple(total.view_as(p) for total, p in zip(sums, layers.parameters(), strict=True))
+
+
+def _gradient_factors(
+    layers: nn.Module, features: Tensor, targets: Tensor
+) -> list[tuple[Tensor, Tensor]]:
+    """Return each parameter's output gradients and inputs in float64, each (batch_size, dim).
+
+    A sample's rows do not depend on the other samples in any bit; see :mod:`fedkd.models.rowwise`.
+    """
+    calls: list[tuple[nn.Linear, Tensor, Tensor]] = []
+
+    def record(layer: nn.Linear, inputs: tuple[Tensor, ...], output: Tensor) -> None:
+        calls.append((layer, inputs[0].detach().double(), output))
+
+    with ExitStack() as hooks, RowwiseLinear():
+        for module in layers.modules():
+            if isinstance(module, nn.Linear):
+                hooks.enter_context(module.register_forward_hook(record))
+        logits = layers(features.detach().requires_grad_())
+    loss = F.cross_entropy(logits, targets, reduction="sum")
+    gradients = torch.autograd.grad(loss, [output for _, _, output in calls])
+    factors = []
+    for (layer, inputs, _), gradient in zip(calls, gradients, strict=True):
+        factors.append((gradient.double(), inputs))
+        if layer.bias is not None:
+            factors.append((gradient.double(), inputs.new_ones(len(inputs), 1)))
+    return factors

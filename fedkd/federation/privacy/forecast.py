@@ -119,7 +119,9 @@ def plan_spending(
         return _with_totals(Spending(mechanism, 0.0), (*ledger.events, *pending), policy)
 
     event = partial(mechanism.planned_event, num_queries, num_classes)
-    if isinstance(mechanism, DPSGD):
+    if shared := policy.shared_mechanism:
+        event = partial(shared.total_event, num_queries, num_trainings)
+    elif isinstance(mechanism, DPSGD):
         event = partial(mechanism.steps_event, num_trainings=num_trainings)
 
     def job_event(noise: float) -> PrivacyEvent:
@@ -153,11 +155,25 @@ def plan_spending(
             value=job_epsilon,
             hint="Leave the noise level unset, so that it is calibrated.",
         )
-    events = (*ledger.events, replace(event(noise), num_honest=num_honest))
+    events = (
+        *ledger.events,
+        *split_event(policy, replace(event(noise), num_honest=num_honest), num_trainings),
+    )
     check_unmasked_epsilon(events, policy)
     if is_void:
         return Spending(mechanism.with_noise(noise), cost)
     return _with_totals(Spending(mechanism.with_noise(noise), cost), (*events, *pending), policy)
+
+
+def split_event(
+    policy: PrivacyPolicy, event: PrivacyEvent, num_seeds: int = 1
+) -> list[PrivacyEvent]:
+    """Separate any teachers from the seeds' statistics, whose noise alone can be shared."""
+    shared = policy.shared_mechanism
+    if shared is None:
+        return [event]
+    count = num_seeds * shared.statistics_cost
+    return [replace(event, count=count), replace(event, count=event.count - count, num_honest=0)]
 
 
 def _with_totals(job: Spending, events: Sequence[PrivacyEvent], policy: PrivacyPolicy) -> Spending:

@@ -116,16 +116,27 @@ def scenario_error_paths(privacy: PrivacyConfig, index: int, name: str) -> Itera
         raise
 
 
-def calibrate_policy(policy: PrivacyPolicy, num_samples: int, num_classes: int) -> PrivacyPolicy:
+def calibrate_policy(
+    policy: PrivacyPolicy, num_samples: int, num_classes: int, num_seeds: int = 1
+) -> PrivacyPolicy:
     """Return the policy with noise calibrated so that ``num_samples`` predictions spend epsilon.
 
-    DP-SGD is calibrated later, when training starts.
+    DP-SGD is calibrated when training starts, unless statistics need its noise level earlier.
+
+    Args:
+        policy: A client's policy.
+        num_samples: The number of predictions or statistics in all seeds.
+        num_classes: Number of classes.
+        num_seeds: The number of seeds that share the budget.
     """
     mechanism = get_mechanism(policy)
-    if mechanism.is_calibrated or not mechanism.spends_per_release:
+    shared = policy.shared_mechanism
+    if mechanism.is_calibrated or not (mechanism.spends_per_release or shared):
         return policy
     epsilon = require_epsilon(policy.epsilon, mechanism.name)
     event = partial(mechanism.planned_event, num_samples, num_classes)
+    if shared:
+        event = partial(shared.total_event, num_samples, num_seeds)
     mechanism = mechanism.with_noise(calibrate_noise(event, epsilon, policy.delta))
     return policy.model_copy(update={"mechanism": MechanismSpec.from_mechanism(mechanism)})
 
@@ -165,6 +176,8 @@ def merge_policies(
         values[key] = stricter((limit for limit in limits if limit is not None), default=None)
     merged = parse_policy({key: value for key, value in values.items() if value is not None})
     _check_accepted_statistics(client_policy, merged)
+    if merged.shared_mechanism and client_policy.mechanism.name == "none":
+        _merge_mechanisms(client_policy, MechanismSpec(name="gaussian"))  # It must be allowed too.
     return merged
 
 
@@ -313,7 +326,7 @@ def check_teacher(policy: PrivacyPolicy, teacher: ModelSpec) -> None:
 
 def check_statistics(policy: PrivacyPolicy, *, deployed: bool) -> None:
     """Raise :class:`PolicyError` unless the policy protects its statistics or allows exact ones."""
-    mechanism = get_mechanism(policy)
+    mechanism = get_mechanism(policy.for_statistics())
     for name, statistic in policy.released_statistics.items():
         if mechanism.protection not in statistic.protected_by & StatisticSums.protected_by:
             raise PolicyError(

@@ -29,6 +29,7 @@ LABELED_FILE = "labeled.jsonl"  # the server's data for pretraining, next to the
 AGREEMENT_FILE = "agreement.json"
 FORECAST_FILE = "forecast.json"  # a deployed teacher's noisy predictions: approved and drawn
 TRAINING_FILE = "training-origin"  # the ledger's ID of a DP training that is paid for
+STATISTICS_DIR = "statistics"  # next to a teacher that shares its DP budget with them
 MIN_TRANSFER_SAMPLES = 50  # deployed clients refuse smaller transfer sets
 REFUSALS_FILE = "refusals.jsonl"  # refusals with a withheld reason, pending operator review
 

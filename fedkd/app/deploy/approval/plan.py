@@ -70,10 +70,12 @@ from fedkd.federation.privacy.config import (
 )
 from fedkd.federation.privacy.forecast import plan_spending
 from fedkd.federation.privacy.ledger import LEDGER_FILE, read_ledger, release_identity
+from fedkd.federation.privacy.mechanisms.base import SharesBudget
 from fedkd.federation.privacy.secure_aggregation.terms import max_noise_shares, plan_tolerance
 from fedkd.federation.protocol.client_config import (
     CLIENT_CONFIG_FILE,
     FORECAST_FILE,
+    STATISTICS_DIR,
     TRAINING_FILE,
     ClientConfig,
     check_transfer_size,
@@ -116,7 +118,7 @@ class SeedPlan:
     @property
     def is_trained(self) -> bool:
         """Whether an earlier job trained the teacher, or paid for its interrupted DP training."""
-        patterns = ("teacher.json", "topics/*/metrics.json", TRAINING_FILE)
+        patterns = ("teacher.json", "topics/*/metrics.json", TRAINING_FILE, STATISTICS_DIR)
         return any(any(self.teacher_dir.glob(pattern)) for pattern in patterns)
 
 
@@ -278,17 +280,22 @@ class JobPlan:
     def _pending_events(self, num_honest: int) -> Iterator[PrivacyEvent]:
         """Yield what each seed can still spend after its first statistic, unless it is replayed."""
         has_noisy_steps = any(isinstance(step.release, ClippedSums) for step in self.schedule)
-        if not (has_noisy_steps or num_honest):
+        if not (has_noisy_steps or num_honest or self.policy.shared_mechanism):
             return
         for seed in self.seeds:
             if not seed.is_trained:
                 continue
-            noise = MechanismSpec(**read_json(seed.teacher_dir / MECHANISM_FILE)).resolve().scale
-            share = float(seed.setup.num_queries)
+            mechanism = MechanismSpec(**read_json(seed.teacher_dir / MECHANISM_FILE)).resolve()
+            planned = PrivacyEvent("gaussian", mechanism.scale, seed.setup.num_queries)
+            if isinstance(mechanism, SharesBudget):
+                planned = mechanism.total_event(planned.count, 1, planned.noise)
+            noise = planned.noise
+            share = float(planned.count)
             if (seed.run_dir / CLIENT_CONFIG_FILE).is_file():  # A deleted run would start over.
                 for entry in read_ledger(self.state / LEDGER_FILE):
                     if entry["event"] and entry.get("run") == run_name(seed.run_dir):
-                        share -= (noise / entry["event"]["noise"]) ** 2
+                        spent = PrivacyEvent.from_dict(entry["event"])
+                        share -= spent.count * (noise / spent.noise) ** 2
             if share > _NEGLIGIBLE_SHARE:
                 yield PrivacyEvent("gaussian", share_noise(noise, share), num_honest=num_honest)
 

@@ -15,6 +15,7 @@ from fedkd.federation.privacy.config import (
     sends_only_statistics,
 )
 from fedkd.federation.privacy.mechanisms import Mechanism
+from fedkd.federation.privacy.mechanisms.base import SharesBudget
 from fedkd.federation.privacy.secure_aggregation.plan import client_prior_strength
 from fedkd.federation.privacy.secure_aggregation.terms import (
     MIN_CLIENTS,
@@ -136,6 +137,9 @@ def unprotected_statistics(settings: Settings) -> Iterator[Use]:
     statistics = settings.privacy.released_statistics.values()
 
     def is_unlisted(mechanism: Mechanism) -> bool:
+        is_shared = isinstance(mechanism, SharesBudget) and mechanism.statistics_cost
+        if is_shared and settings.privacy.shared_mechanism:
+            return False
         return any(mechanism.protection not in allowed & s.protected_by for s in statistics)
 
     if _listed_statistics(settings.privacy):

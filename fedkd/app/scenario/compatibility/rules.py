@@ -67,8 +67,8 @@ _PRIVACY = (
         f.UNLISTED_MECHANISM,
         f.STATISTICS,
         "one of them may not be released under this mechanism",
-        "Use 'gaussian'. The others need public data or `data.transfer.from = 'schema'`, since a "
-        "synthetic transfer set comes from statistics.",
+        "Use 'gaussian', or public data. 'dp-sgd' and 'pate' only cover a generator's statistic, "
+        "in one round, and with a `statistics_cost` in any override.",
     ),
     Rule(f.CLIENT_TEACHERS, f.NO_TEACHERS, _ALL_OR_NONE),
     Rule(f.CLIENT_STATISTICS, f.TEACHERS, _ALL_OR_NONE),

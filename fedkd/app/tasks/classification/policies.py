@@ -32,6 +32,7 @@ from fedkd.federation.privacy.config import (
 )
 from fedkd.federation.privacy.forecast import (
     expected_vote_accuracy,
+    split_event,
 )
 from fedkd.federation.privacy.keystream import NoiseKey
 from fedkd.federation.privacy.mechanisms.base import TeacherSetup
@@ -89,7 +90,7 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
         policy = client_policy(scenario, index, client.name)
         error_scope = partial(scenario_error_paths, scenario.plan.privacy, index, client.name)
         with error_scope():
-            calibrated = calibrate_policy(policy, seeds * queries, num_classes)
+            calibrated = calibrate_policy(policy, seeds * queries, num_classes, seeds)
         setup = TeacherSetup(
             folder=Path(os.devnull),  # nothing is trained or saved here
             model=scenario.teacher.for_client(index, client.name),
@@ -105,7 +106,9 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
         with error_scope():
             training = mechanism.training_event(setup)
         event = mechanism.event(queries, num_classes)
-        if training is not None:
+        if shared := calibrated.shared_mechanism:
+            event = shared.total_event(queries, 1, shared.scale)
+        elif training is not None:
             event = replace(training, count=training.count * rounds.num_trainings)
         if event is not None and scenario.plan.privacy.secure_aggregation:
             event = replace(event, num_honest=max_noise_shares(policy, len(federation.clients)))
@@ -122,7 +125,7 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
                     usage.limits(index).check(policy, seeds)
                 first = event and event_for_first_rounds(event, 1, num_rounds)
                 _check_budget(policy, first, queries // num_rounds, seeds)
-                check_unmasked_epsilon([first] * seeds if first else [], policy)
+                check_unmasked_epsilon(split_event(policy, first) * seeds if first else [], policy)
         except PolicyError as error:
             resolved.refusals[client.name] = error
         resolved.policies[client.name] = calibrated
@@ -222,6 +225,10 @@ def describe_privacy_cost(
     per_seed = compute_epsilon([event], delta)
     spent = f"epsilon {per_seed:.3g}{cap}"
     noise = f"noise multiplier {event.noise:.3g}"
+    if shared := policy.shared_mechanism:
+        share = shared.statistics_cost / event.count
+        text = f"the statistics get {share:.0%} of the budget, and are part of the following cost"
+        yield Notice(text, code="statistics_share", share=share)
     if sends_only_statistics(policy):
         steps = [] if scenario.plan.has_student else ["steps together"]
         releases = " and ".join([*policy.released_statistics, *steps])
@@ -229,8 +236,9 @@ def describe_privacy_cost(
             releases += ", with any votes,"
         yield f"{noise}; the {releases} cost {spent}"
     elif mechanism.spends_per_release:
-        text = f"{noise}; the {event.count:,} predictions of a seed cost {spent}"
-        yield Notice(text, code="seed_cost", count=event.count, epsilon=per_seed)
+        count = split_event(policy, event)[-1].count
+        text = f"{noise}; the {count:,} predictions of a seed cost {spent}"
+        yield Notice(text, code="seed_cost", count=count, epsilon=per_seed)
         accuracy = expected_vote_accuracy(
             mechanism, len(federation.clients), num_samples, num_classes
         )
@@ -242,7 +250,9 @@ def describe_privacy_cost(
         trained = f"training in {num_rounds} rounds" if num_rounds > 1 else "training"
         yield f"{noise}; {trained} costs {spent}; predictions add no privacy cost"
     if event.num_honest:
-        worst = compute_unmasked_epsilon([event] * seeds_per_budget(scenario), delta)
+        worst = compute_unmasked_epsilon(
+            split_event(policy, event) * seeds_per_budget(scenario), delta
+        )
         text = (
             f"if all other clients collude with the server, epsilon is {worst:.3g}; a deployed "
             "client accepts more than its budget only if it sets `max_unmasked_epsilon`"
@@ -279,7 +289,8 @@ def forecast_signal(scenario: Scenario, data: Federation, resolved: ClientPolici
         if event and mechanism.protection == "noisy-sums":
             noises.append(mechanism.scale)
         elif event and mechanism.protection == "dp-training":
-            noises.append(event.noise / math.sqrt(event.count))
+            training = split_event(resolved.policies[name], event)[-1]
+            noises.append(training.noise / math.sqrt(training.count))
     sizes = public_sizes(scenario, data)
     if len(noises) < len(sizes) or not any(sizes) or not scenario.plan.has_student:
         return []

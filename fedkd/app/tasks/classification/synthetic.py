@@ -114,8 +114,9 @@ def _forecast_clients(scenario: Scenario, data: Federation) -> tuple[Sequence[in
     has_data = plan.data.has_source
     sizes = public_sizes(scenario, data) if has_data else [ASSUMED_CLIENT_SIZE] * len(data.clients)
     num_seeds = len(scenario.seeds) if scenario.run.backend == "remote" else 1
-    num_releases = num_seeds * plan.num_budget_parts
-    mechanism = get_mechanism(calibrate_policy(plan.privacy, num_releases, len(data.class_names)))
+    count = len(data.transfer) if plan.privacy.shared_mechanism else plan.num_budget_parts
+    policy = calibrate_policy(plan.privacy, num_seeds * count, len(data.class_names), num_seeds)
+    mechanism = get_mechanism(policy.for_statistics())
     return sizes, mechanism.scale if mechanism.unit else 0.0
 
 

@@ -39,7 +39,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, ClassVar, Literal, Self
 
@@ -282,6 +282,31 @@ class OutputPerturbation(Mechanism):
     @abstractmethod
     def event(self, num_samples: int, num_classes: int) -> PrivacyEvent:
         """Return the privacy event for releasing ``num_samples`` predictions."""
+
+
+class SharesBudget(Mechanism):
+    """Base class for teachers whose budget can also pay for the statistics behind their queries.
+
+    A teacher costs n Gaussian events, one per step or prediction. With their noise divided by √k,
+    the statistics cost exactly as much as k further ones, so one noise level covers both.
+    """
+
+    statistics_cost: int = Field(
+        0,
+        ge=0,
+        le=10**6,
+        description="The statistics behind synthetic queries cost as much privacy as this many of "
+        "the teacher's steps or predictions. A scenario's default gives them half of the budget.",
+    )
+
+    @abstractmethod
+    def teacher_event(self, num_queries: int) -> PrivacyEvent:
+        """Return the Gaussian events of one calibrated teacher that answers so many queries."""
+
+    def total_event(self, num_queries: int, num_seeds: int, noise: float) -> PrivacyEvent:
+        """Return the cost of the seeds' teachers and statistics after :meth:`with_noise`."""
+        event = self.with_noise(noise).teacher_event(num_queries // num_seeds)
+        return replace(event, count=num_seeds * (event.count + self.statistics_cost))
 
 
 def require_epsilon(epsilon: float | None, mechanism: str) -> float:

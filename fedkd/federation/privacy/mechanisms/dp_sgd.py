@@ -29,7 +29,7 @@ from fedkd._utils.files import read_json, write_json
 from fedkd.config import PositiveFloat, PositiveInt
 from fedkd.errors import ModelError, PolicyError
 from fedkd.federation.privacy.accountant import PrivacyEvent, calibrate_noise
-from fedkd.federation.privacy.mechanisms.base import Mechanism, TeacherSetup, require_epsilon
+from fedkd.federation.privacy.mechanisms.base import SharesBudget, TeacherSetup, require_epsilon
 from fedkd.federation.privacy.people import person_weights
 from fedkd.models import classifier
 from fedkd.models.base import Classifier
@@ -43,7 +43,7 @@ MAX_LEARNING_RATE = 1e4
 MAX_STEPS = 10_000
 
 
-class DPSGD(Mechanism):
+class DPSGD(SharesBudget):
     """Train the teacher with per-sample gradient clipping and Gaussian noise."""
 
     name: Literal["dp-sgd"] = "dp-sgd"
@@ -67,7 +67,7 @@ class DPSGD(Mechanism):
     description = "from a teacher trained with DP-SGD"
     rationale = "trains on clipped, noisy gradients; all predictions are post-processing"
     noise_setting = "noise_multiplier"
-    stricter_if_smaller = ("steps",)
+    stricter_if_smaller = ("steps", "statistics_cost")
     needs_linear_layers = True
 
     def training_event(self, setup: TeacherSetup) -> PrivacyEvent:
@@ -106,7 +106,7 @@ class DPSGD(Mechanism):
         Raises:
             ModelError: If the teacher is not a ``DenseClassifier``.
         """
-        from fedkd.federation.privacy.dp_sgd_training import fit_dp_sgd  # noqa: PLC0415  # imports Opacus
+        from fedkd.federation.privacy.dp_sgd_training import fit_dp_sgd  # noqa: PLC0415  # slow import
 
         event = self.training_event(setup)
         weights = person_weights(setup.groups, len(label)) if setup.unit == "person" else None
@@ -144,6 +144,10 @@ class DPSGD(Mechanism):
     def validation_indices(self, setup: TeacherSetup, inputs: Sequence[Any]) -> Int64Array:
         """Return an empty array, since DP-SGD uses no validation set."""
         return np.empty(0, np.int64)
+
+    def teacher_event(self, num_queries: int) -> PrivacyEvent:
+        """Return the cost of the training, since predictions have none."""
+        return self.steps_event(self.scale)
 
     def steps_event(self, noise: float, num_trainings: int = 1) -> PrivacyEvent:
         """Return the privacy event of ``num_trainings`` trainings after :meth:`with_noise`."""

@@ -22,7 +22,7 @@ from fedkd.federation.privacy.mechanisms.base import Mechanism, PrivacyUnit
 
 
 class Gaussian(Mechanism):
-    """Release noisy statistics, and the probabilities of teachers that share their budget."""
+    """Release noisy statistics, and any other sums that share their budget."""
 
     name: str = "gaussian"
     noise_multiplier: PositiveFloat | None = Field(

@@ -32,7 +32,7 @@ from fedkd.data.types import to_inputs
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.keystream import NoiseStream
-from fedkd.federation.privacy.mechanisms.base import OutputPerturbation, TeacherSetup
+from fedkd.federation.privacy.mechanisms.base import OutputPerturbation, SharesBudget, TeacherSetup
 from fedkd.federation.privacy.people import missing_groups_error
 from fedkd.models import Classifier, classifier, is_trainable, parse_model, parse_teacher
 from fedkd.models.base import EstimatorModel
@@ -43,7 +43,7 @@ ABSTAINS_FILE = "abstains"  # in the directory of a sub-teacher, instead of a mo
 MAX_TEACHERS = 1000  # Vote fractions are cached in float16, which must keep the counts exact.
 
 
-class PATE(OutputPerturbation):
+class PATE(OutputPerturbation, SharesBudget):
     """Release the noisy plurality vote of sub-teachers trained on disjoint shards (GNMax)."""
 
     name: Literal["pate"] = "pate"
@@ -54,6 +54,7 @@ class PATE(OutputPerturbation):
     unit = "record"
     protects_people = True
     fits_estimators = True
+    stricter_if_smaller = ("statistics_cost",)
     protection = "noisy-labels"
     description = "as noisy plurality votes of sub-teachers"
     rationale = "noisy voting by sub-teachers on disjoint shards; each prediction consumes budget"
@@ -65,7 +66,11 @@ class PATE(OutputPerturbation):
 
     def event(self, num_samples: int, num_classes: int) -> PrivacyEvent:
         """Return the data-independent privacy event for ``num_samples`` noisy votes."""
-        return PrivacyEvent("gaussian", self.scale / math.sqrt(2), num_samples)
+        return self.teacher_event(num_samples)
+
+    def teacher_event(self, num_queries: int) -> PrivacyEvent:
+        """Return the cost of the noisy votes, since training has none."""
+        return PrivacyEvent("gaussian", self.scale / math.sqrt(2), num_queries)
 
     def apply(self, probs: Float64Array, stream: NoiseStream) -> Float64Array:
         """Return the one-hot noisy argmax of vote fractions, shape (num_samples, num_classes)."""

@@ -100,7 +100,7 @@ def max_noise_shares(policy: PrivacyPolicy, num_enrolled: int) -> int:
     >>> max_noise_shares(PrivacyPolicy(mechanism={"name": "gaussian"}), 10)
     4
     """
-    if get_mechanism(policy).protection != "noisy-sums":
+    if get_mechanism(policy.for_statistics()).protection != "noisy-sums":
         return 0
     return plan_tolerance(policy, num_enrolled).num_honest
 
