@@ -22,7 +22,7 @@ from fedkd.app.report.results import read_result
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.federation.run_directory import RunDirectory
 
-RESULTS = Path(__file__).parents[1] / "results" / "dp_teachers.json"
+RESULTS = Path(__file__).parents[1] / "results" / "private_votes.json"
 SKEWED_TABLES = tuple(f"{name}/skew" for name in TABLES)
 NAMES = ("banking77/minilm", "gusto", "heart", *SKEWED_TABLES)
 EPSILONS = (8.0, 3.0, 1.0)
@@ -59,7 +59,7 @@ def format_table(records: Sequence[Record]) -> str:
         if seeds:
             complete = [record for runs in tables for record in runs if record["seed"] in seeds]
             rows[epsilon, "**mean of the tables**"] = complete
-    header = ["ε", "Case", "Runs with teachers", "Gain in accuracy", *METRICS]
+    header = ["ε", "Case", "Runs with votes", "Gain in accuracy", *METRICS]
     lines = [header, ["---"] * len(header)]
     for (epsilon, case), runs in sorted(rows.items()):
         gain = fmean(run["default"]["accuracy"] - run["statistics"]["accuracy"] for run in runs)

@@ -35,7 +35,7 @@ PRIOR_DESCRIPTIONS: dict[PriorSource, str] = {
     "estimated": "Probabilities are calibrated to class frequencies estimated from the teachers' "
     "predictions, so they share any bias of the teachers.",
     "labels": "Probabilities are calibrated on labeled data.",
-    "validation": "Probabilities follow the model that the clients' held-out loss selected.",
+    "validation": "Probabilities follow the model that the clients' held-out loss or votes chose.",
     "none": "Probabilities are not calibrated to the class frequencies.",
 }
 UNCHECKED_CONFIDENCE = "Confidence is that of the soft labels, and was not checked against labels."

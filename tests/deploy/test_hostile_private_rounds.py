@@ -239,6 +239,5 @@ def test_canary_in_real_replies_refutes_epsilon_only_without_noise(tmp_path, mon
 
     # So few trials prove little with noise. Its measured size gives the optimal attack's epsilon.
     measured = dp_accounting.get_epsilon_gaussian(1 / np.linalg.norm(canary), 1e-5)
-    print("AUDIT", audit(noisy), audit(exact), measured)
     assert audit(noisy) < 1 < audit(exact)
     assert 0.85 < measured < 1.03

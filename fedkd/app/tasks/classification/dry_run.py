@@ -352,7 +352,9 @@ def _describe_uploads(
         return
     yield (
         "",
-        "Clients send nothing else: no records, model weights or gradients. Without DP, "
+        "Clients send nothing else: no records or model weights. Votes are noisy gradients."
+        if schedule.statistics_share < 1
+        else "Clients send nothing else: no records, model weights or gradients. Without DP, "
         "predictions can reveal as much as gradients.",
     )
     averaging = [b.name for b in scenario.baseline if b.name in ("fedavg", "fedprox")]
