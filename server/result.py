@@ -40,9 +40,8 @@ def write_result(result: SeedResult, context: AnyContext) -> None:
         num_transfer=manifest.num_transfer,
         num_augmented=manifest.num_augmented,
         num_disclosed=num_original if context.plan.data.discloses_samples else 0,
-        has_teachers=context.plan.has_teachers
-        or bool(split.num_rounds)
-        or not context.plan.has_student,
+        has_teachers=context.plan.has_teachers or bool(split.num_rounds) or context.plan.is_custom,
+        custom_algorithm=context.plan.algorithm.name if context.plan.is_custom else "",
         statistics_share=split.statistics_share,
         clients={
             name: {**info, **result.clients.get(name, {}), **pretrained.get(name, {})}

@@ -18,6 +18,8 @@ import numpy as np
 from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
 from fedkd.callbacks import RoundMetrics
 from fedkd.data.samples import format_truncated
+from fedkd.data.types import to_inputs
+from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import Notice, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.algorithm import Algorithm, Member, Part, Total, common_steps
@@ -109,6 +111,11 @@ class GridFederation:
         """Call an algorithm's rounds, now that their first targets are known."""
         self._distiller = distiller
         return rounds()
+
+    @property
+    def queries(self) -> Inputs:
+        """The transfer set."""
+        return to_inputs(self._context.transfer.inputs)
 
     @property
     def students(self) -> Students:
@@ -268,8 +275,8 @@ class GridFederation:
             return common_steps(members)
         sums = unmasked_sums(self._context.folder).values()
         summed = {client for s in sums if not s.get("noisy") for client in s["clients"]}
-        # A student also learns from clients that decline, and exact sums cannot lose a member.
-        must_stay = self.algorithm.has_student or not summed.isdisjoint(idle)
+        # Built-in algorithms learn from those that decline, and exact sums cannot lose a member.
+        must_stay = not (self.algorithm.is_custom and summed.isdisjoint(idle))
         outcome = "no client can take one" if must_stay else "the others go on alone"
         text = f"{format_truncated(idle)} declined every step, so {outcome} in secure aggregation."
         self.report(Notice(text, code="declined_steps", clients=idle))

@@ -11,12 +11,13 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from fedkd._utils.registry import Registry, parse_config
-from fedkd.federation.algorithm import Algorithm, Federation, Record, Site, Total
+from fedkd.federation.algorithm import Algorithm, Federation, ReceivedStudent, Record, Site, Total
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.protocol.client_config import ClientConfig, Facts
 from fedkd.federation.releases.steps import ClippedSums, Predictions, Sums
 from fedkd.federation.schedule import Admission, Input, Schedule, Step
 from fedkd.federation.statistic_steps import full_schedule
+from fedkd.federation.teachers import Students
 
 if TYPE_CHECKING:
     from fedkd.pipeline.client_model import Batch, ClientModel
@@ -30,9 +31,11 @@ __all__ = [
     "Federation",
     "Input",
     "Predictions",
+    "ReceivedStudent",
     "Record",
     "Site",
     "Step",
+    "Students",
     "Sums",
     "Total",
 ]

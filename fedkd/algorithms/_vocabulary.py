@@ -35,6 +35,7 @@ class TopicAlgorithm(Algorithm):
     """Base class of the algorithms that distill topic models."""
 
     has_student: ClassVar[bool] = True
+    is_custom: ClassVar[bool] = False
 
     topics: TopicsConfig = Field(TopicsConfig(), description="The scenario's [topics] table.")
 

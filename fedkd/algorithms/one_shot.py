@@ -196,6 +196,7 @@ class OneShot(Algorithm):
     """
 
     has_student = True
+    is_custom = False
 
     name: str = "one-shot"
     teachers: TeacherRequests | None = Field(

@@ -99,6 +99,7 @@ class PrivateVotes(Algorithm):
     """
 
     has_student: ClassVar[bool] = True
+    is_custom: ClassVar[bool] = False
     shares_student: ClassVar[bool] = True
 
     name: Literal["votes"] = "votes"

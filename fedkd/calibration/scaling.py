@@ -32,8 +32,8 @@ TINY = float(np.finfo(np.float64).tiny)
 PRIOR_DESCRIPTIONS: dict[PriorSource, str] = {
     "class-counts": "Probabilities are calibrated to the pooled class frequencies, from class "
     "counts that were already released.",
-    "estimated": "Probabilities are calibrated to class frequencies estimated from the teachers' "
-    "predictions, so they share any bias of the teachers.",
+    "estimated": "Probabilities are calibrated to class frequencies estimated from the soft "
+    "labels, so they share any bias of those.",
     "labels": "Probabilities are calibrated on labeled data.",
     "validation": "Probabilities follow the model that the clients' held-out loss or votes chose.",
     "none": "Probabilities are not calibrated to the class frequencies.",

@@ -58,6 +58,16 @@ class ReceivedStudent:
 
         return load_classifier(self._folder, self._cache_dir)
 
+    def logits(self, inputs: Inputs) -> Float64Array:
+        """Predict any samples, shape (num_samples, num_classes)."""
+        from fedkd.models.training.trainer import predict_logits  # noqa: PLC0415  # imports PyTorch
+
+        return predict_logits(self._classifier, inputs)
+
+    @cached_property
+    def _classifier(self) -> Classifier:
+        return self.load()
+
 
 @dataclass(frozen=True)
 class Record:
@@ -219,6 +229,10 @@ class Federation(Protocol):
         """The seed of the run."""
 
     @property
+    def queries(self) -> Inputs:
+        """The public or synthetic transfer set, if the algorithm has one."""
+
+    @property
     def clients(self) -> Sequence[str]:
         """The names of all clients of the job, present or not."""
 
@@ -335,16 +349,24 @@ class Algorithm(BaseConfig):
     A job carries only the name and the settings, so each client runs its own installed copy.
 
     Attributes:
-        has_student: Whether it trains the global student, which only built-in algorithms can.
+        has_student: Whether it trains the global student, with ``federation.students``.
         shares_student: Whether its rounds show clients that student, so that they may fetch it.
         needs_queries: Whether an algorithm without one gets the public or synthetic transfer set.
+        is_custom: Whether ``[algorithm]`` names it, and its steps alone decide what is learned.
+            Otherwise the plan selects it, and provides teachers or the generator's classifier.
     """
 
     has_student: ClassVar[bool] = False
     shares_student: ClassVar[bool] = False
     needs_queries: ClassVar[bool] = False
+    is_custom: ClassVar[bool] = True
 
     name: str
+
+    @property
+    def has_queries(self) -> bool:
+        """Whether a custom algorithm gets a transfer set, on which any student learns."""
+        return self.needs_queries or self.has_student
 
     @property
     def statistics_share(self) -> float:
@@ -357,7 +379,7 @@ class Algorithm(BaseConfig):
 
     @abstractmethod
     def run(self, federation: Federation) -> Arrays | None:
-        """Run the server's side. Without a global student, return the arrays to save."""
+        """Run the server's side, and return the arrays to save. With a student, it need not."""
 
     def opening(
         self,
@@ -375,18 +397,20 @@ class Algorithm(BaseConfig):
             aggregation: How they combine independent teachers.
             has_generator: Whether the clients' statistics give a classifier.
         """
-        return Opening(asks_teachers=self.has_student and not has_generator)
+        return Opening()
 
     def checked_schedule(self, facts: Facts) -> Schedule:
         """Return the steps of :meth:`schedule`, or raise ``ScenarioError`` if they are invalid."""
         schedule = Schedule.of(self.schedule(facts), facts)
-        needs_student = schedule.sends_students or any(step.on_teacher for step in schedule)
-        if not self.has_student and (needs_student or not schedule):
+        lacks_student = schedule.sends_students and not self.has_student
+        needs_teachers = any(step.on_teacher for step in schedule)
+        if self.is_custom and (lacks_student or needs_teachers or not schedule):
             raise ScenarioError(
-                "The algorithm $value needs at least one step, and `shapes` for every input.",
+                "The algorithm $value needs at least one step, none `on_teacher`, and `shapes` for "
+                "every input but the student.",
                 key="algorithm.name",
                 value=self.name,
                 code="invalid_schedule",
-                hint="Correct its `schedule` method. Plugins cannot send a global student yet.",
+                hint="Correct its `schedule` method. To send a student, set `has_student = True`.",
             )
         return schedule

@@ -111,8 +111,13 @@ class BasePlan:
 
     @cached_property
     def has_teachers(self) -> bool:
-        """Whether clients send predictions. If not, the generator's classifier is distilled."""
-        return self.has_student and not sends_only_statistics(self.privacy)
+        """Whether teachers are distilled, and not the generator's classifier or custom steps."""
+        return not (self.is_custom or sends_only_statistics(self.privacy))
+
+    @property
+    def is_custom(self) -> bool:
+        """Whether ``[algorithm]`` names the algorithm, so only its schedule says what it does."""
+        return self.algorithm.is_custom
 
     @property
     def has_student(self) -> bool:
@@ -217,8 +222,8 @@ class Plan(BasePlan):
 
     @property
     def num_budget_parts(self) -> int:
-        """How many statistics share a DP budget. Without a student, the schedule counts as one."""
-        return len(self.privacy.released_statistics) + (not self.has_student)
+        """How many statistics share a DP budget. A custom algorithm's steps count as one."""
+        return len(self.privacy.released_statistics) + self.is_custom
 
     @cached_property
     def instance_weights(self) -> bool:
@@ -232,7 +237,7 @@ class Plan(BasePlan):
     @cached_property
     def secure_sum(self) -> SecureAggregationPlan | None:
         """How predictions are summed securely, or None if they are not."""
-        if not (self.privacy.secure_aggregation and self.has_student):
+        if self.is_custom or not self.privacy.secure_aggregation:
             return None
         return plan_secure_aggregation(
             parse_methods(self.method),

@@ -244,7 +244,7 @@ class RunDirectory:
 
     @property
     def arrays(self) -> Path:
-        """File with the result of an algorithm that has no global student."""
+        """File with the arrays that a custom algorithm returned."""
         return self.root / "arrays.npz"
 
     @property
@@ -304,7 +304,7 @@ class RunDirectory:
 
     def require_student(self) -> None:
         """Raise :class:`ModelError` if this finished run has no global student."""
-        if self.arrays.is_file():
+        if self.arrays.is_file() and not self.students.is_dir():
             raise ModelError(
                 "This needs a global student, but the algorithm of the run $value has none.",
                 value=str(self.root),

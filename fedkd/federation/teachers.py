@@ -10,14 +10,14 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from fedkd._utils.arrays import Float32Array, Float64Array, GenericArray
+from fedkd._utils.arrays import Float32Array, Float64Array, FloatArray, GenericArray
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.data.types.base import Inputs
 from fedkd.federation.releases.steps import Values
 from fedkd.methods.base import Method
 from fedkd.methods.subclass.query import FollowUpQuery
 from fedkd.models.base import Classifier
-from fedkd.pipeline.rounds import RoundsResult
+from fedkd.pipeline.rounds import RoundsResult, RoundStudent
 
 
 class Teacher(Protocol):
@@ -102,9 +102,20 @@ class Students(Protocol):
     def has_generator(self) -> bool:
         """Whether the clients' statistics give a classifier."""
 
+    def fit(self, index: int, soft_labels: FloatArray) -> RoundStudent:
+        """Train a student to ``send``, with the main method. It continues from the last one.
+
+        Args:
+            index: Its round, which must be later than that of the last one.
+            soft_labels: Its targets, as for :meth:`distill`.
+
+        Returns:
+            The student, which has its ``logits`` on the queries.
+        """
+
     def distill(
         self,
-        teachers: TeacherSource | None = None,
+        teachers: FloatArray | TeacherSource | None = None,
         rounds: Callable[[], RoundsResult] | None = None,
         *,
         rows: range | None = None,
@@ -112,10 +123,13 @@ class Students(Protocol):
         """Train the students of the current round, from those of the last if there was one.
 
         Args:
-            teachers: What they learn from. By default, it is the generator's classifier.
+            teachers: What they learn from. A custom algorithm calls this once, and passes only soft
+                labels of shape (num_queries, num_classes). Each row is normalized, and a row of
+                zeros leaves its query out. Built-in ones default to the generator's classifier.
             rounds: Improves on that with ``federation.distiller``, and returns other soft labels.
             rows: The queries that the teachers predict. By default, all of them.
 
         Raises:
             QuorumError: If too few clients reply.
+            ReleaseError: If the soft labels are invalid.
         """

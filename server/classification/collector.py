@@ -81,7 +81,8 @@ class RoundCollector(StatisticStore, Collector[TeacherPredictions]):
         transfer = replace(received.transfer, label_sets=self.label_sets)
         test = replace(received.test, label_sets=self.label_sets)
         self.received = replace(received, transfer=transfer, test=test)
-        for notice in check_variation(transfer, transfer.clients):
+        names = () if self.context.plan.is_custom else transfer.clients  # of teachers
+        for notice in check_variation(transfer, names):
             folder.warn(notice)
         predictions = replace(
             transfer,

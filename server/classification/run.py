@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import cast
 
 import numpy as np
 
-from fedkd._utils.arrays import Float32Array
+from fedkd._utils.arrays import Float32Array, FloatArray
 from fedkd._utils.files import write_array
 from fedkd.app.report.results import SeedResult
 from fedkd.app.tasks.classification.label_sets import resolve_label_sets
@@ -20,7 +21,7 @@ from fedkd.data.labels import LabelSpec
 from fedkd.data.server_config import GENERATOR_BASELINE
 from fedkd.data.types import to_inputs
 from fedkd.data.types.spec import InputSpec
-from fedkd.errors import Notice
+from fedkd.errors import Notice, ReleaseError
 from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.protocol.sampling import Template, encode_generator, read_pool
 from fedkd.federation.public_facts import generator_features
@@ -29,7 +30,7 @@ from fedkd.methods import needs_bias
 from fedkd.models import parse_model
 from fedkd.models.standalone import make_standalone
 from fedkd.pipeline.queries import Queries, QuerySource, draw_queries
-from fedkd.pipeline.rounds import Distiller, RoundsResult
+from fedkd.pipeline.rounds import Distiller, RoundsResult, RoundStudent
 from fedkd.pipeline.run import run_pipeline
 from fedkd.pipeline.settings import needs_independent_teachers, only_student
 from fedkd.pipeline.targets import add_server_teacher
@@ -38,8 +39,10 @@ from fedkd.transport.ground_cost import LabelSpace
 from ..runtime import GridFederation
 from ..task import RunContext
 from .agreement import evaluate_agreement
+from .checkpoint import write_checkpoint
 from .client_evaluation import evaluate_on_clients
 from .collector import RoundCollector
+from .custom import distill_once_error, run_custom, store_soft_labels
 from .distill import StudentTrainer
 from .protocol import ProtocolSettings
 from .result import evaluate_classifiers
@@ -67,10 +70,12 @@ class ClassificationServer:
         self.aggregation = plan.aggregation
         self.has_generator = self.queries.generator is not None
         self.history: list[RoundOutcome] = []
+        self._fitted: dict[int, RoundStudent] = {}  # the last student of `fit`, by its round
         has_budget = BudgetSplit.read(context.folder.budget_split).num_rounds > 0
         is_redistilled = context.folder.origin.is_file()
         self._skips_steps = plan.shares_budget and (is_redistilled or not has_budget)
-        if not (plan.has_teachers or has_budget):
+        self._skips_steps |= plan.is_custom and is_redistilled
+        if not (plan.has_teachers or has_budget or plan.is_custom):
             self.pipeline = replace(self.pipeline, methods=only_student(plan.methods))
         if context.folder.origin.is_file() and context.folder.soft_labels.is_file():
             # `fedkd redistill` has copied the result of the rounds.
@@ -102,14 +107,33 @@ class ClassificationServer:
         if self._skips_steps:
             self.distill()
             self.federation.report(RoundMetrics(1, 1))
+        elif self.context.plan.is_custom:
+            run_custom(self.context, self.federation)
         else:
             self.context.plan.algorithm.run(self.federation)
+        if not self.history:
+            raise distill_once_error(self.context)
         self.context.dispatcher.title_prefix = ""
         return self.evaluate(self.history)
 
+    def fit(self, index: int, soft_labels: FloatArray) -> RoundStudent:
+        """Train the student of a round on soft labels. The main student continues from the last."""
+        last = max(self._fitted, default=-1)
+        if index <= last:
+            message = f"`students.fit` needs an $key above {last}, but got $value."
+            raise ReleaseError(message, key="index", value=index)
+        view = store_soft_labels(self.settings, self.context.folder.at_round(index), soft_labels)
+        main = self.methods[0]
+        space = self.pipeline.spaces[main.key]
+        start = self._fitted.get(last)
+        student = self.trainer.refit(main, space, index, view.transfer, None, start)
+        self._fitted = {index: student}
+        self.pipeline = replace(self.pipeline, kept_student=student.folder)
+        return student
+
     def distill(
         self,
-        teachers: TeacherSource | None = None,
+        teachers: FloatArray | TeacherSource | None = None,
         rounds: Callable[[], RoundsResult] | None = None,
         *,
         rows: range | None = None,
@@ -119,7 +143,12 @@ class ClassificationServer:
         if rows is not None and len(rows) < len(settings.transfer):
             transfer = replace(settings.transfer, query_range=(rows.start, rows.stop))
             settings = replace(settings, transfer=transfer)
-        source = teachers if self.pipeline.has_teachers else None
+        if self.context.plan.is_custom and not self._skips_steps:
+            if self.history:
+                raise distill_once_error(self.context)
+            folder = self.federation.folder  # The collector finds them in place of any replies.
+            write_checkpoint(folder, store_soft_labels(settings, folder, teachers))
+        source = cast("TeacherSource | None", teachers) if self.pipeline.has_teachers else None
         outcome = self._run_pipeline(settings, source, rounds)
         self.history.append(outcome)
         clients = summed_teachers(self.context) or list(outcome.replies.client_sizes)

@@ -17,6 +17,7 @@ from fedkd.app.deploy.approval.decisions import check_client
 from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.app.deploy.demo import run_demo
 from fedkd.app.deploy.fetch import read_student_chunk
+from fedkd.app.report.results import read_result
 from fedkd.app.scenario.load import read_scenario
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.data.types.storage import fingerprint
@@ -379,6 +380,22 @@ def test_clients_keep_their_models_and_there_is_no_student_to_fetch(root):
     assert model.predict_proba(patients(5, 0)).shape == (5, 2)
     with raises(DeployError, code="no_student"):
         read_student_chunk(run.root, 0)
+
+
+@pytest.mark.parametrize("overrides", [(), (SECURE,)])
+def test_job_sends_its_student_and_has_the_clients_evaluate_the_final_one(root, overrides):
+    policy = "allow = ['defaults', 'exact_statistics', 'label', 'student_evaluation']"
+    for name in NAMES:
+        set_policy(root / "clients" / name, policy)
+    student = ("algorithm.name=sharpen", "method=[{name='kd'}]", "data.transfer.max_samples=200")
+    job = submit(root, *student, *overrides)
+    run = run_job(root, job)
+    result = read_result(run)
+    assert result.client_evaluation and not result.has_independent_teachers
+    assert result.num_rounds == 2
+    for folder in (run.root / "student", root / "clients/a/state" / job.id / "0/model"):
+        assert fedkd.load_student(folder).predict_proba(patients(5, 0)).shape == (5, 2)
+    assert read_student_chunk(run.root, 0)
 
 
 @pytest.mark.slow

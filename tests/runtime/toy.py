@@ -20,12 +20,21 @@ _calls = count()
 def toy(out: Path, name: str = "add", **settings: Any) -> dict[str, Any]:
     """Return a scenario with four clients of 20 samples. Dotted keys can be added to it."""
     return {
-        "plugins": [__file__, str(EXAMPLES / "fd.py"), str(EXAMPLES / "class_shares.py")],
+        "plugins": [
+            __file__,
+            *(str(EXAMPLES / f"{n}.py") for n in ("fd", "class_shares", "sharpen")),
+        ],
         "data": {"source": "generated:clusters", "max_samples": 80},
         "clients": {"count": 4},
         "algorithm": {"name": name, **settings},
         "run": {"output_dir": str(out), "max_retries": 0},
     }
+
+
+def with_student(out: Path, name: str = "sharpen", **settings: Any) -> dict[str, Any]:
+    """Return ``toy`` for an algorithm that has a student."""
+    changes = {"method": "cross-entropy", "data.transfer.max_samples": 200, "run.baselines": False}
+    return toy(out, name, **settings) | changes
 
 
 class Add(Algorithm):
@@ -133,9 +142,20 @@ class ReadStatistic(Add):
         return federation.sum("table_statistics", 0).arrays
 
 
-class WithStudent(Add):
+class Teach(Count):
+    """After its sums, the server teaches the labels that a test puts in ``lesson``."""
+
     has_student = True
-    name: Literal["with-student"] = "with-student"
+    name: Literal["teach"] = "teach"
+
+    def run(self, federation):
+        arrays = super().run(federation)
+        self.lesson(federation)
+        return arrays
+
+    def lesson(self, federation):
+        facts = federation.facts
+        federation.students.distill(np.ones((facts.num_queries, facts.num_classes)))
 
 
 class WeighLocally(Algorithm):

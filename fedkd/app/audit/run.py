@@ -128,12 +128,15 @@ def audit_run(
         log: Called with each seed's directory before it is audited.
 
     Raises:
-        DataError: If no seed has completed.
+        DataError: If no seed has completed, or the algorithm is a custom one.
     """
     results = []
     folders = find_seeds(run)
     for folder in folders:
         folder.require_student()
+        if name := read_result(folder).custom_algorithm:
+            message = "The audit has no attack on the steps of the custom algorithm $value."
+            raise DataError(message, value=name, code="custom_algorithm")
         log(str(folder.root))
         result = audit_seed(folder, max_samples, num_seeds=len(folders))
         write_json(folder.root / AUDIT_FILE, result.to_dict())

@@ -173,7 +173,7 @@ def _runs_student(scenario: Scenario, client_dir: Path, message: Message) -> boo
     if step is None:  # A statistic runs no student.
         return False
     is_small_teacher = is_deep(scenario.student) and frozen_encoder(config.teacher) is not None
-    return step.uses_student and (is_small_teacher or not step.trains)
+    return step.uses_student and (is_small_teacher or not (step.trains or step.keeps_state))
 
 
 def find_shortage(

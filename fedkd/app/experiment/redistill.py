@@ -71,7 +71,7 @@ def redistill_run(
     if isinstance(scenario, Scenario):
         clients = scenario.clients.model_copy(update={"evaluate_student": False})
         changes |= {"clients": clients, "baseline": ()}
-        if not scenario.plan.shares_budget:  # Those are skipped in any case.
+        if not (scenario.plan.shares_budget or scenario.plan.is_custom):  # The server skips those.
             changes["rounds"] = RoundsTable(protocol="one-shot")
     task = get_task(scenario)
     scenario = scenario.model_copy(update=changes)
@@ -183,7 +183,7 @@ def _check_request(
         is_summed = is_summed or reads_totals
         is_reweighted = len({(s.plan.secure_sum, s.plan.instance_weights) for s in (old, new)}) > 1
     if excluded and is_summed:
-        message = "$key cannot remove $value, because only the sum of the statistics is stored."
+        message = "$key cannot remove $value, because students learn from a sum over clients."
         raise ScenarioError(message, key="exclude", value=excluded, hint=hint)
     if old.plan.privacy.secure_aggregation and (excluded or is_reweighted):
         message = "With $key, only a sum is stored: no client can be removed or reweighted."

@@ -22,7 +22,13 @@ from fedkd.data.types.storage import serialized_size
 from fedkd.errors import DataError, Notice
 from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.privacy.guarantee import Guarantee, guarantees_by_client, weakest_guarantee
-from fedkd.federation.run_directory import POOL_FILE, TEMPLATE_FILE, RunDirectory, completed_seeds
+from fedkd.federation.run_directory import (
+    POOL_FILE,
+    ROUNDS_DIR,
+    TEMPLATE_FILE,
+    RunDirectory,
+    completed_seeds,
+)
 from fedkd.metrics.checks import check_predictions
 from fedkd.metrics.sites import CountError
 from fedkd.transport.ground_cost import LabelSpace
@@ -55,6 +61,7 @@ class SeedResult:
         num_augmented: Number of the ``num_transfer`` samples that augmentation derived from others.
         calibration: The temperature of each student, and the sources of it and of the class prior.
         has_teachers: False if students learned from a classifier fitted to the clients' statistics.
+        custom_algorithm: The name in ``[algorithm]``, if any. Students learned its soft labels.
         statistics_share: Under DP, the fraction of the budget that a generator's statistics kept.
             The rest went to private votes.
         positive: Index of the students' positive class, if there are two classes.
@@ -87,6 +94,7 @@ class SeedResult:
     num_augmented: int = 0
     calibration: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     has_teachers: bool = True
+    custom_algorithm: str = ""
     statistics_share: float = 1.0
     positive: int = 1
 
@@ -99,6 +107,8 @@ class SeedResult:
         """The number of rounds in which teachers predicted or records voted, but at least 1."""
         if self.has_private_rounds:
             return BudgetSplit.read(self.folder.budget_split).num_rounds or 1
+        if self.custom_algorithm:
+            return len(list(self.folder.root.glob(f"{ROUNDS_DIR}/*/steps"))) or 1
         return len([record for record in self.rounds if record.get("teachers") != "none"]) or 1
 
     @property
@@ -115,7 +125,14 @@ class SeedResult:
     def has_independent_teachers(self) -> bool:
         """Whether clients sent the predictions of teachers that learned from their data alone."""
         kinds = {record.get("teachers", "independent") for record in self.rounds or [{}]}
-        return self.has_teachers and "independent" in kinds and not self.has_private_rounds
+        return "independent" in kinds and not (self.stand_in or self.has_private_rounds)
+
+    @property
+    def stand_in(self) -> str:
+        """What the students learned from in place of teachers, if anything, as a noun phrase."""
+        if self.custom_algorithm:
+            return f"the soft labels of {self.custom_algorithm!r}"
+        return "" if self.has_teachers else "the classifier fitted to the clients’ statistics"
 
     @property
     def train_sizes(self) -> dict[str, int]:

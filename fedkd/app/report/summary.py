@@ -54,11 +54,6 @@ AGREEMENT_SPECS = {  # for runs without a test set
     "agreement": Metric("Teacher agreement", True, "agreement", "teacher agreement"),
     "kl": Metric("KL to teachers", False, "KL", "KL divergence to the teachers"),
 }
-STATISTICS_CLASSIFIER = "the classifier fitted to the clients’ statistics"
-_STATISTICS_AGREEMENT_SPECS = {  # for such runs that also have no teachers
-    "agreement": Metric("Agreement", True, "agreement", f"agreement with {STATISTICS_CLASSIFIER}"),
-    "kl": Metric("KL divergence", False, "KL", f"KL divergence to {STATISTICS_CLASSIFIER}"),
-}
 AGREEMENT_CAVEAT = "Agreement is not accuracy: without test labels, shared errors go unnoticed."
 MAJORITY_BASELINE = "majority-class"
 CENTRALIZED_BASELINE = "centralized"
@@ -105,6 +100,7 @@ class Summary:
     rows of teachers whose predictions a simulated attack has replaced. ``has_teachers`` is False if
     the only student learned from a classifier fitted to the clients' statistics. ``table_metrics``
     are the columns that the scenario asks for, if any. The first is then the primary metric.
+    ``stand_in`` names what the students learned from in place of teachers, if anything.
     """
 
     scenario: str
@@ -118,6 +114,7 @@ class Summary:
     adversaries: frozenset[str] = frozenset()
     has_teachers: bool = True
     table_metrics: tuple[str, ...] = ()
+    stand_in: str = ""
 
     def row(self, name: str) -> SummaryRow | None:
         """Return the method or baseline with this name, or None."""
@@ -176,7 +173,12 @@ def summarize(results: Sequence[SeedResult]) -> Summary:
     """
     baseline = get_baseline_method([name for result in results for name in result.methods])
     if results[0].num_held_out:
-        specs = AGREEMENT_SPECS if results[0].has_teachers else _STATISTICS_AGREEMENT_SPECS
+        specs = AGREEMENT_SPECS
+        if stand_in := results[0].stand_in:
+            specs = {
+                "agreement": Metric("Agreement", True, "agreement", f"agreement with {stand_in}"),
+                "kl": Metric("KL divergence", False, "KL", f"KL divergence to {stand_in}"),
+            }
         return summarize_metrics(results, specs, baseline, "agreement")
     if any("mae" in scores for scores in results[0].methods.values()):
         return summarize_metrics(results, REGRESSION_SPECS | METRIC_SPECS, baseline, "mae")
@@ -236,6 +238,7 @@ def summarize_metrics(
             if client.get("adversary")
         ),
         has_teachers=results[0].has_teachers,
+        stand_in=results[0].stand_in,
         table_metrics=table_metrics,
     )
 

@@ -29,7 +29,6 @@ from fedkd.app.report.summary import (
     MAJORITY_BASELINE,
     MAX_TEACHERS,
     MEAN_BASELINE,
-    STATISTICS_CLASSIFIER,
     Summary,
     SummaryRow,
     summarize,
@@ -133,7 +132,7 @@ def _agreement_sentences(summary: Summary, student: SummaryRow) -> tuple[str, ..
     assert majority is not None
     value = format_interval(student.metrics["agreement"].interval, with_bootstrap=True)
     chance = format_interval(majority.metrics["agreement"].interval)
-    reference = "the teachers" if summary.has_teachers else STATISTICS_CLASSIFIER
+    reference = summary.stand_in or "the teachers"
     return (
         f"The federated model’s agreement with {reference} is {value} on held-out samples.",
         f"Always predicting the most frequent class gives {chance}.",

@@ -6,18 +6,25 @@ from collections.abc import Iterator
 
 from fedkd._utils.validation import suggest
 from fedkd.algorithms import ALGORITHMS
-from fedkd.app.scenario.compatibility.base import match_keys
+from fedkd.app.scenario.compatibility import features
+from fedkd.app.scenario.compatibility.base import Settings, match_keys
 from fedkd.app.scenario.tables import ClassificationTables
 from fedkd.errors import ScenarioError
 from fedkd.federation.algorithm import Algorithm
+from fedkd.federation.schedule import Schedule
+from fedkd.methods import parse_methods
 from fedkd.models.base import SCHEDULE_KEYS
 
+CONSENSUS_METHODS = ("fedmd", "feddf", "ds-fl")
 _STUDENT_KEYS = (
-    *("method", "student", "rounds", "aggregation", "server", "baseline", "adversary"),
-    *("metrics", "sweep", "run.baselines", "clients.evaluate_student"),
+    *("method", "student", "baseline", "metrics", "run.baselines", "clients.evaluate_student"),
+    *("labels.geometry", "labels.matrix", "labels.encoder", "labels.pos_label"),
+)
+_BUILT_IN_KEYS = (
+    *("rounds", "aggregation", "server", "adversary", "sweep", "labels.override"),
+    *("method.*.weights", "method.*.normalize_weights", "method.*.aggregation"),
     *("privacy.statistics", "privacy.statistics_only"),
     *("release.bias_estimator", "release.num_bias_inputs"),
-    *("labels.override", "labels.geometry", "labels.matrix", "labels.encoder", "labels.pos_label"),
 )
 _TRAINING_KEYS = tuple(
     f"{table}.{key}"
@@ -31,8 +38,8 @@ def parse_algorithm(scenario: ClassificationTables) -> Algorithm | None:
     """Return the algorithm in ``[algorithm]``, if there is such a table.
 
     Raises:
-        ScenarioError: If it is not installed or has a global student, or if a setting is invalid
-            or would have no effect.
+        ScenarioError: If it is not installed or is built in, or if a setting is invalid or would
+            have no effect.
     """
     if scenario.algorithm is None:
         return None
@@ -48,26 +55,52 @@ def parse_algorithm(scenario: ClassificationTables) -> Algorithm | None:
             hint="Install a package that has it as a `fedkd.algorithms` entry point, or list its "
             "file in `plugins`: the scenario's in a simulation, or client.toml's on a client.",
         )
-    if kind.has_student:
-        hint = "Plugins cannot train one yet. Train the clients' own models with `site.model`."
-        if name in ALGORITHMS.builtin_paths:
-            hint = "Remove [algorithm]. Built-in rounds are configured in [rounds] or [topics]."
-        message = "$key is $value, but only algorithms without a global student can be named."
-        raise ScenarioError(
-            message, key="algorithm.name", value=name, code="has_student", hint=hint
-        )
+    if not kind.is_custom:
+        message = "$key is $value, but built-in algorithms and their subclasses cannot be named."
+        hint = "Remove [algorithm]. Built-in rounds are configured in [rounds] or [topics]."
+        raise ScenarioError(message, key="algorithm.name", value=name, code="built_in", hint=hint)
     algorithm = ALGORITHMS.parse(scenario.algorithm.model_dump(), "algorithm")
     if errors := list(_unusable_settings(scenario, algorithm)):
         raise ScenarioError.from_errors(errors)
+    if algorithm.has_student:
+        _check_methods(scenario, name)
     return algorithm
+
+
+def check_sent_student(scenario: ClassificationTables, schedule: Schedule) -> None:
+    """Raise ``ScenarioError`` if a custom algorithm sends a student that clients cannot rebuild."""
+    if scenario.algorithm and schedule.sends_students:
+        for use in Settings(scenario, deployed=False).uses(features.LOCAL_STUDENT):
+            message = "The algorithm sends the student, but clients cannot rebuild $key = $value."
+            hint = "Use a student such as 'mlp' or 'bow'."
+            raise ScenarioError(message, key=use.key, value=use.value, code="conflict", hint=hint)
+
+
+def _check_methods(scenario: ClassificationTables, name: str) -> None:
+    """Require methods that can train a student on soft labels alone."""
+    hint = "Use a [[method]] such as 'cross-entropy', 'kd' or 'knot'."
+    if not scenario.method:
+        message = f"$key is required, since {name!r} trains a student."
+        raise ScenarioError(message, key="method", code="missing_key", hint=hint)
+    for index, method in enumerate(parse_methods(scenario.method)):
+        needs = method.requirements
+        reads_clients = needs.predictions == "individual" or needs.follow_ups or needs.statistics
+        if reads_clients or method.name in CONSENSUS_METHODS or not needs.one_output_per_class:
+            message = f"$key is $value, which needs more than the soft labels of {name!r}."
+            key = f"method.{index}.name"
+            raise ScenarioError(message, key=key, value=method.name, code="conflict", hint=hint)
 
 
 def _unusable_settings(
     scenario: ClassificationTables, algorithm: Algorithm
 ) -> Iterator[ScenarioError]:
-    reasons = dict.fromkeys(_STUDENT_KEYS, "has no global student")
+    reasons = dict.fromkeys(_BUILT_IN_KEYS, "replaces the built-in teachers and rounds")
+    if not algorithm.has_student:
+        reasons |= dict.fromkeys(_STUDENT_KEYS, "has no global student")
+        if scenario.method:  # It implies a [student], which the user may not have written.
+            del reasons["student"]
     reasons |= dict.fromkeys(_TRAINING_KEYS, "decides how the clients' models are trained")
-    if not algorithm.needs_queries:
+    if not algorithm.has_queries:
         reasons |= dict.fromkeys(_QUERY_KEYS, "has no queries")
     if not scenario.data.labeled:
         reasons["data.labeled"] = "needs labeled clients"

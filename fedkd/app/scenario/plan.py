@@ -14,7 +14,7 @@ from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.algorithms.consensus import ConsensusRounds
 from fedkd.algorithms.one_shot import FollowUp, OneShot, TeacherRequests
 from fedkd.algorithms.votes import PrivateVotes
-from fedkd.app.scenario.algorithm import parse_algorithm
+from fedkd.app.scenario.algorithm import CONSENSUS_METHODS, parse_algorithm
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.consent import check_scenario_entries
 from fedkd.app.scenario.generators import choose_generator, frozen_encoder, input_type
@@ -36,7 +36,6 @@ from fedkd.models import can_anchor, is_deep, is_pretrained
 from fedkd.models.spec import ModelSpec, TeacherSpec
 from fedkd.topics.method import distinct_queries, parse_topic_methods
 
-CONSENSUS_METHODS = ("fedmd", "feddf", "ds-fl")
 MAX_COMPARED_SITES = 100  # Each one trains several models.
 _CANNOT_ANCHOR = "pretrained, or an estimator without a regressor that takes sample weights"
 TablesT = TypeVar("TablesT", bound=BaseScenario)
@@ -129,7 +128,7 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
     draft = _Draft(scenario)
     custom = parse_algorithm(scenario)
     if custom:
-        _choose_without_student(draft, needs_queries=custom.needs_queries)
+        _choose_for_custom(draft, custom)
     else:
         for step in _CLASSIFICATION_STEPS:
             step(draft)
@@ -140,7 +139,7 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
         student=scenario.main_model,
         server=scenario.server,
         release=scenario.release,
-        sampling=Sampling(0) if custom and not custom.needs_queries else _sampling(draft),
+        sampling=Sampling(0) if custom and not custom.has_queries else _sampling(draft),
         algorithm=custom or _built_in_algorithm(draft),
         student_rounds=draft.tables.rounds if draft.is_anchored or draft.is_private else None,
         requires_rounds=draft.is_private and bool(_key_asking_for_rounds(scenario)),
@@ -166,12 +165,11 @@ def resolve_topic_plan(scenario: TopicTables) -> TopicPlan:
     return TopicPlan(**shared, algorithm=algorithm, topics=topics, sampling=None)
 
 
-def _choose_without_student(draft: _Draft[ClassificationTables], *, needs_queries: bool) -> None:
+def _choose_for_custom(draft: _Draft[ClassificationTables], algorithm: Algorithm) -> None:
     """Plan a custom algorithm, whose clients serve only its steps and any generator's statistic."""
-    draft.trains_baselines = False
     draft.set("rounds", None)  # Even an empty table would mean consensus rounds.
     draft.set("student", draft.tables.main_model)
-    if needs_queries:
+    if algorithm.has_queries:
         _choose_transfer_set(draft)
     if draft.privacy.needs_selection:
         draft.set("privacy.mechanism", MechanismSpec(name="gaussian"))
@@ -186,6 +184,11 @@ def _choose_without_student(draft: _Draft[ClassificationTables], *, needs_querie
         ]
         draft.set("privacy.override", tuple(overrides))
     _choose_cell_repair(draft)
+    if algorithm.has_student:
+        _choose_client_evaluation(draft)
+        _choose_baselines(draft)
+    else:
+        draft.trains_baselines = False
 
 
 def _choose_transfer_set(draft: _Draft[ClassificationTables]) -> None:

@@ -260,7 +260,7 @@ class ClassificationTables(BaseScenario):
         if data and name is None and data.get("source") in GENERATED_TABLES:
             name = "table"
         if name not in (None, "text") and (kind := INPUT_TYPES.find(str(name))):
-            roles = ["teacher"] if values.get("algorithm") else ["teacher", "student"]
+            roles = ["teacher", "student"] if values.get("method") else ["teacher"]
             for role in roles:
                 if (table := _given_keys(values.get(role, {}))) is not None:
                     values = values | {role: {"model": kind.default_model} | table}
@@ -269,7 +269,7 @@ class ClassificationTables(BaseScenario):
     @property
     def main_model(self) -> ModelSpec:
         """The model that the queries must suit: the student or, without one, ``[teacher]``."""
-        return self.teacher.for_client(-1, "") if self.algorithm else self.student
+        return self.student if self.method else self.teacher.for_client(-1, "")
 
     @model_validator(mode="after")
     def _check_method(self) -> Self:

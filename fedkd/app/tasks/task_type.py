@@ -124,7 +124,7 @@ class TaskType(Protocol[ScenarioT]):
 
 def get_task(scenario: ScenarioT) -> TaskType[ScenarioT]:
     """Return the scenario's task, importing only that task's modules."""
-    if isinstance(scenario, Scenario) and scenario.algorithm:
+    if isinstance(scenario, Scenario) and not scenario.method:
         return _load_task("algorithm")
     return _load_task("topics" if isinstance(scenario, TopicScenario) else "classification")
 
@@ -182,7 +182,7 @@ def task_from_results(folder: Path) -> TaskType[Any]:
     """
     for file in folder.glob("*/scenario.toml"):
         scenario = tomllib.loads(file.read_text(encoding="utf-8"))
-        if "algorithm" in scenario:
+        if "algorithm" in scenario and not scenario.get("method"):
             return _load_task("algorithm")
         return _load_task("topics" if "topics" in scenario else "classification")
     hint = "Pass a directory written by `fedkd run`, such as runs/NAME."

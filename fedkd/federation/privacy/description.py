@@ -149,17 +149,17 @@ def describe_collusion(epsilon: float) -> Notice:
 
 
 def disclaimers(
-    privacy: PrivacyConfig | None, *, has_groups: bool = False, has_student: bool = True
+    privacy: PrivacyConfig | None, *, has_groups: bool = False, is_custom: bool = False
 ) -> tuple[str, ...]:
     """Return the limitations of a privacy configuration, given whether people have IDs.
 
-    A run without a student is a custom algorithm, which releases no metrics.
+    A custom algorithm has no teachers, whose predictions and metrics it could release.
     """
     lines = ["A client's participation, name, sample count and teacher type are not protected."]
     specs = [privacy.mechanism, *(table.mechanism for table in privacy.override)] if privacy else []
     lines += [describe_trust(privacy)] if privacy and privacy.secure_aggregation else []
     units = {spec.resolve().unit for spec in specs if spec is not None} or {None}
-    if None in units and not has_student:
+    if None in units and is_custom:
         lines.append("Without a privacy guarantee, any release can allow membership inference.")
     elif None in units:
         lines.append(

@@ -173,7 +173,8 @@ class _ClassifierJob:
         num_values = sum(s.release.num_values for s in steps if isinstance(s.release, Sums))
         for slot in steps.inputs.values():
             num_values += sum(map(math.prod, (slot.shapes or {}).values()))
-        seconds = teacher.seconds(sum(self._num_passes(s) for s in steps if not s.uses_student))
+        own = (step for step in steps if step.keeps_state or not step.uses_student)
+        seconds = teacher.seconds(sum(map(self._num_passes, own)))
         for step in steps:  # Each record is compared with the queries, and clipped on its own.
             if isinstance(step.release, ClippedSums):
                 products = step.num_query_weights**2 + CLIPPING_PRODUCTS * step.release.num_values

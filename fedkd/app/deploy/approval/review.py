@@ -218,7 +218,7 @@ def _forecast_utility(plan: JobPlan) -> Iterator[str]:
     config = plan.seeds[0].config
     if not (isinstance(scenario, Scenario) and plan.job_epsilon and config.declared_samples):
         return
-    if not scenario.plan.has_student:
+    if scenario.plan.is_custom:
         return
     noise = mechanism.scale
     if isinstance(mechanism, DPSGD):

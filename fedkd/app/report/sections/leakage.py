@@ -50,11 +50,13 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
     worst = max_unmasked_epsilon(
         entry for result in results for entry in read_jsonl(result.folder.root / LEDGER_FILE)
     )
+    has_custom_labels = results[0].custom_algorithm and "student" in results[0].hashes
     return (
         f"Clients sent {format_bytes(sent)} in total, with {privacy}.",
         *([describe_collusion(worst)] if worst and guarantee.unit else []),
         *([] if results[0].has_teachers else [NO_TEACHERS]),
         *([NOISY_VOTES] if results[0].has_private_rounds else []),
+        *([f"The students learned from {results[0].stand_in}."] if has_custom_labels else []),
         *describe_disclosed(results),
         *(f"Chosen: {text}." for text in results[0].choices if text.startswith("privacy.")),
         *_describe_split(results),

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.seeds import teacher_seed
+from fedkd.app.scenario.algorithm import check_sent_student
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.consent import check_scenario_entries
 from fedkd.app.scenario.generators import shares_encoder
@@ -252,9 +253,11 @@ class ClassifierServerSetup(ServerSetup[Scenario]):
         """Refuse an invalid schedule, and steps that the job's own settings rule out."""
         plan = self.scenario.plan
         secure = plan.privacy.secure_aggregation
-        admission = Admission(plan.privacy, plan.student, deployed=False, secure=secure)
+        model = plan.teacher.for_client(-1, "") if plan.is_custom else plan.student
+        admission = Admission(plan.privacy, model, deployed=False, secure=secure)
         schedule = plan.schedule(self.public.class_names, self.public.transfer.inputs)
         check_scenario_entries(plan.privacy, schedule.allow_entries)
+        check_sent_student(self.scenario, schedule)
         schedule.check_required(admission)
 
 

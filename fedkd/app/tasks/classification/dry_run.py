@@ -98,6 +98,8 @@ def dry_run(scenario: Scenario) -> DryRun:
     byte_counts = max(uploads, key=Counter.total)
     space_warnings = [warning for space in spaces.values() for warning in space.warnings]
     stand_in = "the generator's classifier" if federation.is_sampled else "class prototypes"
+    if scenario.plan.is_custom:
+        stand_in = f"the soft labels of {scenario.plan.algorithm.name!r}"
     evaluation = f"{num_test} test samples"
     if not num_test and scenario.plan.has_student:
         num_queried = rounds.num_queries(num_original)
@@ -121,7 +123,7 @@ def dry_run(scenario: Scenario) -> DryRun:
         releases=(
             *(
                 [("weights", _describe_instance_weights(len(weighted), len(clients)))]
-                if methods
+                if not scenario.plan.is_custom
                 else ()
             ),
             *describe_sampling(
@@ -144,7 +146,7 @@ def dry_run(scenario: Scenario) -> DryRun:
                 for sentence in disclaimers(
                     scenario.plan.privacy,
                     has_groups=bool(scenario.data.group_column),
-                    has_student=scenario.plan.has_student,
+                    is_custom=scenario.plan.is_custom,
                 )
             ),
             *_describe_adversaries(scenario, [client.name for client in federation.clients]),
@@ -153,7 +155,7 @@ def dry_run(scenario: Scenario) -> DryRun:
             (m.key, _describe_targets(m, secagg) if has_teachers else forecast.source(stand_in))
             for m in (
                 methods
-                if has_teachers or forecast.has_votes or not methods
+                if has_teachers or forecast.has_votes or scenario.plan.is_custom
                 else only_student(methods)
             )
         ),
@@ -327,7 +329,7 @@ def _describe_uploads(
     parts = ", ".join(f"{format_bytes(count)} for {name}" for name, count in byte_counts.items())
     total = format_bytes(sum(byte_counts.values()))
     is_private = all(policy.protected_unit for policy in policies)
-    extra = "metrics" if scenario.plan.has_student and not is_private else "metadata"
+    extra = "metadata" if scenario.plan.is_custom or is_private else "metrics"
     yield "sends", f"{total} per client ({encoding}): {parts}; plus a few bytes of {extra}"
     for name, text in describe_statistics(scenario.plan.privacy, secure=masked).items():
         yield "statistic", Notice(f"{name}: {text}", code="release", kind=name)
@@ -348,15 +350,14 @@ def _describe_uploads(
         )
     if scenario.plan.clients.evaluate_student:
         yield "student", _describe_client_evaluation(scenario.method[0].name, policies)
-    if not scenario.plan.has_student:  # Only its own steps say what a custom algorithm sends.
-        return
-    yield (
-        "",
-        "Clients send nothing else: no records or model weights. Votes are noisy gradients."
-        if schedule.statistics_share < 1
-        else "Clients send nothing else: no records, model weights or gradients. Without DP, "
-        "predictions can reveal as much as gradients.",
-    )
+    if not scenario.plan.is_custom:  # Only its own steps say what a custom algorithm sends.
+        yield (
+            "",
+            "Clients send nothing else: no records or model weights. Votes are noisy gradients."
+            if schedule.statistics_share < 1
+            else "Clients send nothing else: no records, model weights or gradients. Without DP, "
+            "predictions can reveal as much as gradients.",
+        )
     averaging = [b.name for b in scenario.baseline if b.name in ("fedavg", "fedprox")]
     if averaging:
         text = (

@@ -142,7 +142,7 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
 def _check_masked_range(scenario: Scenario, schedule: Schedule, sizes: Sequence[int]) -> None:
     """Refuse sums that could overflow the integers of secure aggregation, even without noise."""
     privacy = scenario.plan.privacy
-    if scenario.plan.has_student or not privacy.secure_aggregation:
+    if not (scenario.plan.is_custom and privacy.secure_aggregation):
         return
     num_terms = len(sizes) if privacy.protected_unit == "client" else sum(sizes)
     for step in schedule:
@@ -181,7 +181,7 @@ def check_client_sizes(scenario: Scenario, federation: Federation) -> None:
 def _require_quorum(scenario: Scenario, refusals: Mapping[str, PolicyError]) -> None:
     count = scenario.clients.count
     # A step that one member of a secure sum declines is taken by none.
-    needs_all = scenario.plan.privacy.secure_aggregation and not scenario.plan.has_student
+    needs_all = scenario.plan.privacy.secure_aggregation and scenario.plan.is_custom
     if count - len(refusals) < (count if needs_all else scenario.clients.quorum or count):
         raise PolicyError.from_errors(refusals.values())
 
@@ -230,7 +230,7 @@ def describe_privacy_cost(
         text = f"the statistics get {share:.0%} of the budget, and are part of the following cost"
         yield Notice(text, code="statistics_share", share=share)
     if sends_only_statistics(policy):
-        steps = [] if scenario.plan.has_student else ["steps together"]
+        steps = ["steps together"] if scenario.plan.is_custom else []
         releases = " and ".join([*policy.released_statistics, *steps])
         if scenario.plan.shares_budget:
             releases += ", with any votes,"
@@ -292,7 +292,7 @@ def forecast_signal(scenario: Scenario, data: Federation, resolved: ClientPolici
             training = split_event(resolved.policies[name], event)[-1]
             noises.append(training.noise / math.sqrt(training.count))
     sizes = public_sizes(scenario, data)
-    if len(noises) < len(sizes) or not any(sizes) or not scenario.plan.has_student:
+    if len(noises) < len(sizes) or not any(sizes) or scenario.plan.is_custom:
         return []
     share = forecast_split(scenario, data).statistics_share
     noise = share_noise(math.hypot(*noises) / math.sqrt(len(noises)), share)

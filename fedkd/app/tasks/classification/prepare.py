@@ -12,6 +12,7 @@ from fedkd._utils.cache.stages import shared_cache_dir
 from fedkd._utils.files import hash_files, list_files
 from fedkd._utils.registry import plugin_modules
 from fedkd._utils.seeds import teacher_seed
+from fedkd.app.scenario.algorithm import check_sent_student
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.coverage import check_federation
 from fedkd.app.tasks.classification.label_sets import drop_unknown_classes, resolve_label_sets
@@ -20,6 +21,7 @@ from fedkd.app.tasks.classification.policies import build_policies, forecast_sig
 from fedkd.app.tasks.classification.pretrained import check_pretrained_clients
 from fedkd.app.tasks.classification.privacy_units import group_privacy_warnings
 from fedkd.app.tasks.classification.rounds import check_samples_per_round
+from fedkd.app.tasks.classification.schedule import simulated_schedule
 from fedkd.app.tasks.classification.schema import (
     check_columns,
     draft_missing_domains,
@@ -174,6 +176,7 @@ def build_federation(scenario: Scenario, seed: int, split: Federation | None = N
     models = dict.fromkeys(trainable.values(), "teacher")
     if scenario.plan.has_student:
         models.setdefault(student, "student")
+        check_sent_student(scenario, simulated_schedule(scenario, federation))
     private: dict[TrainableModel, str] = {}
     for index, model in trainable.items():
         mechanism = get_mechanism(scenario.plan.privacy.for_client(index, names[index]))

@@ -44,7 +44,7 @@ class RoundsForecast:
             return cls(plan.has_teachers)
         shared = (
             check_shared_labels(plan.methods, has_teachers=plan.has_teachers)
-            if plan.has_student
+            if not plan.is_custom
             else ()
         )
         schedule = plan.schedule(federation.class_names, federation.transfer.inputs).on_samples
@@ -60,7 +60,7 @@ class RoundsForecast:
         if not opening.runs:
             return cls(opening.asks_teachers, warnings=opening.notices)
         taken = schedule.named({name for member in members.values() for name in member.steps})
-        notices = opening.notices if plan.has_student else _declined_steps(schedule, members)
+        notices = _declined_steps(schedule, members) if plan.is_custom else opening.notices
         return cls(opening.asks_teachers, (*notices, *split.warnings(), *shared), taken, members)
 
     @property
@@ -116,5 +116,5 @@ def _member(scenario: Scenario, schedule: Schedule, index: int, name: str, size:
     admission = simulated_admission(scenario, index, name)
     student = parse_model(scenario.student, "student")
     is_same = has_same_architecture(parse_teacher(admission.teacher, "teacher"), student)
-    has_data = size or not (scenario.data.has_source or scenario.plan.has_student)  # if deployed
+    has_data = size or (scenario.plan.is_custom and not scenario.data.has_source)  # if deployed
     return Member(size, list(schedule.admitted(admission).kinds) if has_data else (), is_same)

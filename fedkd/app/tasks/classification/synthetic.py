@@ -279,7 +279,7 @@ def describe_sampling(
     if sampling.statistic:
         kind, _ = forecast_generator(scenario, data)
         split = forecast_split(scenario, data)
-        if scenario.plan.has_teachers or split.num_rounds or not scenario.plan.has_student:
+        if scenario.plan.has_teachers or split.num_rounds or scenario.plan.is_custom:
             blank = kind.build({name: np.zeros(s) for name, s in kind.parameter_shapes.items()})
             size = sum(len(str(field)) for field in encode_generator(blank.to_bytes()).values())
             samples = f"a pool of {len(data.pool):,} public texts" if data.pool else "no samples"

@@ -29,7 +29,7 @@ METRICS = {
 
 
 class TaskWithoutStudent(ClassificationTask):
-    """Classification with an ``[algorithm]``. Only its results differ."""
+    """Classification with an ``[algorithm]`` that has no student. Only its results differ."""
 
     @staticmethod
     def has_baselines(scenario: Scenario, folder: RunDirectory) -> bool:
