@@ -23,11 +23,15 @@ from fedkd.app.engines.apps import import_app_module
 from fedkd.app.engines.inline import MessageHook
 from fedkd.app.experiment.python_inputs import ScenarioLike, open_scenario
 from fedkd.app.experiment.runner import open_engine, run_seed
+from fedkd.app.report.results import read_result
 from fedkd.app.scenario.compatibility import find_conflicts
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.tasks.classification.limits import Usage
 from fedkd.app.tasks.classification.prepare import build_federation
+from fedkd.app.tasks.limits import Limits
 from fedkd.app.tasks.task_type import get_task
+from fedkd.app.tasks.topics.limits import client_limits
+from fedkd.app.tasks.topics.prepare import build_topic_federation, read_corpus
 from fedkd.data.samples import Samples
 from fedkd.errors import ArgumentError, FedkdError
 from fedkd.federation.privacy.accountant import compute_epsilon
@@ -41,6 +45,8 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.schedule import Step
 from fedkd.models.classifier import load_classifier
 from fedkd.models.training.trainer import predict_proba
+from fedkd.topics.model.files import load_topic_model
+from fedkd.topics.model.inference import topic_word_scores
 
 __all__ = ["check_algorithm"]
 
@@ -66,10 +72,13 @@ def check_algorithm(
     - "bound": removing a person moves each ``ClippedSums`` by at most its bound, even if that is
       understated a hundredfold.
 
-    A result is the returned arrays or soft labels, and the test predictions of the clients' models.
+    A result is the returned arrays, and the test predictions of the students and of the clients'
+    models. For built-in rounds that end in soft labels, it is those; for topic models, the topics.
+    "masked" compares a custom algorithm's soft labels in place of its students. With independent
+    teachers, turn off instance weights and prior correction, which differ in secure aggregation.
 
     Args:
-        scenario: A small scenario with an ``[algorithm]`` or built-in rounds, as for ``fedkd.run``.
+        scenario: A small scenario with a custom or built-in algorithm, as for ``fedkd.run``.
         overrides: Settings to change. Nothing is written to ``run.output_dir``.
         checks: The checks to run.
         atol: The difference that "masked" allows, since masked predictions are rounded.
@@ -79,7 +88,7 @@ def check_algorithm(
 
     Raises:
         AssertionError: If a check fails. The message starts with its name.
-        ValueError: If the scenario is not for classification, or a check is unknown.
+        ValueError: If a check is unknown.
     """
     if unknown := sorted(set(checks) - set(CHECKS)):
         raise ArgumentError(f"$key must be among {CHECKS}: $value.", key="checks", value=unknown)
@@ -88,8 +97,6 @@ def check_algorithm(
         open_scenario(scenario, overrides) as resolved,
         TemporaryDirectory() as folder,
     ):
-        if not isinstance(resolved, Scenario):
-            raise ArgumentError("$key must be a classification scenario.", key="scenario")
         get_task(resolved).check(resolved)
         contract = _Contract(resolved, Path(folder), _simulate(resolved, Path(folder)), atol)
         outcomes = {}
@@ -109,17 +116,15 @@ class _CrashError(BaseException):
 class _Contract:
     """One method per check, which compares further runs in ``root`` with the ``reference``."""
 
-    scenario: Scenario
+    scenario: AnyScenario
     root: Path
     reference: RunDirectory
     atol: float
 
     def ledger(self) -> str:
-        usage = Usage(self.scenario, build_federation(self.scenario, self.scenario.seeds[0]))
-        for index, client in enumerate(self._clients):
+        for client, limits in zip(self._clients, self._limits(), strict=True):
             ledger = open_ledger(client.folder.resolve() / LEDGER_FILE)
             policy = client.policy
-            limits = usage.limits(index, with_baselines=True)
             _assert_at_most("queries", ledger.samples_released, limits.max_queries)
             _assert_at_most("bytes", ledger.bytes_sent, limits.max_bytes)
             epsilon = compute_epsilon(ledger.events, policy.delta)
@@ -133,8 +138,9 @@ class _Contract:
         plain, masked = (self.scenario.model_copy(update={"privacy": table}) for table in tables)
         if type(plain.plan.algorithm) is not type(self.scenario.plan.algorithm):
             return "skipped: the algorithm does not run without noise"
-        is_individual = any(s.individual for c in self._clients for s in c.schedule.on_samples)
-        if is_individual or find_conflicts(masked):
+        # A built-in algorithm adapts its steps, or has a rule against secure aggregation.
+        is_individual = any(step.individual for client in self._clients for step in client.schedule)
+        if (is_individual and plain.plan.is_custom) or find_conflicts(masked):
             return "skipped: the steps or settings rule out secure aggregation"
         # A run with the settings of the reference is already in `root`.
         return _compare(_simulate(masked, self.root), _simulate(plain, self.root), self.atol)
@@ -180,6 +186,15 @@ class _Contract:
                     outcome = _PASSED
         return outcome
 
+    def _limits(self) -> list[Limits]:
+        scenario = self.scenario
+        seed = scenario.seeds[0]
+        if isinstance(scenario, Scenario):
+            usage = Usage(scenario, build_federation(scenario, seed))
+            return [usage.limits(index, with_baselines=True) for index in range(len(self._clients))]
+        data = build_topic_federation(scenario, read_corpus(scenario, seed), seed)
+        return client_limits(scenario, data, read_result(self.reference).vocab_size or 0)
+
     @cached_property
     def _clients(self) -> list[Any]:
         load = import_app_module("clients.client").load_client
@@ -187,7 +202,10 @@ class _Contract:
 
 
 def _simulate(
-    scenario: Scenario, root: Path, on_message: MessageHook | None = None, backend: str = "inline"
+    scenario: AnyScenario,
+    root: Path,
+    on_message: MessageHook | None = None,
+    backend: str = "inline",
 ) -> RunDirectory:
     """Run or resume the first seed in ``root``, without baselines or a report."""
     changes = {"output_dir": str(root), "backend": backend, "num_workers": 1}
@@ -196,10 +214,20 @@ def _simulate(
         return run_seed(scenario, scenario.seeds[0], grid_for)
 
 
-def _read_result(run: RunDirectory) -> dict[str, AnyArray]:
+def _read_result(run: RunDirectory, *, exact: bool) -> dict[str, AnyArray]:
     if run.soft_labels.is_file():
         return {"soft labels": np.load(run.soft_labels)}
-    result = read_arrays(run.arrays if run.arrays.is_file() else run.predictions_file)
+    if read_result(run).vocab_size:
+        model, words = load_topic_model(run.root / "student")
+        return {"words": np.array(words), "topics": topic_word_scores(model)}
+    result = read_arrays(run.arrays) if run.arrays.is_file() else {}
+    if read_result(run).custom_algorithm and not exact:
+        # A student's training can amplify the last bit of its soft labels beyond any tolerance.
+        for file in run.transfer_predictions.glob("*/probs.npy"):
+            result["soft labels"] = np.load(file)
+    else:
+        for file in run.students.glob("*/predictions.npz"):
+            result[f"the student {file.parent.name}"] = read_arrays(file)["test"]
     test = run.public_inputs("test")
     models = run.client_models() if test else {}
     return result | {
@@ -209,8 +237,8 @@ def _read_result(run: RunDirectory) -> dict[str, AnyArray]:
 
 
 def _compare(run: RunDirectory, reference: RunDirectory, atol: float = 0.0) -> str:
-    actual = _read_result(run)
-    expected = _read_result(reference)
+    actual = _read_result(run, exact=not atol)
+    expected = _read_result(reference, exact=not atol)
     np.testing.assert_equal(sorted(actual), sorted(expected))
     for name, array in expected.items():
         if array.dtype.kind == "f":

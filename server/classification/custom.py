@@ -9,7 +9,6 @@ import numpy as np
 from fedkd._utils.files import write_array, write_arrays
 from fedkd.errors import ReleaseError, ScenarioError
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
-from .store import MASK_FILE
 from fedkd.federation.run_directory import PRIVATE_LOG, RunDirectory
 
 from ..outages import failure_reasons
@@ -17,6 +16,7 @@ from ..runtime import GridFederation
 from ..task import RunContext
 from .protocol import ClientReplies, ProtocolSettings
 from .secure_aggregation import store_aggregate
+from .store import MASK_FILE
 
 
 def run_custom(context: RunContext, federation: GridFederation) -> None:

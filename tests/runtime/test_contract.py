@@ -2,17 +2,38 @@
 
 from __future__ import annotations
 
+from functools import partial
+from itertools import count
+
 import numpy as np
 import pytest
 
-from fedkd.algorithms import ClippedSums, Predictions
+from fedkd.algorithms import ALGORITHMS, ClippedSums
 from fedkd.errors import ArgumentError
+from fedkd.federation.schedule import Schedule
 from fedkd.testing import check_algorithm
+from server.classification.run import ClassificationServer
 from tests.errors import raises
-from tests.runtime.toy import toy
+from tests.runtime.toy import toy, with_student
 from tests.system.small import brief, small
+from tests.topics.small_run import small_topics, small_word_queries
 
 WITHOUT_RAY = ["ledger", "masked", "resumed", "bound"]
+ONE_METHOD = {"method": [{"name": "cross-entropy"}]}
+TWO_ROUNDS = {"rounds": {"count": 2}}
+PLAIN_MEAN = ONE_METHOD | {"aggregation": {"prior_correction": "none", "instance_weights": "none"}}
+HIDDEN = {"model": "bow", "hidden_size": 16, "epochs": 2}
+LELP = {"name": "lelp", "objective": "decoupled", "splitter": "pca", "num_subclasses": 2}
+# Each scenario, and the checks that apply to it besides "ledger" and "resumed"
+BUILT_IN = [
+    (partial(small, public=True, **PLAIN_MEAN), {"masked"}),
+    (partial(small, public=True, method=[LELP], teacher=HIDDEN, student=HIDDEN), set()),
+    (partial(small, public=True, **PLAIN_MEAN, **TWO_ROUNDS), {"masked"}),
+    (partial(brief, **ONE_METHOD), {"masked"}),
+    (partial(small, privacy={"epsilon": 8}, **ONE_METHOD, **TWO_ROUNDS), {"bound"}),
+    (partial(small_topics, **TWO_ROUNDS), set()),
+    (small_word_queries, {"masked"}),
+]
 
 
 def passed(outcomes):
@@ -26,9 +47,31 @@ def test_fd_passes(tmp_path):
 
 
 @pytest.mark.slow
-def test_anchored_rounds_pass(tmp_path):
-    scenario = brief(tmp_path, method=[{"name": "cross-entropy"}])
-    assert passed(check_algorithm(scenario, checks=WITHOUT_RAY)) == WITHOUT_RAY[:3]
+def test_algorithm_with_a_student_passes(tmp_path):
+    assert passed(check_algorithm(with_student(tmp_path))) == ["ledger", "masked", "resumed", "ray"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("scenario", "checks"), BUILT_IN)
+def test_built_in_algorithm_passes(tmp_path, scenario, checks):
+    outcomes = check_algorithm(scenario(tmp_path), checks=WITHOUT_RAY)
+    assert set(passed(outcomes)) == {"ledger", "resumed", *checks}
+
+
+def test_every_built_in_algorithm_is_checked(tmp_path):
+    names = {scenario(tmp_path).plan.algorithm.name for scenario, _ in BUILT_IN}
+    assert names == set(ALGORITHMS.builtin_paths)
+
+
+@pytest.mark.parametrize(("check", "part"), [("resumed", "the student"), ("masked", "soft labels")])
+def test_student_that_differs_between_runs_fails(tmp_path, monkeypatch, check, part):
+    powers = count()
+    distill = ClassificationServer.distill
+    monkeypatch.setattr(
+        ClassificationServer, "distill", lambda s, ones: distill(s, ones.cumsum(1) ** next(powers))
+    )
+    with pytest.raises(AssertionError, match=f"(?s)^{check}:.*{part}"):
+        check_algorithm(with_student(tmp_path, "teach"), checks=[check])
 
 
 @pytest.mark.parametrize("unit", ["record", "person", "client"])
@@ -63,7 +106,7 @@ def test_runtime_that_trusts_the_bound_fails(tmp_path, monkeypatch):
 
 
 def test_ledger_with_more_than_the_schedule_fails(tmp_path, monkeypatch):
-    monkeypatch.setattr("fedkd.testing.Usage._releases", lambda *_: [Predictions(range(1))])
+    monkeypatch.setattr("fedkd.testing.Usage._asked", lambda _, s, name: Schedule(s.steps[:1]))
     with pytest.raises(AssertionError, match=r"^ledger:"):
         check_algorithm(toy(tmp_path), checks=["ledger"])
 
@@ -72,6 +115,6 @@ def test_individual_steps_are_not_masked(tmp_path):
     assert not passed(check_algorithm(toy(tmp_path, individual=True), checks=["masked"]))
 
 
-def test_scenario_without_an_algorithm_is_refused(tmp_path):
-    with raises(ArgumentError, key="scenario"):
-        check_algorithm(small(tmp_path, public=True))
+def test_unknown_check_is_refused(tmp_path):
+    with raises(ArgumentError, key="checks"):
+        check_algorithm(toy(tmp_path), checks=["typo"])

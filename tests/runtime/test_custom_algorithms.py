@@ -8,15 +8,13 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from scipy.optimize import brentq
-from scipy.stats import norm
 
 import fedkd
 from fedkd._utils.files import read_arrays
 from fedkd.algorithms import Algorithm, ClippedSums, Facts, Input, Predictions, Step, Sums
 from fedkd.errors import ModelError, PolicyError, QuorumError, ReleaseError, ScenarioError
 from tests.errors import codes, raises, run_cli
-from tests.runtime.toy import EXAMPLES, ONE, toy
+from tests.runtime.toy import EXAMPLES, ONE, gaussian_epsilon, toy
 
 SECURE = {"privacy.secure_aggregation": True}
 STEP = Step("add", 1, print, Sums(ONE, max_norm=1), reveals="a sum")
@@ -158,14 +156,6 @@ def test_declined_steps_are_refused_before_any_work(tmp_path, command, changes, 
     with raises(PolicyError, key=key):
         command(toy(tmp_path), changes)
     assert not list(tmp_path.rglob("ledger.jsonl"))
-
-
-def gaussian_epsilon(noises, delta=1e-5):
-    """Compose Gaussian mechanisms exactly (Dong et al., 2022, Corollaries 2.13 and 3.3)."""
-    mu = sum(noise**-2 for noise in noises) ** 0.5
-    return brentq(
-        lambda e: norm.cdf(mu / 2 - e / mu) - np.exp(e) * norm.cdf(-mu / 2 - e / mu) - delta, 0, 50
-    )
 
 
 @pytest.mark.parametrize("privacy", [{}, SECURE])

@@ -1,7 +1,6 @@
 """A custom algorithm trains the global student on the soft labels that its own steps produce."""
 
 from __future__ import annotations
-from tests.runtime.toy import toy
 
 from html import unescape
 
@@ -20,8 +19,7 @@ from fedkd.models.training.trainer import predict_logits
 from fedkd.pipeline.fitting import fit_student
 from server.classification.run import ClassificationServer
 from tests.errors import raises
-from tests.runtime.test_custom_algorithms import gaussian_epsilon
-from tests.runtime.toy import with_student
+from tests.runtime.toy import gaussian_epsilon, toy, with_student
 
 PUBLIC = {"data.transfer.from": "transfer"}
 TEXTS = {"data.source": "generated:moods"}

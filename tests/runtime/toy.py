@@ -8,7 +8,9 @@ from pathlib import Path
 from typing import Any, Literal
 
 import numpy as np
+from scipy.optimize import brentq
 from scipy.special import softmax
+from scipy.stats import norm
 
 from fedkd.algorithms import Algorithm, ClippedSums, Input, Predictions, Step, Sums
 
@@ -35,6 +37,14 @@ def with_student(out: Path, name: str = "sharpen", **settings: Any) -> dict[str,
     """Return ``toy`` for an algorithm that has a student."""
     changes = {"method": "cross-entropy", "data.transfer.max_samples": 200, "run.baselines": False}
     return toy(out, name, **settings) | changes
+
+
+def gaussian_epsilon(noises, delta=1e-5):
+    """Compose Gaussian mechanisms exactly (Dong et al., 2022, Corollaries 2.13 and 3.3)."""
+    mu = sum(noise**-2 for noise in noises) ** 0.5
+    return brentq(
+        lambda e: norm.cdf(mu / 2 - e / mu) - np.exp(e) * norm.cdf(-mu / 2 - e / mu) - delta, 0, 50
+    )
 
 
 class Add(Algorithm):
