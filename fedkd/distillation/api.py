@@ -60,8 +60,8 @@ from fedkd.distillation.teachers import (
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice, rescope_error_key
 from fedkd.generators import Generator
 from fedkd.methods import Method
+from fedkd.methods.base import follow_up_queries
 from fedkd.methods.lelp import LELP, NUM_AXES
-from fedkd.methods.subclass.query import FollowUpQuery
 from fedkd.methods.transfer import StudentSamples
 from fedkd.models import TrainableModel
 from fedkd.models.coverage import TextUse, check_coverage, save_reference
@@ -71,11 +71,16 @@ from fedkd.models.standalone import make_standalone
 from fedkd.models.subclass_head import LAYOUT_FILE
 from fedkd.models.training.trainer import History
 from fedkd.pipeline.fitting import StudentSetup
-from fedkd.pipeline.queries import Queries, QuerySource
-from fedkd.pipeline.run import Collector, LocalTrainer, run_pipeline
+from fedkd.pipeline.queries import Queries
 from fedkd.pipeline.settings import PipelineSettings
-from fedkd.pipeline.student import TrainedStudent, check_student_loss, student_seed
-from fedkd.pipeline.targets import Replies
+from fedkd.pipeline.student import (
+    TrainedStudent,
+    check_student_loss,
+    default_positive,
+    student_seed,
+    train_student,
+)
+from fedkd.pipeline.targets import Replies, aggregate, check_views
 
 MAX_CHECKED_SAMPLES = 256
 
@@ -117,27 +122,6 @@ class DistillResult(TrainedClassifier):
         save_calibration(folder, self.class_names, self.calibration, self.rule)
 
 
-class _MemoryCollector(Collector[ArrayEnsemble]):
-    """Gives the pipeline the predictions that are already in memory."""
-
-    def __init__(self, ensemble: ArrayEnsemble, respond: FollowUp | None) -> None:
-        self.ensemble = ensemble
-        self.respond = respond
-        self.notices: list[Notice] = []
-
-    def predict(self, queries: Queries) -> Replies[ArrayEnsemble]:
-        return Replies(self.ensemble)
-
-    def follow_up(
-        self, views: Mapping[str, ArrayEnsemble], queries: Sequence[FollowUpQuery]
-    ) -> Mapping[str, ArrayEnsemble]:
-        responses = {query.name: self.respond(query) for query in queries if self.respond}
-        return {key: replace(view, follow_ups=responses) for key, view in views.items()}
-
-    def warn(self, notice: Notice) -> None:
-        self.notices.append(notice)
-
-
 def distill(
     teachers: Any,
     transfer: Any,
@@ -171,7 +155,7 @@ def distill(
 ) -> DistillResult:
     """Train a student on the teachers' predictions for unlabeled data, in memory.
 
-    This runs the same pipeline as a scenario's server, with the same defaults. An argument with
+    This runs the same stages as a scenario's server, with the same defaults. An argument with
     an entry per class or teacher is matched by name if it is a Series, DataFrame or dict, and else
     read in the order of ``class_names`` and ``teachers``.
 
@@ -313,15 +297,15 @@ def distill(
             {method.key: label_space(cost, classes)},
             positive=None if pos_label is None else pos_label_index(pos_label, classes),
         )
-        source = QuerySource(classes, _generator_inputs(generator, transfer, samples), generator)
-        collector = _MemoryCollector(ensemble, follow_up)
+        queries = Queries(_generator_inputs(generator, transfer, samples), generator)
         roles = StudentSamples.of(len(inputs) - num_generated, num_generated)
         setup = StudentSetup(
             config, len(classes), samples, student_seed(seed), roles, device=device
         )
         with rescope_error_key("model", "student"):
-            outcome = run_pipeline(source, settings, collector, LocalTrainer(setup))
-    trained = outcome.students[method.key]
+            trained, notices = _train(
+                Replies(ensemble), queries, settings, setup, respond=follow_up
+            )
     result = DistillResult(
         trained.classifier,
         classes,
@@ -334,8 +318,30 @@ def distill(
         method=trained.method,
         calibration=trained.calibration,
     )
-    _warn([*collector.notices, *trained.warnings, *_check_trained(trained, result, samples)])
+    _warn([*notices, *trained.warnings, *_check_trained(trained, result, samples)])
     return result
+
+
+def _train(
+    replies: Replies[ArrayEnsemble],
+    queries: Queries,
+    settings: PipelineSettings,
+    setup: StudentSetup,
+    *,
+    respond: FollowUp | None,
+) -> tuple[TrainedStudent, list[Notice]]:
+    """Aggregate the predictions, and return their student with any warnings about the teachers."""
+    (method,) = settings.methods
+    space = settings.spaces[method.key]
+    view = aggregate(replies, queries, settings)[method.key]
+    notices = list(check_views(replies, [view], space.names))
+    positive = settings.positive
+    if positive is None:
+        positive = default_positive(view, setup.samples)
+    if respond is not None:
+        responses = {query.name: respond(query) for query in follow_up_queries(method, view, space)}
+        view = replace(view, follow_ups=responses)
+    return train_student(method, view, space, replace(setup, positive=positive)), notices
 
 
 def _unwrap_transfer(transfer: Any) -> tuple[Any, int]:

@@ -256,7 +256,7 @@ class Plan(BasePlan):
         return adapt_to_secure_aggregation(methods, self.aggregation, self.secure_sum)
 
     def pipeline(self, spaces: Mapping[str, LabelSpace], positive: int | None) -> PipelineSettings:
-        """Return the settings of :func:`fedkd.pipeline.run.run_pipeline`.
+        """Return the settings with which students are distilled.
 
         Args:
             spaces: The classes and ground cost for each geometry.

@@ -1,9 +1,8 @@
-"""The one path from statistics to a calibrated student, which every entry point runs.
+"""The stages from the queries to a calibrated student, which every entry point runs.
 
 ==================================  ======================================================
-:mod:`~fedkd.pipeline.run`          ``run_pipeline``, and the collector that it asks
 :mod:`~fedkd.pipeline.settings`     what to run, with every automatic choice already made
-:mod:`~fedkd.pipeline.queries`      statistics, the generator and the queries
+:mod:`~fedkd.pipeline.queries`      the queries, and their generator
 :mod:`~fedkd.pipeline.targets`      the teachers of each method, and their aggregation
 :mod:`~fedkd.pipeline.rounds`       the students of an algorithm's rounds
 :mod:`~fedkd.pipeline.local_data`   a client's side of them: its split, sums and teacher

@@ -1,8 +1,8 @@
-"""The first stages: sum the clients' statistics, fit a generator and draw the queries."""
+"""The queries of a run, their source, and warnings about synthetic ones."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -10,7 +10,7 @@ from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd.data.samples import format_truncated
 from fedkd.data.types.table import TableRows
 from fedkd.errors import Notice
-from fedkd.generators.base import Generator, GeneratorKind, PublicFacts
+from fedkd.generators.base import Generator, GeneratorKind
 
 MIN_PEOPLE_PER_CLIENT = 2  # With Poisson counts, a seventh of a class is then alone at a client.
 
@@ -22,7 +22,7 @@ class QuerySource:
     Attributes:
         class_names: Class names, in index order.
         samples: The transfer set, or None to draw it from the generator.
-        generator: A fitted generator, a kind to fit, a class to plan and fit, or None.
+        generator: A fitted generator, a class to plan and fit, or None.
         num_samples: The number of samples to draw.
         seed: The run's seed.
         featurize: For a kind that ``reads_features``, maps samples to their frozen features. By
@@ -32,30 +32,11 @@ class QuerySource:
 
     class_names: Sequence[str]
     samples: Any = None
-    generator: Generator | GeneratorKind | type[GeneratorKind] | None = None
+    generator: Generator | type[GeneratorKind] | None = None
     num_samples: int = 0
     seed: int = 0
     featurize: Callable[[Any], AnyArray] | None = None
     pool: Sequence[str] = ()
-
-
-@dataclass(frozen=True)
-class SummedStatistics:
-    """The sum of the clients' statistics.
-
-    Attributes:
-        arrays: The totals, with the shapes that the kind declares.
-        noise: Standard deviation of all noise in each value.
-        has_dp: Whether any of that noise is for DP.
-        num_clients: The number of clients in the sum.
-        num_samples: Their total training set size.
-    """
-
-    arrays: Mapping[str, AnyArray]
-    noise: float
-    has_dp: bool
-    num_clients: int
-    num_samples: int
 
 
 @dataclass(frozen=True)
@@ -80,72 +61,6 @@ class Queries:
         if self.generator.kind.reads_features and self.featurize is not None:
             samples = self.featurize(samples)
         return self.generator.predict_proba(samples)
-
-
-class StatisticsCollector:
-    """Collects the clients' statistics. Override the methods that the :class:`QuerySource` needs.
-
-    A collector that can resume also stores the generator and its samples. By default, they are
-    only kept in memory.
-    """
-
-    def public_facts(self, kind: type[GeneratorKind]) -> PublicFacts:
-        """Ask the clients for what a kind is planned from, such as their sizes."""
-        raise NotImplementedError
-
-    def sum_statistics(self, kind: GeneratorKind) -> SummedStatistics:
-        """Return the sum of the clients' valid statistics."""
-        raise NotImplementedError
-
-    def keep_generator(self, kind: GeneratorKind, fit: Callable[[], Generator]) -> Generator:
-        """Return the result of ``fit``, or the generator that an earlier attempt stored."""
-        return fit()
-
-    def keep_samples(self, samples: Any, transfer_id: str) -> Any:
-        """Return the drawn samples, in the form in which teachers and students read them."""
-        return samples
-
-    def warn(self, notice: Notice) -> None:
-        """Show a warning to the user."""
-        raise NotImplementedError
-
-
-def draw_queries(source: QuerySource, collector: StatisticsCollector) -> Queries:
-    """Fit any generator to the clients' statistics, and draw the queries unless they are given.
-
-    Args:
-        source: The samples or the generator.
-        collector: The connection to the clients.
-
-    Example:
-        >>> draw_queries(QuerySource(["no", "yes"], ["a text"]), StatisticsCollector()).samples
-        ['a text']
-    """
-    generator = source.generator
-    num_private = None
-    if isinstance(generator, type):
-        generator = generator.from_facts(collector.public_facts(generator))
-    if isinstance(generator, GeneratorKind):
-        kind = generator
-        total = collector.sum_statistics(kind)
-        generator = collector.keep_generator(kind, lambda: kind.fit(total.arrays, total.noise))
-        num_private = total.num_samples
-        notices = generator.warnings()
-        if kind.has_sampler and not total.has_dp:
-            notices += check_scattered_classes(generator, source.class_names, total.num_clients)
-        for notice in notices:
-            collector.warn(notice)
-    samples = source.samples
-    if samples is None:
-        assert generator is not None, "there must be samples or a generator"
-        drawn, transfer_id = generator.draw(source.num_samples, source.seed, source.pool)
-        samples = collector.keep_samples(drawn, transfer_id)
-        for notice in check_constant_columns(samples):
-            collector.warn(notice)
-    # Rows from a schema alone have no classifier. Statistics that are all noise still have one.
-    if generator is None or (num_private is None and not generator.has_classifier):
-        return Queries(samples)
-    return Queries(samples, generator, num_private, source.featurize)
 
 
 def check_scattered_classes(

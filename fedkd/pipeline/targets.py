@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Generic
 
@@ -138,6 +138,15 @@ def _as_term(teacher: Teacher, secure_sum: SecureSum) -> Teacher:
         biases = None if bias is None else bias[None]
         weights = scheme_weights(secure_sum.scheme, probs, np.ones(1), biases, normalize=False)[0]
     return replace(teacher, weights=weights, prior_factors=factors)
+
+
+def check_views(
+    replies: Replies[EnsembleT], views: Iterable[Ensemble], class_names: Sequence[str]
+) -> Iterator[Notice]:
+    """Check for untaught classes among all clients, and among those that each method trusts."""
+    trusting = [view for view in views if view.trust_weights is not None]
+    for view in (replies.predictions, *trusting):
+        yield from check_untaught_classes(view, class_names)
 
 
 def check_untaught_classes(predictions: Ensemble, class_names: Sequence[str]) -> Iterator[Notice]:

@@ -22,7 +22,6 @@ from fedkd.models.determinism import single_thread
 from fedkd.models.training.embeddings import embed, head_weights
 from fedkd.pipeline.queries import Queries
 from fedkd.pipeline.rounds import RoundStudent
-from fedkd.pipeline.run import Collector
 from fedkd.pipeline.targets import Replies
 
 from ..store import not_stored_error
@@ -35,7 +34,7 @@ from .statistics import StatisticStore
 from .store import OutputStore
 
 
-class RoundCollector(StatisticStore, Collector[TeacherPredictions]):
+class RoundCollector(StatisticStore):
     """Collects the replies of one round, and checkpoints them once they are complete.
 
     Args:

@@ -29,9 +29,8 @@ from fedkd.federation.teachers import Distilled, TeacherSource
 from fedkd.methods import needs_bias
 from fedkd.models import parse_model
 from fedkd.models.standalone import make_standalone
-from fedkd.pipeline.queries import Queries, QuerySource, draw_queries
+from fedkd.pipeline.queries import Queries, QuerySource
 from fedkd.pipeline.rounds import Distiller, RoundsResult, RoundStudent
-from fedkd.pipeline.run import run_pipeline
 from fedkd.pipeline.settings import needs_independent_teachers, only_student
 from fedkd.pipeline.targets import add_server_teacher
 from fedkd.transport.ground_cost import LabelSpace
@@ -44,6 +43,7 @@ from .client_evaluation import evaluate_on_clients
 from .collector import RoundCollector
 from .custom import distill_once_error, run_custom, store_soft_labels
 from .distill import StudentTrainer
+from .pipeline import run_pipeline
 from .protocol import ProtocolSettings
 from .result import evaluate_classifiers
 from .round import RoundOutcome, method_ensembles
@@ -59,7 +59,7 @@ class ClassificationServer:
         plan = context.plan
         manifest = context.manifest
         self.context = context
-        self.queries = draw_queries(query_source(context), StatisticStore(context))
+        self.queries = StatisticStore(context).draw_queries(query_source(context))
         self.settings = protocol_settings(context, self.queries)
 
         spaces = build_label_spaces(plan.labels, plan.methods, manifest, context.folder.cache.root)
@@ -170,7 +170,7 @@ class ClassificationServer:
                 trainer = replace(trainer, test=to_inputs(trainer.transfer)[self.held_out])
         queries = replace(self.queries, samples=trainer.transfer)
         collector = RoundCollector(self.context, settings, source, self.label_sets, self.teacher)
-        federated = (_Rounds(self.federation, rounds), trainer) if rounds else None
+        federated = _Rounds(self.federation, rounds) if rounds else None
         pipeline = replace(self.pipeline, has_teachers=source is not None)
         outcome = run_pipeline(queries, pipeline, collector, trainer, federated)
         if outcome.rounds is not None:

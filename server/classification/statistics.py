@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import inspect
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import GenericArray
+from fedkd._utils.arrays import AnyArray, GenericArray
 from fedkd._utils.files import atomic_open, read_arrays, read_json_or_none, write_arrays, write_json
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
@@ -25,7 +25,12 @@ from fedkd.federation.public_facts import Census, public_facts, take_census
 from fedkd.federation.releases import EVALUATION, WORDS
 from fedkd.federation.releases.generators import GeneratorStatistic, Words
 from fedkd.generators import Generator, GeneratorKind, PublicFacts, WordSketch, load_generator
-from fedkd.pipeline.queries import StatisticsCollector, SummedStatistics
+from fedkd.pipeline.queries import (
+    Queries,
+    QuerySource,
+    check_constant_columns,
+    check_scattered_classes,
+)
 
 from ..statistics import discover_contributors, planned_noise, sum_statistic
 from ..task import RunContext
@@ -33,7 +38,7 @@ from .budget_split import divide_budget
 from .secure_aggregation import eligible_members
 
 
-class StatisticStore(StatisticsCollector):
+class StatisticStore:
     """Requests each statistic once, and keeps its sum in ``statistics/NAME.npz``.
 
     Besides the statistic's arrays, a file has metadata whose names start with an underscore.
@@ -44,7 +49,39 @@ class StatisticStore(StatisticsCollector):
         self._statistics = context.plan.privacy.released_statistics
         self._num_classes = len(context.manifest.class_names)
 
-    def public_facts(self, kind: type[GeneratorKind]) -> PublicFacts:
+    def draw_queries(self, source: QuerySource) -> Queries:
+        """Fit any generator to the clients' statistics, and draw the queries unless they are given.
+
+        Raises:
+            QuorumError: If too few clients deliver their statistics.
+            PolicyError: If all of them decline to.
+        """
+        generator = source.generator
+        num_private = None
+        if isinstance(generator, type):
+            kind = generator.from_facts(self._public_facts(generator))
+            total = self._sum_statistics(kind)
+            generator = self._fit_generator(kind, total)
+            num_private = int(total["_num_samples"])
+            notices = generator.warnings()
+            if kind.has_sampler and not total["_stddev"]:
+                num_clients = len(total["_clients"])
+                notices += check_scattered_classes(generator, source.class_names, num_clients)
+            for notice in notices:
+                self.warn(notice)
+        samples = source.samples
+        if samples is None:
+            assert generator is not None, "there must be samples or a generator"
+            drawn, transfer_id = generator.draw(source.num_samples, source.seed, source.pool)
+            samples = self._keep_samples(drawn, transfer_id)
+            for notice in check_constant_columns(samples):
+                self.warn(notice)
+        # Rows from a schema alone have no classifier. Statistics that are all noise still have one.
+        if generator is None or (num_private is None and not generator.has_classifier):
+            return Queries(samples)
+        return Queries(samples, generator, num_private, source.featurize)
+
+    def _public_facts(self, kind: type[GeneratorKind]) -> PublicFacts:
         """Ask the clients for their sizes and words, or recall them if the statistic is stored."""
         context = self.context
         return public_facts(
@@ -56,24 +93,13 @@ class StatisticStore(StatisticsCollector):
             cache_dir=context.folder.cache.root,
         )
 
-    def sum_statistics(self, kind: GeneratorKind) -> SummedStatistics:
-        """Collect the generator's statistic and then all others, as far as they are not stored.
-
-        Raises:
-            QuorumError: If too few clients deliver their statistics.
-            PolicyError: If all of them decline to.
-        """
+    def _sum_statistics(self, kind: GeneratorKind) -> Mapping[str, AnyArray]:
+        """Collect the generator's statistic and then all others, as far as they are not stored."""
         statistic = self._statistics[kind.statistic]
         assert isinstance(statistic, GeneratorStatistic)
         total = self._total(kind.statistic, statistic.parameters(kind))
         self.collect_remaining()
-        return SummedStatistics(
-            total,
-            float(total["_noise"]),
-            has_dp=bool(total["_stddev"]),
-            num_clients=len(total["_clients"]),
-            num_samples=int(total["_num_samples"]),
-        )
+        return total
 
     def collect_remaining(self) -> None:
         """Collect the statistics that no generator needs, such as those of plugins."""
@@ -81,8 +107,9 @@ class StatisticStore(StatisticsCollector):
             if name != EVALUATION:
                 self._total(name, {})
 
-    def keep_generator(self, kind: GeneratorKind, fit: Callable[[], Generator]) -> Generator:
-        """Store a generator that clients will receive, since they accept only one per run."""
+    def _fit_generator(self, kind: GeneratorKind, total: Mapping[str, AnyArray]) -> Generator:
+        """Fit a generator. One that clients receive is stored, as they accept only one per run."""
+        fit = partial(kind.fit, total, float(total["_noise"]))
         if not kind.has_sampler:
             return fit()
         folder = self.context.folder
@@ -92,14 +119,13 @@ class StatisticStore(StatisticsCollector):
                 with atomic_open(folder.generator) as file:
                     file.write(fit().to_bytes())
 
-            total = read_arrays(folder.statistic(kind.statistic))
             arrays = [total[key] for key in (*kind.shapes, "_noise")]
             inputs = [kind.name, kind.to_dict(), inspect.getmodule(kind), arrays]
             output = str(folder.generator.relative_to(folder.root))
             folder.cache.run("generators", inputs, folder.root, [output], write)
         return load_generator(folder.generator.read_bytes())
 
-    def keep_samples(self, samples: Any, transfer_id: str) -> Inputs:
+    def _keep_samples(self, samples: Any, transfer_id: str) -> Inputs:
         """Store the samples, and make them the subject of all further requests."""
         context = self.context
         file = context.folder.public / "transfer.jsonl"

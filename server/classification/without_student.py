@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from fedkd.app.report.results import SeedResult
 from fedkd.federation.protocol.fields import Fields
-from fedkd.pipeline.queries import draw_queries
 
 from ..runtime import GridFederation
 from ..task import RunContext
@@ -18,7 +17,7 @@ def run_algorithm(context: RunContext) -> SeedResult:
     algorithm = context.plan.algorithm
     generator: Fields = {}
     if algorithm.needs_queries:
-        queries = draw_queries(query_source(context), StatisticStore(context))
+        queries = StatisticStore(context).draw_queries(query_source(context))
         generator = protocol_settings(context, queries).generator
     run_custom(context, GridFederation(context, algorithm, generator))
     return SeedResult(context.folder, context.seed, {algorithm.name: {}})
