@@ -10,8 +10,6 @@ from functools import partial
 from typing import Any
 
 import numpy as np
-import torch
-from torch.nn import functional as F
 
 from fedkd._utils.arrays import Float32Array, Int64Array
 from fedkd._utils.files import read_json_or_none, write_json
@@ -23,10 +21,9 @@ from fedkd.federation.privacy.secure_aggregation.terms import extend_history
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.models import Classifier, TrainableModel, classifier, parse_model
 from fedkd.models.determinism import single_thread
-from fedkd.models.inputs import Subset, take_rows
+from fedkd.models.inputs import Subset
 from fedkd.models.training import trainer
 from fedkd.models.training.label_loss import teacher_loss
-from fedkd.models.training.trainer import LossFunction
 
 from ..client import Client
 from ..gate import charge_training
@@ -76,7 +73,7 @@ def train_on_soft_labels(
     teacher = load_with_extended_vocab(last.round_dir / "teacher", samples, cache_dir)
     seed = derive_seed(config.seed, config.name, client.round, "digest")
     settings = _with_epochs(model, rounds.digest_epochs)
-    digest = partial(trainer.fit, teacher, samples, soft_label_loss(targets), seed=seed)
+    digest = partial(trainer.fit, teacher, samples, trainer.soft_label_loss(targets), seed=seed)
     try:
         history = digest(settings)
         if must_change_teacher(client) and not history.best_epoch:
@@ -154,14 +151,6 @@ def get_personalized_round(client: Client) -> int:
     """Return the round whose teacher is currently the client's personalized model."""
     chosen = read_json_or_none(client.round_dir / PERSONALIZED_FILE) or {"round": client.round}
     return int(chosen["round"])
-
-
-def soft_label_loss(probs: Float32Array) -> LossFunction:
-    """Return a cross-entropy loss against soft labels of shape (num_samples, num_classes)."""
-    targets = torch.from_numpy(np.ascontiguousarray(probs, np.float32))
-    return lambda logits, indices: F.cross_entropy(
-        logits, take_rows(targets, indices, logits.device)
-    )
 
 
 def _with_epochs(model: TrainableModel, epochs: int) -> TrainableModel:

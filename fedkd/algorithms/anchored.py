@@ -87,7 +87,7 @@ def validate(site: Site, student: ReceivedStudent, first: ReceivedStudent) -> Va
 
     first_logits = site.cached(first.sha256, lambda: predict(first))
     logits = first_logits if student == first else predict(student)
-    return asdict(site.data.validate_logits(logits, first_logits))
+    return asdict(site.data.validate(logits, first_logits))
 
 
 def teach(site: Site, student: ReceivedStudent) -> Values:

@@ -209,11 +209,6 @@ class RunDirectory:
         return self.round_dir / "round.json"
 
     @property
-    def validation(self) -> Path:
-        """File with the clients' validation of the last student of rounds under DP."""
-        return self.round_dir / "validation.npz"
-
-    @property
     def students(self) -> Path:
         """Directory with one saved student per method."""
         return self.round_dir / "students"

@@ -113,20 +113,16 @@ class ClientModel:
         Raises:
             ArgumentError: If ``probs`` has another shape, or negative values as logits do.
         """
-        targets = torch.tensor(np.asarray(probs, np.float32))
+        targets = np.asarray(probs, np.float32).copy()
         shape = (len(queries), len(self.class_names))
         if targets.shape != shape:
             message = f"$key must have the shape {shape}, got $value."
-            raise ArgumentError(message, key="probs", value=tuple(targets.shape))
+            raise ArgumentError(message, key="probs", value=targets.shape)
         if (targets < 0).any():
             message = "$key must hold probabilities, but contains $value."
             hint = "Apply softmax to logits, and clip rounding errors at 0."
             raise ArgumentError(message, key="probs", value=float(targets.min()), hint=hint)
-
-        def loss(logits: Tensor, indices: Tensor) -> Tensor:
-            return functional.cross_entropy(logits, take_rows(targets, indices, logits.device))
-
-        self._fit(self.classifier, queries, loss, epochs)
+        self._fit(self.classifier, queries, trainer.soft_label_loss(targets), epochs)
 
     def logits(self, inputs: Sequence[Any] | None = None) -> Float64Array:
         """Predict ``inputs``, or else the training samples, shape (num_samples, num_classes)."""

@@ -67,20 +67,13 @@ class LocalData:
         """Return the logits of a student with these settings, shape (num_samples, num_classes)."""
         return finite_logits(student, self._common_features(model))
 
-    def validate(
-        self, current: Classifier, first: Classifier, model: TrainableModel
-    ) -> ValidationSums:
+    def validate(self, current: Float64Array, first: Float64Array) -> ValidationSums:
         """Return what the client reports about a student.
 
         Args:
-            current: The student.
-            first: Student 0.
-            model: The settings of both.
+            current: The student's logits from :meth:`predict`, shape (num_samples, num_classes).
+            first: Those of student 0, of the same shape.
         """
-        return self.validate_logits(self.predict(current, model), self.predict(first, model))
-
-    def validate_logits(self, current: Float64Array, first: Float64Array) -> ValidationSums:
-        """Like :meth:`validate`, for what :meth:`predict` returns for the two students."""
         train, held_out = self.split
         logits = np.stack([current, first])
         people = self._people(train)

@@ -177,7 +177,7 @@ def test_single_lelp_pseudo_subclass_has_probability_one():
     np.testing.assert_array_equal(conditional, 1)
 
 
-def test_lelp_clustering_rejects_invalid_embeddings_and_settings():
+def test_lelp_clustering_rejects_invalid_embeddings():
     embeddings, head, membership = teacher()
     broken = embeddings.copy()
     broken[3, 2] = np.nan
@@ -185,9 +185,3 @@ def test_lelp_clustering_rejects_invalid_embeddings_and_settings():
         subclass_conditionals(broken, head, membership, SubclassConfig(), "a")
     with raises(ScenarioError, code="embedding_too_small", value=6):
         subclass_conditionals(embeddings[:, :6], head[:, :6], membership, SubclassConfig(), "a")
-    for wrong in ({"subclasses": 0}, {"beta": 0.0}, {"beta": float("nan")}):
-        with raises(ReleaseError, key=next(iter(wrong))):
-            SubclassConfig.from_fields(SubclassConfig().to_fields() | wrong)
-    assert SubclassConfig.from_fields(SubclassConfig(beta=0.5).to_fields()) == SubclassConfig(
-        beta=0.5
-    )

@@ -334,7 +334,7 @@ def attack_validation(game: Game) -> dict[str, float]:
     for row, target in enumerate(game.features(game.candidates.inputs)):
         _aim(student, target)
         for index, data in enumerate(datasets):
-            sums = data.validate(student, silent, settings)
+            sums = data.validate(data.predict(student, settings), data.predict(silent, settings))
             in_training = np.rint(UNITS * sums.expected[0, 1]) / UNITS
             is_held_out = abs(sums.losses[-1, 0] - sums.losses[0, -1]) > 1
             counts[row, index] = in_training + is_held_out

@@ -7,9 +7,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass
-from typing import Any, Literal
+from typing import Literal
 
 import numpy as np
 
@@ -60,24 +60,9 @@ class SubclassConfig:
         return self.subclasses + (num_classes if self.null_projection else 0)
 
     def to_fields(self) -> dict[str, int | float | str]:
-        """Serialize the LELP settings as scalar fields of a request to a client."""
+        """Return the settings that all clients share, which identify stored replies."""
         settings = {name: value for name, value in asdict(self).items() if name != "seed"}
         return settings | {"null_projection": int(self.null_projection)}
-
-    @classmethod
-    def from_fields(cls, fields: Mapping[str, Any]) -> SubclassConfig:
-        """Parse a request's LELP settings, raising ``ReleaseError`` if out of range."""
-        split = cls(
-            int(fields["subclasses"]),
-            float(fields["beta"]),
-            fields["splitter"],
-            bool(int(fields["null_projection"])),
-            fields["rotation"],
-        )
-        for key, value in (("subclasses", split.subclasses), ("beta", split.beta)):
-            if not value > 0:
-                raise ReleaseError("$key must be positive, but it is $value.", key=key, value=value)
-        return split
 
 
 def subclass_conditionals(

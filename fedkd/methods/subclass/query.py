@@ -18,7 +18,6 @@ from fedkd.losses.subclass.assignment import (
 )
 
 FollowUpKind = Literal["subclasses", "embeddings"]
-FOLLOW_UP_KINDS: tuple[FollowUpKind, ...] = ("subclasses", "embeddings")
 
 
 @dataclass(frozen=True)

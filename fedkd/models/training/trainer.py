@@ -279,6 +279,14 @@ def hard_label_loss(label: Int64Array) -> LossFunction:
     return TargetLoss(loss, label)
 
 
+def soft_label_loss(probs: Float32Array) -> LossFunction:
+    """Return a cross-entropy loss against soft labels of shape (num_samples, num_classes)."""
+    targets = torch.from_numpy(np.ascontiguousarray(probs, np.float32))
+    return lambda logits, indices: functional.cross_entropy(
+        logits, take_rows(targets, indices, logits.device)
+    )
+
+
 def reindex(loss: LossFunction, indices: Int64Array) -> LossFunction:
     """Adapt a loss on the transfer set to its subset at ``indices``, shape (subset_size,)."""
     index = torch.from_numpy(indices)

@@ -1,8 +1,7 @@
-"""Scatter plots with error bars and non-overlapping point labels."""
+"""Scatter plots with non-overlapping point labels."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import product
@@ -17,7 +16,6 @@ from fedkd._utils.arrays import Float64Array
 from fedkd.app.report.charts.svg import (
     BACKGROUND_COLOR,
     BLUE,
-    MUTED_COLOR,
     PANEL_SIZE,
     draw_svg,
     tooltip_id,
@@ -37,27 +35,20 @@ _LABEL_POSITIONS = (
     ((0, 19), "center", "bottom"),
     ((0, -19), "center", "top"),
 )
-_OVERFLOW_FACTOR = 4.0  # Points without an x value are drawn at this multiple of the largest x.
 _MAX_DENSE_TICK_RATIO = 500  # Log axes that span a smaller ratio get two ticks per decade.
 _MIN_SI_PREFIX_VALUE = 10_000
 
 
 @dataclass(frozen=True)
 class Point:
-    """A labeled point with optional error bars.
-
-    If ``x`` is None, the point is drawn in the overflow area to the right of a logarithmic axis.
-    """
+    """A labeled point."""
 
     name: str
-    x: float | None
+    x: float
     y: float
     tooltip: str = ""
     color: str = BLUE
-    marker: str = "o"
     filled: bool = True
-    x_bounds: tuple[float, float] | None = None
-    y_bounds: tuple[float, float] | None = None
 
 
 def draw_scatter(
@@ -67,47 +58,34 @@ def draw_scatter(
     y_title: str,
     *,
     log_x: bool = False,
-    overflow_label: str = "",
 ) -> str:
     """Render a scatter plot as inline SVG.
 
     Args:
         name: Prefix for element IDs, unique within the page.
-        points: The labeled points, with any error bars.
+        points: The labeled points.
         x_title: Title of the x axis.
         y_title: Title of the y axis.
         log_x: Whether the x axis is logarithmic.
-        overflow_label: Title of the area for points without ``x``. Implies ``log_x``.
     """
-    overflow_x = _OVERFLOW_FACTOR * max((point.x for point in points if point.x), default=1.0)
 
     def draw(figure: Figure) -> None:
         ax = figure.subplots()
         ax.set(xlabel=x_title, ylabel=y_title)
         ax.grid()
-        if log_x or overflow_label:
+        if log_x:
             values = [point.x for point in points if point.x]
             dense = bool(values) and max(values) < _MAX_DENSE_TICK_RATIO * min(values)
-            limit = overflow_x / 1.6 if overflow_label else math.inf
             ax.set_xscale("log")
             ax.xaxis.set_major_locator(LogLocator(subs=(1, 3) if dense else (1,)))
-            ax.xaxis.set_major_formatter(lambda x, _: f"{x:g}" if x < limit else "")
+            ax.xaxis.set_major_formatter(lambda x, _: f"{x:g}")
             ax.xaxis.set_minor_locator(NullLocator())
-        elif any(point.x and point.x >= _MIN_SI_PREFIX_VALUE for point in points):
+        elif any(point.x >= _MIN_SI_PREFIX_VALUE for point in points):
             ax.xaxis.set_major_formatter(EngFormatter(sep=""))  # 40k, 2M
-        if overflow_label:
-            ax.axvline(overflow_x / 1.6, color=MUTED_COLOR, lw=0.9, ls=(0, (2, 2)))
-            ax.set_title(
-                overflow_label, loc="right", size=_FONT_SIZE, weight="normal", color=MUTED_COLOR
-            )
-        positions = np.array([[overflow_x if p.x is None else p.x, p.y] for p in points]).reshape(
-            -1, 2
-        )
-        for point, (x, y) in zip(points, positions, strict=True):
-            _draw_point(ax, point, x, y)
+        for point in points:
+            _draw_point(ax, point)
         ax.margins(0.09)
-        if overflow_label:
-            ax.set_xlim(right=3 * overflow_x)  # Leave space for the labels.
+        positions = np.array([[point.x, point.y] for point in points]).reshape(-1, 2)
         annotate_points(ax, positions, [point.name for point in points])
 
     return draw_svg(name, f"{y_title} against {x_title}", (PANEL_SIZE, 3.2), draw)
@@ -148,17 +126,13 @@ def annotate_points(ax: Axes, positions: Float64Array, names: Sequence[str]) -> 
             text.remove()
 
 
-def _draw_point(ax: Axes, point: Point, x: float, y: float) -> None:
+def _draw_point(ax: Axes, point: Point) -> None:
     color = point.color
-    if point.y_bounds:
-        ax.plot([x, x], point.y_bounds, color=color, lw=1.3, alpha=0.6)
-    if point.x_bounds and point.x is not None:
-        ax.plot(point.x_bounds, [y, y], color=color, lw=1.3, alpha=0.6)
     ax.scatter(
-        x,
-        y,
+        point.x,
+        point.y,
         s=38,
-        marker=point.marker,
+        marker="o",
         lw=1.4,
         zorder=3,
         color=color if point.filled else BACKGROUND_COLOR,
