@@ -145,7 +145,8 @@ def check_views(
 ) -> Iterator[Notice]:
     """Check for untaught classes among all clients, and among those that each method trusts."""
     trusting = [view for view in views if view.trust_weights is not None]
-    for view in [replies.predictions, *trusting]:
+    yield from check_untaught_classes(replies.predictions, class_names)
+    for view in trusting:
         yield from check_untaught_classes(view, class_names)
 
 

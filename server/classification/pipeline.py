@@ -39,7 +39,7 @@ class Outcome:
         replies: The predictions for the queries.
         views: The ensemble that each method distilled, by its key.
         students: Each method's test probabilities, shape (num_samples, num_classes).
-        rounds: The anchored rounds, if any. Students then learn their soft labels, not ``views``.
+        rounds: The rounds, if any. Students then learn their soft labels, not ``views``.
     """
 
     replies: Replies[TeacherPredictions]
