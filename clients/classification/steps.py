@@ -20,6 +20,7 @@ from fedkd.federation.releases.steps import Outputs, Scalars, TeacherProbabiliti
 from fedkd.federation.schedule import Step, built_in
 from fedkd.models.base import Classifier
 
+from ..client import Client
 from ..inputs import input_hash, load_input
 from ..outputs import is_masked, release_chunk, requested_rows
 from ..public_sets import public_fingerprint
@@ -45,6 +46,7 @@ def serve_teacher_step(
     public_id = str(fields["transfer_id"])
     if isinstance(release, TeacherProbabilities):
         rows = requested_rows(fields, release.rows)
+        _check_teachers_round(teacher.client, step, fields)
         if is_masked(teacher.client.config.secure_aggregation, step, fields):
             return mask_probabilities(teacher, release.public_set, rows, fields)
         return teacher.release_predictions(release.public_set, rows, public_id)
@@ -53,6 +55,13 @@ def serve_teacher_step(
         return teacher.release_bias(public_id)
     teacher.client.check_public_set("transfer", public_id)
     return release_chunk(teacher.client, release, fields, lambda: _compute(teacher, step))
+
+
+def _check_teachers_round(client: Client, step: Step, fields: Fields) -> None:
+    """Refuse a later round's new queries, which the server could ask again of each new teacher."""
+    own = client.schedule.by_name[step.name].get(client.round)
+    if own and own.release and any(other.changes_teacher for other in client.schedule):
+        requested_rows(fields, own.release.rows)
 
 
 def _compute(teacher: ClassifierClient, step: Step) -> dict[str, Any]:

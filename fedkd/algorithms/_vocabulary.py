@@ -51,7 +51,9 @@ class TopicAlgorithm(Algorithm):
             Outputs(WordCounts(), range(0)),
             reveals="an empty list of words" if words.strategy == "public" else reveals,
             individual=True,
-            consent=("predictions",),
+            consent=("predictions",)
+            if words.strategy == "public"
+            else ("predictions", WORD_COUNTS),
         )
 
     def vocabulary_input(self) -> Input:

@@ -9,7 +9,7 @@ import pytest
 
 from fedkd.app.deploy.approval.decisions import receive_job, review_job
 from fedkd.data.types.storage import fingerprint
-from fedkd.errors import BudgetError, DeployError, PolicyError, ReleaseError
+from fedkd.errors import BudgetError, DataError, DeployError, PolicyError, ReleaseError
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.messages import ARRAYS, parse_description, read_refusal
 from tests.clients.secagg import make_terms
@@ -204,3 +204,34 @@ def test_new_noisy_releases_stay_within_the_forecast(tmp_path):
     assert not read_refusal(predict(99))
     assert_refused(predict(98), BudgetError, code="unplanned")
     assert not read_refusal(predict(99))
+
+
+def test_each_rounds_queries_are_answered_by_one_teacher(tmp_path):
+    """Otherwise, n rounds would give n (n + 1) / 2 sets of predictions."""
+    client = deploy_reviews(tmp_path / "d", "allow = ['defaults', 'codistillation']")
+    job = submit(tmp_path / "d", "rounds={protocol='consensus', count=2, samples_per_round=50}")
+    approve(client, job)
+    run = job.runs[0]
+    fields = {"transfer_id": fingerprint(job.public[0].transfer), "start": 50, "stop": 100}
+    ask(client, run, "train")
+    early = ask(client, run, "predict_transfer", round_number=1, **fields)
+    assert_refused(early, ReleaseError, key="row_range")
+    send_labels(client, run, "consensus", 1, [[0.5, 0.5]] * 40)
+    ask(client, run, "codistill", round_number=1)
+    assert ARRAYS in ask(client, run, "predict_transfer", round_number=1, **fields)
+
+
+@pytest.mark.parametrize("size", [90, 10**30])
+def test_rounds_cannot_reach_beyond_the_transfer_set(tmp_path, size):
+    client = deploy_reviews(tmp_path / "d")
+    rounds = {"protocol": "consensus", "count": 3, "samples_per_round": size}
+    with raises(DataError, key="rounds.samples_per_round"):
+        approve(client, forge(submit(tmp_path / "d"), rounds=rounds))
+
+
+@pytest.mark.parametrize("hidden_size", [0, 64])
+def test_approval_warns_of_a_teacher_without_embeddings(tmp_path, hidden_size):
+    client = deploy_reviews(tmp_path / "d")
+    configure(client, teacher={"model": "bow", "hidden_size": hidden_size})
+    lines = approve(client, submit(tmp_path / "d", "method=[{name='lelp'}]"))
+    assert ("no_embeddings" in codes(lines)) == (not hidden_size)

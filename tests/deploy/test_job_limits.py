@@ -165,6 +165,15 @@ def test_topic_job_cannot_ask_for_huge_embeddings(topic_deployment):
     assert_refused_for(topic_deployment / "clients/client-0", job, key=MEMORY)
 
 
+def test_topic_job_cannot_send_huge_student_topics(topic_deployment):
+    client = topic_deployment / "clients/client-0"
+    set_policy(client, "allow = ['defaults', 'codistillation']")
+    job = submit(topic_deployment, "rounds.count=2")
+    JobPlan(client, job)
+    job = forge(job, topics=job.scenario["topics"] | {"student": {"num_topics": 10**7}})
+    assert_refused_for(client, job, key=MEMORY)
+
+
 def test_cost_does_not_depend_on_the_number_of_records(client):
     set_policy(client, FIXED_NOISE)
     job = submit(client.parents[1])

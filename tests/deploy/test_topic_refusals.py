@@ -195,3 +195,12 @@ def test_student_with_more_topics_than_public_documents_is_rejected(tmp_path: Pa
     )
     with raises(DataError, key="topics.student.num_topics", value=61):
         submit(folder)
+
+
+def test_consent_to_predictions_does_not_release_private_words(topic_deployment: Path) -> None:
+    client = topic_deployment / "clients" / "client-0"
+    set_policy(client, "allow = ['predictions']")
+    with raises(PolicyError, key="allow.word_counts"):
+        approve(client)
+    approve(client, submit(topic_deployment, "topics.vocabulary.strategy=public"))
+    assert not take(seed_dir(client), "word_counts").arrays["words"].size

@@ -156,3 +156,24 @@ def test_student_and_its_export_learn_the_gap_between_two_dates():
     assert roc_auc_score(new.label, probs[:, 1]) > 0.95
     export_onnx(find_student_dir(run.folder, None), Path("a.onnx"))
     np.testing.assert_allclose(FrozenTeacher(name="a.onnx").predict_raw(new)[1], probs, atol=1e-5)
+
+
+@pytest.mark.parametrize("route", ["init", "simulation"])
+def test_draft_counts_people_instead_of_rows(route):
+    table = many_kinds(300)[["ward", "zip_code", "notes", "label"]]
+    table["person"] = [f"P{row}" for row in range(300)]
+    table.loc[:19, ["person", "ward", "zip_code"]] = "P0", "secret", 99_123
+    table.loc[:19, "notes"] += " secret"
+    table.loc[20:24, ["ward", "zip_code"]] = "shared", 99_456
+    table.loc[20:24, "notes"] += " shared"
+    values = settings(table, group_column="person")
+    if route == "init":
+        init(Path("a.csv"), label="label", group="person")
+        schema = DataSchema.read("a.schema.json")
+    else:
+        table[100:].assign(person="other").to_csv("b.csv", index=False)
+        values["data"]["source"]["test"] = "b.csv"
+        schema = build_federation(parse_scenario(values), seed=0).transfer.inputs.data_schema
+    text = json.dumps(schema.to_dict())
+    assert "secret" not in text and "99123" not in text
+    assert text.count('"shared"') == 2 and "99456" in text

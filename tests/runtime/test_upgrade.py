@@ -8,7 +8,7 @@ import pytest
 from fedkd._utils.files import read_json, write_json
 from fedkd.app.deploy.approval.decisions import check_client
 from fedkd.app.experiment.prepare import prepare_run
-from fedkd.errors import DataError, PolicyError
+from fedkd.errors import DataError, DeployError, PolicyError
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.ledger import metrics_entry, release_entry
 from fedkd.federation.protocol.release import Release
@@ -68,3 +68,14 @@ def test_unfinished_run_is_refused_before_any_request(tmp_path, has_begun):
     with raises(DataError, code="outdated_run"):
         run(scenario)
     assert not list(folder.records("wire"))
+
+
+def test_old_job_cannot_be_approved_again(tmp_path):
+    """Its rounds have other steps now, which would spend their share of the budget again."""
+    root = hospitals.deploy(tmp_path, "epsilon = 20\n" + allow("votes"))
+    client = root / "clients/a"
+    job = submit(root, "privacy.epsilon=4", "rounds.count=2")
+    approve(client, job)
+    (client / "state" / job.id / "0/policy.toml").write_text("allow_instance_weights = true")
+    with raises(DeployError, code="outdated_job"):
+        approve(client, job)

@@ -94,7 +94,7 @@ def draft_data_schema(
         return DataSchema(origin="drafted", image=profile.inputs.draft_schema()), False
     if profile.inputs.name != "table" or not profile.features:
         return None, False
-    schema = draft_schema(tables, profile.features)
+    schema = draft_schema(tables, profile.features, group=profile.group)
     findings = (finding for table in tables for finding in apply_schema(schema, table)[1])
     has_violations = any(finding.is_violation for finding in findings)
     if profile.label_schema:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Generic, TypeVar
@@ -90,6 +90,10 @@ class ClientSetup(ABC, Generic[ScenarioT]):
     @abstractmethod
     def check(self, policy: PrivacyPolicy) -> None:
         """Raise ``PolicyError`` if the client's policy or teacher does not suit the task."""
+
+    def warnings(self) -> Iterable[str]:
+        """Return what the operator should know about the teacher before approving the job."""
+        return ()
 
     def step_bytes(self, policy: PrivacyPolicy, step: Step) -> int:
         """Return the size of a step's arrays, or 0 if that depends on what the server sends."""

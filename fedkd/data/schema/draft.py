@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -34,6 +35,7 @@ from fedkd.data.schema.model import (
 )
 from fedkd.data.schema.readings import are_categories, settle_decimal_marks
 from fedkd.data.schema.validation import apply_schema, is_plain_number, read_number
+from fedkd.errors import ArgumentError
 
 MIN_CATEGORY_LIMIT = 100  # per column, however few rows it has
 MAX_WORDS = 200  # per column
@@ -62,16 +64,22 @@ _DATE_FORMATS = ["default"] + [d + t for d in (*_DAYS, *_DAYS_SHORT, *_DAYS_NAME
 _NUM_PROBES = 5  # cells on which a format is tried before the whole column
 
 
-def draft_schema(tables: Iterable[Any], columns: Sequence[str] | None = None) -> DataSchema:
+def draft_schema(
+    tables: Iterable[Any], columns: Sequence[str] | None = None, *, group: str | None = None
+) -> DataSchema:
     """Draft a schema that the given tables satisfy, apart from stray text among numbers.
 
-    Ranges are rounded outward, and categories and words in fewer than five rows are left out. That
-    is no privacy guarantee, so the result is marked as drafted.
+    Ranges are rounded outward, and categories and words of fewer than five people are left out.
+    That is no privacy guarantee, so the result is marked as drafted.
 
     Args:
         tables: One table per site: pandas or polars DataFrames, Arrow tables or mappings from
             names to cells. Their columns may differ.
-        columns: The columns to describe. By default, those of any table.
+        columns: The columns to describe. By default, those of any table, except for ``group``.
+        group: The column with each person's ID. Without one, each row counts as a person.
+
+    Raises:
+        ArgumentError: If no table has the column ``group``.
 
     Example:
         >>> schema = draft_schema([{"paid": ["$1,250.00", "$80.50"], "on": ["31/01/2024", ""]}])
@@ -79,13 +87,24 @@ def draft_schema(tables: Iterable[Any], columns: Sequence[str] | None = None) ->
         ((0.0, 1500.0), '%d/%m/%Y')
     """
     parts = list(map(to_columns, tables))
-    names = dict.fromkeys(name for part in parts for name in part) if columns is None else columns
+    found = dict.fromkeys(name for part in parts for name in part)
+    if group and group not in found:
+        raise ArgumentError(
+            "$key is $value, but no table has that column.", key="group", value=group
+        )
+    names = [name for name in found if name != group] if columns is None else columns
     by_table = {name: [_cells_or_blanks(part, name) for part in parts] for name in names}
     cells = {name: Coded.concat(by_table[name]) for name in names}
     fields = [infer_codes(name, by_table[name]) or infer_type(name, cells[name]) for name in names]
     types = DataSchema(origin="inferred", fields=tuple(settle_decimal_marks(fields, by_table)))
     cells |= {c.name: _spell_numbers(cells[c.name]) for c in fields if c.kind == "category"}
-    return complete_schema(types, apply_schema(types, cells)[0])
+    groups = _read_groups(parts, group) if group else ()
+    return complete_schema(types, apply_schema(types, cells)[0], groups)
+
+
+def _read_groups(tables: Sequence[Mapping[str, Any]], name: str) -> list[str]:
+    """Return each row's person. Equal IDs in two tables count as one, and so do all blanks."""
+    return list(_spell_numbers(Coded.concat(_cells_or_blanks(table, name) for table in tables)))
 
 
 def _spell_numbers(cells: Coded) -> Coded:
@@ -99,7 +118,9 @@ def _cells_or_blanks(table: Mapping[str, Any], name: str) -> Any:
     return table[name] if name in table else [""] * len(next(iter(table.values()), ()))
 
 
-def complete_schema(schema: DataSchema, arrays: Mapping[str, AnyArray]) -> DataSchema:
+def complete_schema(
+    schema: DataSchema, arrays: Mapping[str, AnyArray], groups: Sequence[str] = ()
+) -> DataSchema:
     """Draft the ranges, categories and words that a schema lacks. Every draft comes from here.
 
     Whatever the schema declares is kept. Only if its types were inferred may numbers become
@@ -108,6 +129,7 @@ def complete_schema(schema: DataSchema, arrays: Mapping[str, AnyArray]) -> DataS
     Args:
         schema: The columns, with at least their types.
         arrays: Their cells as :func:`apply_schema` parses them, shape (num_rows,).
+        groups: The ID of each row's person, if known.
 
     Returns:
         A schema that is marked as drafted, with a domain for each of its ``model_columns``.
@@ -119,7 +141,9 @@ def complete_schema(schema: DataSchema, arrays: Mapping[str, AnyArray]) -> DataS
         (0.0, 90.0)
     """
     is_inferred = schema.origin == "inferred"
-    fields = [_draft_column(c, arrays[c.name], is_inferred=is_inferred) for c in schema.fields]
+    fields = [
+        _draft_column(c, arrays[c.name], groups, is_inferred=is_inferred) for c in schema.fields
+    ]
     description = schema.description or DRAFT_DESCRIPTION
     update = {"description": description, "origin": "drafted", "fields": tuple(fields)}
     schema = schema.model_copy(update=update)
@@ -150,23 +174,26 @@ def max_categories(num_rows: int) -> int:
     return min(max(MIN_CATEGORY_LIMIT, num_rows // MIN_COUNT), MAX_CATEGORIES)
 
 
-def _draft_column(column: Column, values: AnyArray, *, is_inferred: bool) -> Column:
+def _draft_column(
+    column: Column, values: AnyArray, groups: Sequence[str] = (), *, is_inferred: bool
+) -> Column:
     """Give a column its rounded range, frequent categories or words, unless it has them."""
     if has_domain(column):
         return column
     if column.kind == "text":
-        return column.model_copy(update={"vocabulary": tuple(frequent_words(values, MIN_COUNT))})
+        words = frequent_words(values, MIN_COUNT, groups)
+        return column.model_copy(update={"vocabulary": tuple(words)})
     if column.kind == "category":
-        return _with_categories(column, Counter(filter(None, values)))
+        return _with_categories(column, Coded.of(values), groups)
     present = values[np.isfinite(values)]
     if not len(present):  # A generator needs some range, even if it never draws from it.
         return _with_range(column, np.zeros(1))
     if is_inferred and column.kind == "number" and _are_integers(present):
         column = column.model_copy(update={"type": "integer"})
         if is_plain_number(column) and are_codes(column.name, present):
-            codes = Coded.of(present)
-            names = codes.rename(number_name(float(code)) for code in codes.values)
-            return _with_categories(column, names.counter())
+            codes = Coded.of(values)
+            names = (number_name(float(c)) if math.isfinite(c) else "" for c in codes.values)
+            return _with_categories(column, codes.rename(names), groups)
     return _with_range(column, present)
 
 
@@ -295,9 +322,15 @@ def is_free_text(cells: Coded) -> bool:
     return sum(len(split_words(text)) for text in distinct) >= MIN_TEXT_WORDS * len(distinct)
 
 
-def frequent_words(texts: Iterable[str], min_count: int) -> list[str]:
-    """Return the lowercase words that occur in the most texts, and in at least ``min_count``."""
-    counts = Counter(word for text in texts for word in set(find_words(text)))
+def frequent_words(texts: Iterable[str], min_count: int, groups: Sequence[str] = ()) -> list[str]:
+    """Return the lowercase words of the most texts or ``groups``, and of at least ``min_count``."""
+    word_sets: Iterable[set[str]] = (set(find_words(text)) for text in texts)
+    if groups:
+        by_person: dict[str, set[str]] = defaultdict(set)
+        for person, words in zip(groups, word_sets, strict=True):
+            by_person[person] |= words
+        word_sets = by_person.values()
+    counts = Counter(chain.from_iterable(word_sets))
     frequent = _most_common(counts, min_count, MAX_WORDS)
     # Out of context, ICU may split a word again, and a schema could not list it.
     return [word for word in frequent if find_words(word) == [word]]
@@ -366,7 +399,8 @@ def _reads_most(count: int, cells: Sequence[Any]) -> bool:
     return count >= MIN_PARSED_FRACTION * len(cells)
 
 
-def _with_categories(column: Column, counts: Mapping[str, int]) -> Column:
+def _with_categories(column: Column, cells: Coded, groups: Sequence[str]) -> Column:
+    counts = {name: count for name, count in cells.counter(groups).items() if name}
     names = _most_common(counts, MIN_COUNT, MAX_CATEGORIES)
     values = tuple(sorted(map(int, names)) if column.type == "integer" else names)
     if values and len(values) == len(counts):

@@ -23,6 +23,7 @@ DEFAULT_ENTRIES = (
     "bias",
     "embeddings",
     "test_metrics",
+    "word_counts",
     NOISY_STATISTICS,
 )
 # The entries that belong to no single algorithm.

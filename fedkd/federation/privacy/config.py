@@ -146,8 +146,8 @@ class BasePolicy(_PerClientLimits):
     removed: ClassVar[Mapping[str, str]] = {
         "allowed_requests": "List releases in `allow` instead: 'predictions' (train and "
         "predict_transfer), 'test_predictions', 'bias', 'embeddings' (follow_up), 'test_metrics' "
-        "(evaluate), 'noisy_statistics', 'instance_weights' and any opt-ins. A job of fedkd 0.4 "
-        "must be submitted again."
+        "(evaluate), 'word_counts' (vocabulary), 'noisy_statistics', 'instance_weights' and any "
+        "opt-ins. A job of fedkd 0.4 must be submitted again."
     }
 
     vocabulary_epsilon: PositiveFloat | None = Field(

@@ -301,6 +301,12 @@ def _topic_demands(
     seconds = model.seconds(scenario.plan.rounds.count * num_passes)
     yield Demand("the topic model and its rounds", "topics", model.num_bytes, seconds)
 
+    # Inputs are decoded one at a time. The vocabulary consists of bytes, and has a fixed limit.
+    slots = scenario.plan.schedule(public.class_names, public.transfer).inputs.values()
+    shapes = [s for slot in slots if slot.dtype != "uint8" for s in (slot.shapes or {}).values()]
+    largest = max(map(math.prod, shapes), default=0)
+    yield Demand("the student's topics", "topics.student.num_topics", OUTPUT_BYTES * largest)
+
     kind, _, dim = topics.encoder.partition(":")
     if kind == "lsa" and dim.isdigit():
         num_values = int(dim) * (len(documents) + num_private + num_words)

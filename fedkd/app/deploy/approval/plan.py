@@ -172,7 +172,7 @@ class JobPlan:
         self.cost = estimate_cost(self.folder, job, scenario, settings, self.policy)
         self.cost.check(self.own_policy.approval)
         check_augmented(scenario, job)
-        self.notes: list[str] = []
+        self.notes: list[str] = list(first.warnings())
         self._keys: dict[str, Sequence[str]] = {}
         self.schema = job_schema(job)
         if self.schema:
@@ -459,6 +459,7 @@ class JobPlan:
             config = replace(config, ground_cost=tuple(map(tuple, cost)))
         teacher_dir = f"../../{TEACHERS_DIR}/{self._teacher_id(config, setup)}"
         run_dir = self.state / self.job.id / str(seed)
+        _check_earlier_approval(run_dir)
         earlier = run_dir / CLIENT_CONFIG_FILE
         if earlier.is_file() and read_json(earlier)["teacher_dir"] != teacher_dir:
             message = "Job $value was approved for another data version or teacher."
@@ -510,6 +511,20 @@ class JobPlan:
         transfer = self.job.public[config.seed].transfer
         settings = json.dumps([*inputs, *transfer.schema.items()], sort_keys=True)
         return fingerprint([settings, *transfer.content_keys()])[:32]
+
+
+def _check_earlier_approval(run_dir: Path) -> None:
+    """Refuse a run of an older version, whose pins and stored replies would not be found.
+
+    The server could ask for everything again, at a cost that no review has shown.
+    """
+    try:
+        policies.read_policy(run_dir)
+    except PolicyError as error:
+        message = "Job $value was approved under a policy that this version of fedkd cannot read."
+        hint = "Ask the coordinator to submit the scenario again."
+        job = run_dir.parent.name
+        raise DeployError(message, value=job, code="outdated_job", hint=hint) from error
 
 
 def _with_lifetime_budget(accepted: PrivacyPolicy, own: PrivacyPolicy) -> PrivacyPolicy:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -19,7 +19,7 @@ from fedkd.app.tasks.classification.communication import Uploads
 from fedkd.app.tasks.classification.label_sets import resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
 from fedkd.app.tasks.classification.policies import count_queries
-from fedkd.app.tasks.classification.prepare import check_pretrained_teacher
+from fedkd.app.tasks.classification.prepare import check_pretrained_teacher, follow_up_error
 from fedkd.app.tasks.classification.rounds import check_samples_per_round
 from fedkd.app.tasks.classification.schema import schema_warnings
 from fedkd.app.tasks.classification.server_model import check_server_model
@@ -145,8 +145,11 @@ class ClassifierClientSetup(ClientSetup[Scenario]):
 
         Raises:
             PolicyError: If the job needs embeddings from another encoder than the teacher's.
+            DataError: If its rounds need more queries than it has.
         """
         sampling = self.scenario.plan.sampling
+        num_queries = sampling.num_samples if sampling else len(self.public.transfer)
+        check_samples_per_round(self.scenario.plan.rounds, num_queries)
         encoder = sampling and sampling.encoder
         if encoder and not shares_encoder(self.settings.teacher, encoder):
             raise PolicyError(
@@ -156,6 +159,20 @@ class ClassifierClientSetup(ClientSetup[Scenario]):
                 code="encoder_mismatch",
                 hint="Use these settings in client.toml.",
             )
+
+    def warnings(self) -> Iterator[Notice]:
+        """Warn of requests that the teacher will fail, after it has spent any privacy budget."""
+        if not self.scenario.plan.has_teachers:
+            return
+        for method in parse_methods(self.scenario.method):
+            for _, split in method.requirements.follow_ups:
+                teacher = parse_teacher(self.settings.teacher, "teacher")
+                if error := follow_up_error(teacher, method, split, len(self.public.class_names)):
+                    text = (
+                        f"{error} Unless you change [teacher] in client.toml, this client only "
+                        "sends probabilities, and the job fails if too many do."
+                    )
+                    yield Notice(text, code="no_embeddings")
 
     def step_bytes(self, policy: PrivacyPolicy, step: Step) -> int:
         """Return the size of a step's arrays, without what the job leaves open."""

@@ -295,7 +295,7 @@ def _check_last_layers(
         for _, split in method.requirements.follow_ups:
             errors: dict[int, ModelError] = {}
             for index, teacher in enumerate(teachers):
-                error = _follow_up_error(teacher, method, split, num_classes)
+                error = follow_up_error(teacher, method, split, num_classes)
                 if error:
                     errors[index] = error
             if len(teachers) - len(errors) < quorum:
@@ -309,7 +309,7 @@ def _check_last_layers(
             raise ModelError(message, key="student.hidden_size", value=0, hint="Try 64.")
 
 
-def _follow_up_error(
+def follow_up_error(
     teacher: ModelConfig, method: Method, split: SubclassConfig, num_classes: int
 ) -> ModelError | None:
     """Return an error if the teacher cannot provide embeddings or LELP pseudo-subclasses."""

@@ -55,7 +55,8 @@ def draft_missing_domains(federation: Federation, scenario: Scenario) -> Federat
     undeclared = [column.name for column in given.model_columns if not has_domain(column)]
     if not undeclared:
         return federation
-    schema = complete_schema(given, rows.arrays())
+    groups = [person for client in federation.clients for person in client.train.group]
+    schema = complete_schema(given, rows.arrays(), groups)
     text = (
         f"The ranges and categories of {format_truncated(undeclared)} were drafted from the "
         "private data. A deployment or DP needs them in `data.schema`."
