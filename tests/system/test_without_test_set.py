@@ -9,6 +9,8 @@ import numpy as np
 import pytest
 from scipy.stats import entropy
 
+from clients.client import load_client
+from clients.inputs import load_input
 from fedkd._utils.files import read_json
 from fedkd.app.report.page import write_report
 from fedkd.app.report.results import read_result
@@ -68,8 +70,8 @@ def test_every_round_is_scored_on_samples_that_the_consensus_omits(
     assert result.methods[key]["kl"] == result.rounds[1]["students"][key]["kl"]
     baseline = expected_scores(current, folder.server / "model", inputs)
     assert result.baselines["server-model"]["kl"] == pytest.approx(baseline["kl"], abs=1e-3)
-    received = folder.client(0).glob("rounds/1/digest/*.npy")
-    assert sum(len(np.load(file)) for file in received) == num_sent
+    client = load_client(folder.client(0))
+    assert len(load_input(client, client.schedule.input("consensus", 1))["probs"]) == num_sent
     assert '"accuracy' not in folder.result.read_text()
     assert "rounds-agreement" in write_report(folder.root.parent).read_text()
 
