@@ -231,11 +231,13 @@ class LocalSite:
         inputs = to_inputs(data.inputs)
         total = np.zeros(release.num_values, np.int64)
         weigh = self._weigh(inputs)
+        empty = inputs[:0]  # Slicing a table takes longer than all else that a record needs.
         failure = None
         with flush_denormals():  # The server's inputs could make them slow for one record.
             for row, label in enumerate(data.labels.tolist()):
                 try:
-                    terms = compute(Record(inputs[row : row + 1], label, self.facts, weigh(row)))
+                    own = empty if self.step.num_query_weights else inputs[row : row + 1]
+                    terms = compute(Record(own, label, self.facts, weigh(row)))
                     total += release.clip(flatten_arrays(terms, release.shapes))
                 except Exception as error:
                     failure = error

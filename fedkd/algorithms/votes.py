@@ -51,6 +51,7 @@ MOMENTUM = 0.9
 # on the validation splits of AG News and SNIPS.
 WORD_STATISTICS_SHARE = 0.7
 # Chosen on held-out training samples of the suite's tables and texts.
+FIRST_CALIBRATED_ROUND = 3  # Any earlier, a larger scale would amplify the noise of the start.
 CALIBRATION_ROUNDS = 2  # whose votes count. Earlier scores are too far from the current ones.
 INTERCEPT_STDDEV = 0.5  # of the prior on one correction
 LOG_SCALE_STDDEV = 0.3
@@ -199,7 +200,7 @@ class Descent:
 
     A step is (λ² + Σ G Gᵀ / ``MAX_STEP``²)^(−1/2) G, summed over all rounds' votes G so far, so
     directions that oscillate or are noisy damp themselves. A few such steps rank samples well, but
-    miss their confidence and the rates of rare classes, so each ends with a calibration.
+    miss their confidence and the rates of rare classes, so later ones are calibrated.
 
     Attributes:
         coefficients: The current model, shape (rank, num_classes).
@@ -212,7 +213,7 @@ class Descent:
     features: Float64Array
     log_prior: Float64Array
     num_rounds: int
-    _velocity: Float64Array | float = 0.0
+    _velocity: Float64Array = field(default_factory=lambda: np.zeros(1))
     _history: list[_Votes] = field(default_factory=list)
 
     def step(self, votes: Float64Array, stddev: float, num_samples: int) -> None:
@@ -225,11 +226,10 @@ class Descent:
         directions, values, _ = np.linalg.svd(gradients, full_matrices=False)
         step = directions / np.hypot(damping, values / MAX_STEP) @ (directions.T @ gradient)
         self._velocity = MOMENTUM * self._velocity + step
-        if len(self._history) < self.num_rounds:  # Only look ahead if further votes can check it.
-            step = step + MOMENTUM * self._velocity
+        self._velocity[0] = 0  # The intercepts would overshoot.
         rate = min(1.0, math.sqrt(DEFAULT_NUM_ROUNDS / self.num_rounds))  # or many would overfit
-        self.coefficients = self.coefficients + rate * step
-        if len(self._history) >= min(CALIBRATION_ROUNDS, self.num_rounds):
+        self.coefficients = self.coefficients + rate * (step + MOMENTUM * self._velocity)
+        if len(self._history) >= min(FIRST_CALIBRATED_ROUND, self.num_rounds):
             self.coefficients = self._calibrated()
 
     def _calibrated(self) -> Float64Array:

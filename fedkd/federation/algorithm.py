@@ -74,7 +74,7 @@ class Record:
     """All that a step with ``ClippedSums`` sees of a client.
 
     Attributes:
-        inputs: One private sample, as inputs of length 1.
+        inputs: One private sample, as inputs of length 1. Empty if it has ``query_weights``.
         label: Its class index.
         facts: The job's public sizes and schema.
         query_weights: Its similarities to the queries, of norm at most 1 and shape
