@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from clients.classification.retraining import train_on_soft_labels
 from fedkd._utils.files import read_arrays, read_rows, write_rows
 from fedkd.aggregation.chunks import iter_chunks
 from fedkd.aggregation.ensemble import ArrayEnsemble
@@ -99,13 +100,17 @@ def test_unknown_or_overlapping_class_is_named(tmp_path: Path, extra: list, valu
 
 
 @pytest.mark.slow
-def test_clients_codistill_in_their_own_label_sets(tmp_path: Path) -> None:
+def test_clients_codistill_in_their_own_label_sets(tmp_path: Path, monkeypatch) -> None:
+    learned = []
+
+    def train(client, samples, targets):
+        learned.append(np.flatnonzero(targets.any(axis=0)).tolist())
+        return train_on_soft_labels(client, samples, targets)
+
+    monkeypatch.setattr("clients.classification.client.train_on_soft_labels", train)
     maps = [SIGN, {"low": 1, "middle": [2, 3]}]
     folder = run(scenario(tmp_path, maps, rounds={"count": 2}, clients={"count": 3}))
-    for index, classes in enumerate([[0, 2], [0, 1], [0, 1, 2, 3]]):
-        files = list(folder.client(index).glob("rounds/1/digest/*.npy"))
-        received = np.concatenate([np.load(file) for file in files])
-        assert np.flatnonzero(received.any(axis=0)).tolist() == classes
+    assert learned == [[0, 2], [0, 1], [0, 1, 2, 3]]
     result = read_result(folder)
     assert all(scores["accuracy"] == 1 for scores in result.methods.values())
     for scores in result.rounds[1]["clients"].values():
