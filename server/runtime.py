@@ -22,7 +22,7 @@ from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import Notice, PolicyError, QuorumError, ReleaseError
-from fedkd.federation.algorithm import Algorithm, Member, Part, Total, common_steps
+from fedkd.federation.algorithm import Algorithm, Member, Part, Total, common_steps, declined_steps
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.privacy.secure_aggregation.sizes import size_settings
 from fedkd.federation.privacy.secure_aggregation.terms import extend_history
@@ -145,6 +145,9 @@ class GridFederation:
         dispatcher = self._context.dispatcher
         dispatcher.noise_multipliers = stored["noise"] | dispatcher.noise_multipliers
         members = {name: Member(**values) for name, values in stored["members"].items()}
+        if self.algorithm.is_custom:  # The others say what follows from it.
+            for notice in declined_steps(self._schedule, members):
+                self.report(notice)
         return self._secure_members(members) if self._is_secure else members
 
     def begin_round(self, index: int, among: Collection[str]) -> None:

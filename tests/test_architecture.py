@@ -99,6 +99,7 @@ RUNTIME = ("clients/", "server/", "fedkd/federation/", "fedkd/app/deploy/")
 # Where the name of an algorithm means something else.
 HOMONYMS = {
     ("fedkd/federation/privacy/mechanisms/pate.py", "votes"),  # those of PATE's teachers
+    ("fedkd/federation/releases/generators.py", "votes"),  # a person's, among the classes
     ("fedkd/federation/rounds.py", "consensus"),  # a removed key
     # A statistic, whose name is in policies and ledgers.
     ("fedkd/federation/releases/__init__.py", "topic words"),

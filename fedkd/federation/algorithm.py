@@ -8,7 +8,7 @@ chunks, retries, resuming, signatures, masks and noise are the runtime's job, in
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
@@ -20,6 +20,7 @@ from fedkd._utils.arrays import Float64Array, FloatArray
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.callbacks import RoundMetrics
 from fedkd.config import BaseConfig
+from fedkd.data.samples import format_truncated
 from fedkd.data.types.base import Inputs
 from fedkd.errors import Notice, QuorumError, ScenarioError
 from fedkd.federation.protocol.client_config import Facts
@@ -154,6 +155,16 @@ class Member:
     steps: Collection[str] = ()
     has_student_architecture: bool = False
     uncapped_samples: int = 0
+
+
+def declined_steps(schedule: Schedule, members: Mapping[str, Member]) -> Iterator[Notice]:
+    """Name the members that do not take each step."""
+    for step in schedule.kinds:
+        if clients := [name for name, member in members.items() if step not in member.steps]:
+            text = (
+                f"The privacy settings or models of {format_truncated(clients)} rule out {step!r}."
+            )
+            yield Notice(text, code="step_declined", kind=step, clients=clients)
 
 
 def common_steps(members: Mapping[str, Member]) -> dict[str, Member]:

@@ -7,7 +7,6 @@ from dataclasses import replace
 
 from flwr.app import ConfigRecord, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
-from flwr.clientapp.typing import Mod
 
 from fedkd.app.deploy.reply_times import coarse_reply_time
 from fedkd.app.deploy.settings import PROTOCOL_VERSION
@@ -27,6 +26,9 @@ from fedkd.flower.node import JoinError, Node, NodeDirectory, logger
 STATE = "fedkd"  # the record in `context.state` that names the joined run
 # Even the type of an error in loading or approving can depend on the private data.
 _WITHHELD = Failure("The request failed. See the node's log.", "DataError", code="withheld")
+
+
+Mod = Callable[[Message, Context, Callable[[Message, Context], Message]], Message]
 
 
 def client_app(load_node: Callable[[Context], Node], mods: Sequence[Mod] = ()) -> ClientApp:

@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 from sklearn.metrics import roc_auc_score
 
-from clients.classification import probe
 from clients.client import load_client
 from fedkd.algorithms.anchored import TEACHING, VALIDATION
 from fedkd.app.audit import trials
@@ -129,7 +128,8 @@ def test_review_attacks_every_round(tmp_path, monkeypatch, teacher, num_teachers
     configure(client, teacher=teacher)
     tasks = []
     monkeypatch.setattr(
-        probe, "AnchoredTask", lambda *a, **k: tasks.append(a) or AnchoredTask(*a, **k)
+        "fedkd.app.audit.anchored.AnchoredTask",
+        lambda *a, **k: tasks.append(a) or AnchoredTask(*a, **k),
     )
     leakage = measure_leakage(JobPlan(client, submit(client.parents[1], "rounds.count=3")))
     assert "anchored-update" in leakage.results and not leakage.gaps

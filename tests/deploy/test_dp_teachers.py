@@ -12,6 +12,7 @@ from fedkd.errors import PolicyError, ScenarioError
 from fedkd.federation.privacy.accountant import compute_unmasked_epsilon
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
+from fedkd.federation.privacy.ledger_comparison import compare_ledgers
 from fedkd.federation.protocol.messages import ARRAYS, read_refusal
 from tests.classification.scenarios import hospitals, shops
 from tests.deploy.coordinator import ask
@@ -122,3 +123,14 @@ def test_cost_of_statistics_is_refused_with_public_queries(tmp_path):
     privacy = {"epsilon": 1, "mechanism": {"name": "dp-sgd", "statistics_cost": 5}}
     with raises(ScenarioError, key="privacy.mechanism.statistics_cost"):
         make_plan(hospitals(tmp_path, privacy=privacy, **{"data.transfer.from": "train"}))
+
+
+@pytest.mark.slow
+def test_printed_limits_and_worst_case_cover_the_statistics_and_the_teacher(tmp_path):
+    changes = {"privacy.epsilon": 3, "privacy.mechanism": {"name": "dp-sgd", "steps": 3}}
+    changes["privacy.secure_aggregation"] = True
+    limits = dict(make_plan(hospitals(tmp_path, **changes)).releases)["limits"].details
+    folder = run(hospitals(tmp_path, **changes, **{f"privacy.{k}": v for k, v in limits.items()}))
+    assert not any(event.get("key") in limits for event in folder.records("events"))
+    worst = compute_unmasked_epsilon(open_budget(folder.client(0), None).ledger.events, 1e-5)
+    assert worst > 3.1 and f"{worst:.3g}" in compare_ledgers(folder.root).totals[0].trust

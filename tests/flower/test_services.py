@@ -34,6 +34,7 @@ from fedkd.federation._flower import superlink
 from fedkd.federation._flower.executor import open_run
 from fedkd.federation._flower.serde import encode_content
 from fedkd.federation.protocol.compression import compress_request
+from fedkd.federation.protocol.messages import request_content
 from tests.deploy.federation import enroll
 from tests.errors import assert_refused, raises
 from tests.flower.contents import random_content
@@ -116,7 +117,8 @@ def test_request_is_delivered_again_after_a_crash_or_outage(
 )
 @pytest.mark.slow
 def test_only_online_training_may_exceed_the_timeout(server, client, kind, online, waits):
-    with requesting(server, client, SMALL, kind, timeout=0.5) as replies:
+    content = request_content({"trains": 1}) if kind == "train" else SMALL
+    with requesting(server, client, content, "train", timeout=0.5) as replies:
         if not online:
             client.connection.close()
         if waits:

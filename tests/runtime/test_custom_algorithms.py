@@ -13,7 +13,7 @@ import fedkd
 from fedkd._utils.files import read_arrays
 from fedkd.algorithms import Algorithm, ClippedSums, Facts, Input, Predictions, Step, Sums
 from fedkd.errors import ModelError, PolicyError, QuorumError, ReleaseError, ScenarioError
-from tests.errors import codes, raises, run_cli
+from tests.errors import codes, events, raises, run_cli
 from tests.runtime.toy import EXAMPLES, ONE, gaussian_epsilon, toy
 
 SECURE = {"privacy.secure_aggregation": True}
@@ -241,3 +241,10 @@ def test_plan_describes_only_what_the_algorithm_sends(tmp_path, name, encoding):
     plan = fedkd.plan(toy(tmp_path, name))
     assert encoding in dict(plan.releases)["sends"]
     assert not re.search("knot|metrics", str(plan.data + plan.releases), re.IGNORECASE)
+
+
+def test_run_names_the_clients_that_decline_a_step(tmp_path):
+    changes = {"privacy.override": [{"clients": [1], "allow": []}], "clients.quorum": 3}
+    result = fedkd.run(toy(tmp_path), changes)
+    assert result.arrays["totals"].tolist() == [3, 9]
+    assert events(result.seeds[0], code="step_declined", kind="add", clients=["client-1"])

@@ -98,7 +98,7 @@ def voting(out, privacy):
     ("build", "privacy"),
     [
         (voting, {}),
-        (small_topics, {"allow": ["predictions"]}),
+        (small_topics, {"allow": ["predictions", "word_counts"]}),
         (partial(small_topics, rounds={"count": 2}), {}),
         (small_word_queries, {}),
         (partial(small_word_queries, clients={"count": 3}), SECURE),

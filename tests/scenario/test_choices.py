@@ -72,7 +72,8 @@ def test_writing_out_the_choices_changes_nothing(tmp_path):
 )
 def test_plan_chooses_the_rounds(tmp_path, changes, validated, on_consensus):
     plan = hospitals(tmp_path, **changes).plan
-    assert (plan.student_rounds and plan.student_rounds.count, plan.rounds.count) == (
+    count = plan.algorithm.count if plan.algorithm.name == "anchored" else None
+    assert (count, plan.rounds.count) == (
         validated,
         on_consensus,
     )

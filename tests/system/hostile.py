@@ -189,7 +189,7 @@ CLASSIFICATION: Table = {
     },
     "train": TRAIN_METRICS,
     "predict": PREDICTIONS,
-    "further": FOLLOW_UPS,
+    "subclasses_1": FOLLOW_UPS,
 }
 TOPICS: Table = {
     "word_counts": {

@@ -34,7 +34,7 @@ class FaultyClients(ClientApp):
     def __call__(self, message: Message, context: Context) -> Message:
         reply = app(message, context)
         bad = context.node_config["partition-id"] == BAD_NODE
-        if bad and request_stage(message)[0] == "predict_transfer":
+        if bad and request_stage(message)[0].startswith("predict_"):
             request = message.content.config_records["request"]
             self.rejections.append(str(request.get("rejected", "")))
             if self._attempts is None or int(str(request["attempt"])) < self._attempts:

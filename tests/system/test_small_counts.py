@@ -17,7 +17,6 @@ from fedkd.federation._flower.serde import decode_content
 from fedkd.generators import load_generator
 from fedkd.metrics.additive import UNIT
 from tests.patients import PATIENT_SCHEMA, patients
-from tests.runtime.requests import STEP
 from tests.system.small import Recorder, run
 from tests.wire import expand
 
@@ -72,7 +71,7 @@ def read(data: bytes) -> dict:
 
 
 def is_generator_statistic(kind: str, fields: dict) -> bool:
-    return kind == STEP and "histograms" in fields
+    return kind == "table_statistics" and "histograms" in fields
 
 
 def summaries(fields: dict) -> Iterator[tuple[str, np.ndarray]]:

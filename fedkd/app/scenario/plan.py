@@ -101,8 +101,8 @@ class _Draft(Generic[TablesT]):
             and tables.rounds.count > 1
             and not (self.is_anchored or self.is_private)
         ):
-            written = tables.rounds.model_dump(include=set(RoundsConfig.model_fields))
-            rounds = RoundsConfig(**written)
+            count = {"count": tables.rounds.count}  # Topics have their own default.
+            rounds = RoundsConfig.from_base(tables.rounds).model_copy(update=count)
         return {
             "name": tables.name,
             "data": DataConfig.from_base(tables.data),

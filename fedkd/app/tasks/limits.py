@@ -62,7 +62,7 @@ class Limits:
 
 
 def describe_limits(clients: Collection[Limits], num_seeds: int = 1) -> Notice:
-    """Name the lowest limits with which every client passes :meth:`Limits.check`."""
+    """Name the limits with which every client can take all its steps."""
     queries = num_seeds * max(limits.max_queries for limits in clients)
     size = num_seeds * max(limits.max_bytes for limits in clients)
     text = f"a client needs at most max_queries = {queries} and max_bytes = {size}"

@@ -11,8 +11,13 @@ from pydantic import ValidationError
 from fedkd._utils.files import read_jsonl
 from fedkd.errors import LedgerError, Notice
 from fedkd.federation.privacy.budget import SPENT_FILE
-from fedkd.federation.privacy.description import mechanism_label
-from fedkd.federation.privacy.guarantee import Guarantee, compose_guarantee, guarantees_by_client
+from fedkd.federation.privacy.description import describe_collusion, mechanism_label
+from fedkd.federation.privacy.guarantee import (
+    Guarantee,
+    compose_guarantee,
+    guarantees_by_client,
+    max_unmasked_epsilon,
+)
 from fedkd.federation.privacy.ledger import (
     LEDGER_FILE,
     TRAINING_KIND,
@@ -42,7 +47,7 @@ class ClientTotals:
         metric_names: Names of the metrics, which are sent without noise.
         guarantee: Overall guarantee. Includes other runs if the client's ledger is available.
         partial_guarantee: Guarantee for the DP releases only, ignoring unprotected ones.
-        trust: Description of the latest release that relies on other clients' noise, if any.
+        trust: What the guarantee assumes, if a release relies on other clients' noise.
     """
 
     client: str
@@ -232,9 +237,17 @@ def _total(client: str, entries: Sequence[LedgerEntry], guarantee: Guarantee) ->
         metric_names=tuple(sorted({name for entry in entries for name in entry["metric_names"]})),
         guarantee=guarantee,
         partial_guarantee=compose_guarantee(covered),
-        trust=shared[-1]["description"] if shared else "",
+        trust=_describe_trust(shared[-1], entries) if shared else "",
     )
 
 
 def _name(entry: LedgerEntry) -> str:
     return f"{entry['client']}, {entry['request']}"
+
+
+def _describe_trust(shared: LedgerEntry, entries: Sequence[LedgerEntry]) -> str:
+    """State the assumption of the last shared noise, and the total epsilon if it is wrong."""
+    text = "Epsilon holds if at most {num_colluding} clients collude in a sum of {min_survivors}+."
+    text = text.format_map(shared["parameters"])
+    worst = max_unmasked_epsilon(entries)
+    return f"{text} {describe_collusion(worst)}" if worst else text

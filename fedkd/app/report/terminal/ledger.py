@@ -59,7 +59,8 @@ def _row(total: ClientTotals) -> list[str]:
 
 
 def _print_caveats(totals: Sequence[ClientTotals]) -> None:
-    notes = [f"metrics sent without noise: {', '.join(t.metric_names) or 'none'}" for t in totals]
+    subject = "settings, protocol fields and metrics sent without noise"
+    notes = [f"{subject}: {', '.join(total.metric_names) or 'none'}" for total in totals]
     for total in totals:
         partial = total.partial_guarantee
         if total.guarantee.unit is None and partial.epsilon:

@@ -137,7 +137,10 @@ def dry_run(scenario: Scenario) -> DryRun:
             *forecast.describe(scenario),
             (
                 "limits",
-                describe_limits(list(map(usage.limits, indices)), seeds_per_budget(scenario)),
+                describe_limits(
+                    [usage.limits(index, with_baselines=True) for index in indices],
+                    seeds_per_budget(scenario),
+                ),
             ),
             *_describe_privacy(scenario, federation, resolved),
             *(("forecast", note) for note in signal if note.code != "low_signal"),
@@ -330,7 +333,8 @@ def _describe_uploads(
     total = format_bytes(sum(byte_counts.values()))
     is_private = all(policy.protected_unit for policy in policies)
     extra = "metadata" if scenario.plan.is_custom or is_private else "metrics"
-    yield "sends", f"{total} per client ({encoding}): {parts}; plus a few bytes of {extra}"
+    extra = f"{extra} and the keys of each secure sum" if masked else f"a few bytes of {extra}"
+    yield "sends", f"{total} per client ({encoding}): {parts}; plus {extra}"
     for name, text in describe_statistics(scenario.plan.privacy, secure=masked).items():
         yield "statistic", Notice(f"{name}: {text}", code="release", kind=name)
     if masked:

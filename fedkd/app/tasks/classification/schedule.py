@@ -10,9 +10,8 @@ from fedkd.app.report.terminal.dry_run import PlanItem, describe_client_sampling
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.synthetic import forecast_split
 from fedkd.data.federation import Federation
-from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
-from fedkd.federation.algorithm import Member, common_steps
+from fedkd.federation.algorithm import Member, common_steps, declined_steps
 from fedkd.federation.schedule import Admission, Schedule
 from fedkd.models import parse_model, parse_teacher
 from fedkd.models.architecture import has_same_architecture
@@ -60,7 +59,7 @@ class RoundsForecast:
         if not opening.runs:
             return cls(opening.asks_teachers, warnings=opening.notices)
         taken = schedule.named({name for member in members.values() for name in member.steps})
-        notices = _declined_steps(schedule, members) if plan.is_custom else opening.notices
+        notices = declined_steps(schedule, members) if plan.is_custom else opening.notices
         return cls(opening.asks_teachers, (*notices, *split.warnings(), *shared), taken, members)
 
     @property
@@ -100,15 +99,6 @@ def simulated_admission(scenario: Scenario, index: int, name: str) -> Admission:
     teacher = scenario.teacher.for_client(index, name)
     policy = privacy.for_client(index, name)
     return Admission(policy, teacher, deployed=False, secure=privacy.secure_aggregation)
-
-
-def _declined_steps(schedule: Schedule, members: Mapping[str, Member]) -> Iterator[Notice]:
-    for step in schedule.kinds:
-        if clients := [name for name, member in members.items() if step not in member.steps]:
-            text = (
-                f"The privacy settings or models of {format_truncated(clients)} rule out {step!r}."
-            )
-            yield Notice(text, code="step_declined", kind=step, clients=clients)
 
 
 def _member(scenario: Scenario, schedule: Schedule, index: int, name: str, size: int) -> Member:
