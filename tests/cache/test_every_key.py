@@ -66,6 +66,7 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "privacy.*delta": DP_SGD,
     "privacy.unit": PATE,
     "privacy.mechanism.*": DP_SGD,
+    "*.statistics_cost": {"data.transfer.from": "synthetic"},
     "privacy.override.*": {"privacy.override": [{"clients": [0], "max_queries": 999}]},
     "faults.*": {"faults": {"rate": 0.1, "kinds": ["crash-after"]}, "run.max_retries": 9},
     "*.positions": {"labels.override": [{"clients": [0], "positions": {"low": 0, "high": 3}}]},

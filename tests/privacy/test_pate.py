@@ -108,7 +108,11 @@ def test_tree_teachers_teach_a_student_under_dp(tmp_path, monkeypatch, mechanism
     assert read_result(run).methods["cross-entropy"]["accuracy"] > 0.7
 
 
-def test_check_refuses_pate_with_a_generator_from_private_statistics(tmp_path, monkeypatch):
+def test_pate_shares_its_budget_with_a_generator_unless_that_gets_nothing(tmp_path, monkeypatch):
     privacy = {"epsilon": 3, "mechanism": {"name": "pate"}}
+    shared = table_scenario(tmp_path, monkeypatch, privacy)
+    make_plan(shared)
+    assert shared.plan.privacy.shared_mechanism.statistics_cost > 0
+    privacy["mechanism"]["statistics_cost"] = 0
     with raises(ScenarioError, key="privacy.mechanism", value="pate"):
         make_plan(table_scenario(tmp_path, monkeypatch, privacy))

@@ -170,7 +170,7 @@ def test_rounds_pretraining_and_federated_evaluation_match_inline(deployment, tm
     actual, expected = (read_json(folder.result)["clients"] for folder in (remote, inline))
     assert all(actual[name]["student"] == expected[name]["student"] for name in NAMES)
     trained = [e["client"] for e in remote.records("ledger") if e["kind"] == "codistill"]
-    assert len(trained) == 6 and "work" not in trained
+    assert sorted(trained) == sorted(2 * NAMES[:2])  # in rounds 2 and 3
 
 
 @pytest.mark.slow
