@@ -49,6 +49,7 @@ nav:
   - Deployment:
       - Setup: deploy.md
       - Approval and audit: approval.md
+      - Students and retraining: retraining.md
       - Operations: operations.md
   - Reference:
       - Benchmark: benchmark.md

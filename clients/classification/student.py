@@ -11,39 +11,32 @@ from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
-from itertools import count
 from pathlib import Path
 
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.disk import is_disk_error
-from fedkd._utils.files import file_lock, list_files
-from fedkd._utils.runtime import use_runtime
-from fedkd.algorithms import job_schedule
+from fedkd._utils.files import list_files
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import FedkdError, ReleaseError
-from fedkd.federation.privacy.budget import LOCK_FILE
 from fedkd.federation.privacy.config import sends_only_statistics
-from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields
+from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import Metrics
-from fedkd.federation.protocol.request_fields import CheckedFields
 from fedkd.models import Classifier, TrainableModel, classifier, parse_model
 from fedkd.models.determinism import flush_denormals, single_thread
 from fedkd.models.rowwise import RowwiseLinear
-from fedkd.models.safe_load import check_architecture, load_untrusted_weights
+from fedkd.models.safe_load import MAX_STUDENT_BYTES, check_architecture, load_untrusted_weights
 from fedkd.models.training import trainer
 
-from ..client import Client, load_client
-from ..downloads import Download, check_size
-from ..evaluation import STUDENT_METRICS_FILE, save_predictions
-from ..public_sets import accept_generator
+from ..client import Client
+from ..downloads import Download
+from ..evaluation import save_predictions
 from ..refusals import ERROR_LOG_FILE, log_error
 from .client import ClassifierClient, merge_classes, score_predictions
 
 STUDENT_DIR = "student"
-MAX_STUDENT_BYTES = 2**29
 
 
 def store_student_chunk(client: Client, fields: Fields) -> Metrics:
@@ -60,44 +53,6 @@ def store_student_chunk(client: Client, fields: Fields) -> Metrics:
     assert client.config.student is not None, "or else the input is not scheduled"
     model = parse_model(client.config.student, "student")
     return receive_student(client, fields, client.folder, model, partial(_evaluate, client))
-
-
-def store_fetched_student(folder: Path, download: Callable[[int], Fields]) -> Path:
-    """Store the student that the operator asks for, and return its directory.
-
-    Args:
-        folder: The client's directory for one run of a job that it approved.
-        download: Returns the untrusted fields of a chunk by its index, as they would be in the
-            requests to :func:`store_student_chunk`.
-
-    Raises:
-        PolicyError: If the client already has another student or generator.
-        ReleaseError: If the job sends no student, or the data are not valid weights for it.
-    """
-    client = load_client(folder)
-    config = client.config
-    rounds = config.algorithm if job_schedule(config).on_samples.inputs else None
-    spec = config.student or (rounds.student if rounds else None)
-    if spec is None:
-        message = "This job sends no students to clients."
-        hint = "Ask the coordinator for a copy, or for a job with `clients.evaluate_student`."
-        raise ReleaseError(message, code="student_not_shared", hint=hint)
-    model = parse_model(spec, "student")
-    # Evaluating a teacher that the job never asked for would train it, at a cost under DP.
-    evaluate = partial(_evaluate, client, with_teacher=False)
-    received = 0
-    for index in count():
-        fields = CheckedFields(download(index))
-        if fields["start"] != received or not fields["block"]:  # or the download might never end
-            raise ReleaseError("The student's chunks are empty or out of order.", key="start")
-        check_size(int(fields["size"]), max_student_bytes(model))
-        with file_lock(client.root / LOCK_FILE), use_runtime(config.runtime):
-            if GENERATOR_FIELD in fields:
-                accept_generator(folder, config, fields)
-            received = int(receive_student(client, fields, folder, model, evaluate)["bytes"])
-        if (folder / STUDENT_METRICS_FILE).is_file():
-            break
-    return folder / STUDENT_DIR
 
 
 def receive_student(
@@ -194,7 +149,7 @@ def _predict(student: Classifier, samples: Inputs, *, has_dp: bool) -> Float64Ar
         return trainer.predict_proba(student, inputs, batch_size=1)
 
 
-def _evaluate(client: Client, *, with_teacher: bool = True) -> dict[str, Metrics]:
+def _evaluate(client: Client) -> dict[str, Metrics]:
     """Evaluate the student and the round 0 teacher on the local test set.
 
     Errors are only logged locally, and non-finite predictions are replaced by uniform ones, because
@@ -211,7 +166,7 @@ def _evaluate(client: Client, *, with_teacher: bool = True) -> dict[str, Metrics
             metrics["student"] = score_predictions(probs, test["label"], client.config.label_set)
             merged = merge_classes(probs, client.config.label_set)
             save_predictions(client, merged, test)
-            if with_teacher and not sends_only_statistics(client.policy):  # Else it has none.
+            if not sends_only_statistics(client.policy):  # Else it has none.
                 local_only = ClassifierClient(replace(client, round=0))
                 metrics["local_only"] = local_only.evaluate_round_teacher()
     except Exception as error:

@@ -127,8 +127,6 @@ class AnchoredRounds(OneShot):
         (5, 103)
     """
 
-    shares_student = True
-
     name: Literal["anchored"] = "anchored"
     count: PositiveInt = Field(
         DEFAULT_NUM_ROUNDS, description="Largest number of rounds in which teachers answer."

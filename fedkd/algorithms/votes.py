@@ -101,7 +101,6 @@ class PrivateVotes(Algorithm):
 
     has_student: ClassVar[bool] = True
     is_custom: ClassVar[bool] = False
-    shares_student: ClassVar[bool] = True
 
     name: Literal["votes"] = "votes"
     count: PositiveInt = Field(DEFAULT_NUM_ROUNDS, description="Number of rounds.")

@@ -361,14 +361,12 @@ class Algorithm(BaseConfig):
 
     Attributes:
         has_student: Whether it trains the global student, with ``federation.students``.
-        shares_student: Whether its rounds show clients that student, so that they may fetch it.
         needs_queries: Whether an algorithm without one gets the public or synthetic transfer set.
         is_custom: Whether ``[algorithm]`` names it, and its steps alone decide what is learned.
             Otherwise the plan selects it, and provides teachers or the generator's classifier.
     """
 
     has_student: ClassVar[bool] = False
-    shares_student: ClassVar[bool] = False
     needs_queries: ClassVar[bool] = False
     is_custom: ClassVar[bool] = True
 

@@ -21,6 +21,7 @@ from fedkd.models import classifier
 from fedkd.models.hf.transformer import HEAD_DIRS
 from fedkd.models.serialization import WEIGHTS_FILE, read_metadata, read_weights, write_weights
 
+MAX_STUDENT_BYTES = 2**29  # besides those of a pretrained model
 _LOAD_ERRORS = (SafetensorError, ValueError, TypeError, KeyError, RuntimeError, OverflowError)
 _PATH_KEY = "encoder"  # differs between machines; the fingerprint identifies the encoder
 _WEIGHT_DIRS = (*HEAD_DIRS, "backbone")  # a sentence encoder's head, and a fine-tuned vision model

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -13,7 +13,6 @@ from fedkd.calibration.decisions import DecisionRule
 from fedkd.errors import Notice, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.privacy.metric_noise import could_be_honest, scores_with_noise
 from fedkd.federation.protocol.fields import Fields, Scalar
-from fedkd.federation.protocol.inputs import iter_chunks
 from fedkd.federation.releases import EVALUATION
 from fedkd.federation.releases.evaluation import StudentEvaluation
 from fedkd.federation.requests import SEND
@@ -150,13 +149,6 @@ def _without_impossible_sums(total: Total) -> Total | None:
         name: np.sum([sums[name] for sums in parts.values()], axis=0) for name in total.arrays
     }
     return replace(total, arrays=arrays, clients=list(parts), parts=parts)
-
-
-def iter_student_chunks(student: Path, size: int) -> Iterator[dict[str, Scalar]]:
-    """Yield request fields that carry a student's weights in chunks of at most ``size`` bytes."""
-    structure = architecture_hash(student)
-    for fields in iter_chunks(pack_weights(student), size):
-        yield fields | {"structure": structure}
 
 
 def _send_student(

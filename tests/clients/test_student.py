@@ -29,9 +29,8 @@ from fedkd.models import classifier, parse_model
 from fedkd.models.serialization import WEIGHTS_FILE, read_metadata
 from fedkd.models.spec import ModelSpec
 from fedkd.models.training import trainer
-from server.classification.client_evaluation import iter_student_chunks
 from tests.errors import assert_refused
-from tests.runtime.requests import FINAL_STUDENT, SEND, STEP
+from tests.runtime.requests import FINAL_STUDENT, SEND, STEP, iter_student_chunks
 
 SETTINGS = {"model": "bow", "epochs": 2, "hidden_size": 4, "num_features": 4096}
 

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-import base64
-import hashlib
 import shutil
-from types import SimpleNamespace
 
-import httpx
 import pytest
-import safetensors.torch
 
-from fedkd.app.deploy import fetch
+import fedkd
 from fedkd.app.deploy.approval.decisions import reject_job
-from fedkd.errors import DeployError, PolicyError, ReleaseError
-from fedkd.models.safe_load import pack_weights, weights_hash
-from tests.deploy.outages import Federation
+from fedkd.app.deploy.students import fetch, listing
+from fedkd.errors import DeployError, ModelError, ReleaseError
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.models.safe_load import weights_hash
+from fedkd.models.serialization import read_weights, write_weights
+from tests.deploy.outages import JOBS, Federation
+from tests.deploy.students import completed, download, edit_json, serve
 from tests.errors import raises
+from tests.patients import patients
 
 pytestmark = pytest.mark.slow
 
@@ -25,6 +25,7 @@ pytestmark = pytest.mark.slow
 def finished(tmp_path_factory):
     """A job in which client b paid for its statistics, but missed the generator and student."""
     with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(JOBS, "dp", (*JOBS["dp"], "labels.pos_label='ill'"))
         federation = Federation(tmp_path_factory.mktemp("fetch"), patch, "dp")
         federation.at_stage("send-student", lambda: federation.offline.add("b"))
         assert federation.work() == "completed"
@@ -33,74 +34,116 @@ def finished(tmp_path_factory):
 
 @pytest.fixture
 def client(finished, tmp_path):
-    folder = shutil.copytree(finished.root / "clients/b", tmp_path / "b", symlinks=True)
-    assert not list(folder.glob("state/*/0/student"))
-    return folder
+    return shutil.copytree(finished.root / "clients/b", tmp_path / "b", symlinks=True)
 
 
 @pytest.fixture
-def download(finished, client, monkeypatch):
-    """Return a function that fetches the student from a server that may edit each chunk."""
-
-    def run(edit=dict):
-        def reply(request):
-            index = int(request.url.path.rpartition("/")[2])
-            return httpx.Response(
-                200, json=edit(fetch.read_student_chunk(finished.run.root, index))
-            )
-
-        http = httpx.Client(base_url="https://server", transport=httpx.MockTransport(reply))
-        monkeypatch.setattr(fetch, "connect", lambda *_: SimpleNamespace(http=http))
-        return list(fetch.fetch_students(client, finished.id))
-
-    return run
+def run(finished, tmp_path):
+    copy = tmp_path / finished.id / "0"
+    return RunDirectory(shutil.copytree(finished.run.root, copy, symlinks=True))
 
 
-def with_weights(finished, change):
-    weights = safetensors.torch.load(pack_weights(finished.run.root / "student"))
-    data = safetensors.torch.save({name: change(tensor) for name, tensor in weights.items()})
-    block = base64.b64encode(data).decode()
-    forged = {"block": block, "size": len(data), "sha256": hashlib.sha256(data).hexdigest()}
-    return lambda fields: fields | forged
+def change_weights(change):
+    def forge(student):
+        write_weights(student, {name: change(t) for name, t in read_weights(student).items()})
+
+    return forge
 
 
-def test_student_arrives_in_chunks_for_free_even_after_a_policy_change(
-    finished, client, download, monkeypatch
-):
+def change_file(name, **values):
+    return lambda student: edit_json(student / name, lambda content: content.update(values))
+
+
+def test_student_arrives_whole_and_for_free_even_after_a_policy_change(client, run, monkeypatch):
     ledger = (client / "state/ledger.jsonl").read_bytes()
     (client / "policy.toml").write_text("epsilon = 2")
-    size = len(pack_weights(finished.run.root / "student"))
-    monkeypatch.setattr(fetch, "CHUNK_BYTES", size // 3)
-    (student,) = download()
-    assert weights_hash(student) == weights_hash(finished.run.root / "student")
-    assert download() == [student]
+    monkeypatch.setattr(listing, "CHUNK_BYTES", 500)
+    (student,) = download(client, run)
     assert (client / "state/ledger.jsonl").read_bytes() == ledger
-    with raises(PolicyError, key="student"):
-        download(with_weights(finished, lambda tensor: tensor + 1))
+    sent = {file.name: file.read_bytes() for file in (run.root / "student").iterdir()}
+    del sent["predictions.npz"]
+    assert {file.name: file.read_bytes() for file in student.iterdir()} == sent
+
+    shutil.rmtree(client / "state")
+    ours, theirs = fedkd.load_student(client), fedkd.load_student(run.root)
+    rows = patients(200, 50)
+    assert ours.pos_label == "ill"
+    for select in (lambda s: s.with_rule("balanced"), lambda s: s.with_rule(threshold=0.3)):
+        assert (select(ours).predict(rows) == select(theirs).predict(rows)).all()
 
 
-def test_forged_students_are_refused(finished, client, download):
+def test_server_cannot_swap_a_received_or_evaluated_student(finished, client, run):
+    (student,) = download(client, run)
+    change_weights(lambda tensor: tensor + 1)(run.root / "student")
+    assert download(client, run) == [student]
+    assert weights_hash(student) == weights_hash(finished.run.root / "student")
+    with raises(ReleaseError, key="student"):
+        download(finished.root / "clients/a", run)
+
+
+@pytest.mark.parametrize(
+    ("forge", "expected"),
+    [
+        (change_weights(lambda tensor: tensor.repeat_interleave(2)), {"code": "invalid_student"}),
+        (change_weights(lambda tensor: tensor * float("nan")), {"code": "not_finite"}),
+        (change_file("fedkd.json", kind="transformer"), {"key": "kind"}),
+        (change_file("fedkd.json", labels=["well", "ill"]), {"key": "class_names"}),
+        (change_file("inputs.json", columns=["name"]), {"key": "columns"}),
+        (change_file("label_spec.json", original={"ill": 0, "well": 1}), {"key": "labels"}),
+        (change_file("decision_rule.json", positive=1), {"key": "positive"}),
+        (change_file("decision_rule.json", class_weights=[1]), {"key": "class_weights"}),
+        (lambda student: (student / "decision_rule.json").unlink(), {"key": "decision_rule.json"}),
+        (lambda student: (student / "README.md").write_text("\x1b[2J"), {"key": "README.md"}),
+    ],
+)
+def test_forged_students_are_refused(client, run, forge, expected):
+    forge(run.root / "student")
+    with raises(ReleaseError, **expected):
+        download(client, run)
+    assert not list(client.glob("students/*"))
+    with raises(ModelError, code="no_student"):
+        fedkd.load_student(client)
+
+
+def test_forged_listings_are_refused(client, run):
+    def change(name, **values):
+        def edit(listed):
+            files = listed["students"]["0"]
+            files[name] = files["README.md"] | values
+
+        return edit
+
+    names = "../roster.json", "/tmp/a.json", "a/../../b.json", "model.py", "model.bin", "a.json\n"
     for edit, expected in (
-        (lambda fields: fields | {"sha256": "0" * 64}, {"key": "sha256"}),
-        (lambda fields: fields | {"structure": "0" * 64}, {"key": "structure"}),
-        (lambda fields: fields | {"size": 10**12}, {"key": "size"}),
-        (lambda fields: fields | {"size": "large"}, {"code": "invalid_field"}),
-        (lambda fields: fields | {"block": ""}, {"key": "start"}),
-        (
-            with_weights(finished, lambda tensor: tensor.repeat_interleave(2)),
-            {"code": "tensor_shape"},
-        ),
-        (with_weights(finished, lambda tensor: tensor * float("nan")), {"code": "not_finite"}),
+        (change("README.md", sha256="0" * 64), {"key": "sha256"}),
+        *((change("README.md", size=size), {"key": "size"}) for size in (1, 10**6, 10**12)),
+        (change("README.md", size="large"), {"code": "malformed"}),
+        *((change(name), {"code": "malformed"}) for name in names),
+        (lambda listed: listed["students"].update({"../..": {}}), {"code": "malformed"}),
+        (lambda listed: listed.update(job="0" * 16), {"key": "job"}),
     ):
         with raises(ReleaseError, **expected):
-            download(edit)
-        assert not list(client.glob("state/*/0/student"))
-    with raises(DeployError, code="malformed"):
-        download(lambda fields: [fields])
-    assert download()
+            download(client, run, edit=edit)
+        assert not list(client.glob("students/*"))
+    assert download(client, run)
 
 
-def test_only_an_approved_job_is_fetched(finished, client, download):
+@pytest.mark.parametrize("name", ["predictions.npz", "../../result.json"])
+def test_server_sends_only_listed_files(run, name):
+    assert (run.root / "student" / name).is_file()
+    with raises(DeployError, key="file"):
+        listing.read_chunk(run.root, completed(run), "0", name, 0)
+
+
+def test_later_member_gets_the_student_only_by_asking(finished, client, run):
+    shutil.rmtree(client / "state")
+    with serve(run):
+        fetch.receive_students(client, finished.id)
+    assert not (client / "student").exists()
+    assert download(client, run) == [(client / "student").resolve()]
+
+
+def test_rejected_job_is_not_fetched(finished, client, run):
     reject_job(client, finished.id)
     with raises(DeployError, code="not_approved"):
-        download()
+        download(client, run)

@@ -4,29 +4,29 @@ from __future__ import annotations
 
 import base64
 import hashlib
-from types import SimpleNamespace
 
-import httpx
 import numpy as np
 import pytest
 import safetensors.torch
 import torch
 
-from fedkd.app.deploy import fetch
+from fedkd._utils.files import read_json
 from fedkd.app.deploy.approval.decisions import approve_job, receive_job
 from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.calibration import DecisionRule
+from fedkd.data.types.spec import InputSpec
 from fedkd.errors import PolicyError
 from fedkd.federation.protocol.messages import read_refusal
 from fedkd.models.safe_load import pack_weights, weights_hash
 from fedkd.models.vision.backbone import BackboneModel
-from server.classification.client_evaluation import iter_student_chunks
 from tests.deploy.coordinator import ask, forge
 from tests.deploy.federation import set_policy
-from tests.deploy.jobs import submit
+from tests.deploy.jobs import server_run, submit
 from tests.deploy.reviews import WORDS, configure, deploy_reviews
+from tests.deploy.students import download, edit_json
 from tests.errors import raises
 from tests.models.tiny_backbone import save_checkpoint
-from tests.runtime.requests import FINAL_STUDENT, SEND
+from tests.runtime.requests import FINAL_STUDENT, SEND, iter_student_chunks
 
 AUTOMATIC = "approval.automatic = true\n"
 
@@ -109,19 +109,21 @@ def test_image_batches_count_toward_the_memory_limit(client, student, settings):
         JobPlan(client, image_job(client, student | settings))
 
 
-def test_fetch_loads_no_model_that_no_operator_approved(client, student, tmp_path, monkeypatch):
+def test_fetch_loads_no_model_that_no_operator_approved(client, student, tmp_path):
     set_policy(client, AUTOMATIC)  # It declines students, so the policy ignores their settings.
     job = image_job(client, student)
     assert receive_job(client, job.to_bytes())
-    fields = request_fields(tmp_path / "sent", student)
+    run = server_run(tmp_path, job)
+    sent = run.root / "student"
+    BackboneModel(**student).build(2, seed=1).save(sent, job.public[0].class_names)
+    InputSpec.of(job.public[0].transfer).save(sent)
+    DecisionRule().save(sent)
+    (run.root / "DONE").touch()
+    edit_json(sent / "fedkd.json", lambda values: values["settings"].update(name="/another/model"))
 
-    def connect(*_):
-        transport = httpx.MockTransport(lambda _: httpx.Response(200, json=fields))
-        return SimpleNamespace(http=httpx.Client(base_url="https://server", transport=transport))
-
-    monkeypatch.setattr(fetch, "connect", connect)
     with raises(PolicyError, code="new_model"):
-        list(fetch.fetch_students(client, job.id))
+        download(client, run)
     approve_job(client, job.id)
-    (folder,) = fetch.fetch_students(client, job.id)
-    assert weights_hash(folder) == fields["sha256"]
+    (folder,) = download(client, run)
+    assert weights_hash(folder) == weights_hash(sent)
+    assert read_json(folder / "fedkd.json")["settings"]["name"] == student["name"]

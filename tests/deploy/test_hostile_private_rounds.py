@@ -27,7 +27,6 @@ from fedkd.federation.protocol.sampling import Template, encode_generator
 from fedkd.generators import TableKind
 from fedkd.generators.query_weights import query_weights
 from fedkd.models import parse_model
-from server.classification.client_evaluation import iter_student_chunks
 from tests.deploy import hospitals
 from tests.deploy.coordinator import ask
 from tests.deploy.jobs import approve, submit
@@ -35,7 +34,14 @@ from tests.deploy.reviews import configure
 from tests.deploy.sequences import SECURE, Session
 from tests.errors import raises
 from tests.patients import patients
-from tests.runtime.requests import FINAL_STUDENT, SEND, STEP, StepRequest, array_fields
+from tests.runtime.requests import (
+    FINAL_STUDENT,
+    SEND,
+    STEP,
+    StepRequest,
+    array_fields,
+    iter_student_chunks,
+)
 
 POLICY = "epsilon = 20\nallow = ['defaults', 'votes', 'validation', 'student_evaluation']\n"
 # Rows of an odd width differ in their alignment, and thus in how BLAS rounds their products.

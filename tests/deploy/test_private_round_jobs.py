@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 import numpy as np
 import pytest
 
-from clients.classification.student import store_fetched_student
 from fedkd.algorithms.votes import STATISTICS_SHARE
 from fedkd.app.deploy.approval.plan import JobPlan
-from fedkd.app.deploy.fetch import read_student_chunk
 from fedkd.app.report.results import read_result
 from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.errors import PolicyError, ReleaseError
@@ -23,6 +19,7 @@ from tests.deploy.coordinator import ask
 from tests.deploy.federation import set_policy
 from tests.deploy.hospitals import deploy
 from tests.deploy.jobs import approve, details, review, run_job, submit
+from tests.deploy.students import download
 from tests.errors import assert_refused
 from tests.runtime.requests import SEND, STEP, StepRequest, array_fields
 
@@ -87,9 +84,8 @@ def test_no_further_request_gets_new_noise_or_another_charge(finished):
 
 
 def test_client_can_fetch_the_student_that_its_votes_paid_for(finished):
-    root, job, run, _ = finished
-    folder = root / "clients/a/state" / job.id / "0"
-    student = store_fetched_student(folder, partial(read_student_chunk, run.root))
+    root, _, run, _ = finished
+    (student,) = download(root / "clients/a", run)
     assert weights_hash(student) == weights_hash(run.root / "student")
 
 

@@ -13,7 +13,7 @@ from flwr.app import Message
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.privacy.secure_aggregation.terms import session_name
 from fedkd.federation.protocol.inputs import iter_chunks
-from server.classification.client_evaluation import iter_student_chunks
+from fedkd.models.safe_load import architecture_hash, pack_weights
 
 SEND = "train.send"
 STEP = "train.step"
@@ -94,3 +94,9 @@ def request_stage(message: Message) -> tuple[str, int]:
     """Return the step that a request asks for, or else its message type, and its round."""
     fields = message.content.config_records["request"]
     return fields.get("step", message.metadata.message_type), fields.get("round_number", 0)
+
+
+def iter_student_chunks(student, size):
+    """Yield request fields that carry a student's weights in chunks of at most ``size`` bytes."""
+    for fields in iter_chunks(pack_weights(student), size):
+        yield fields | {"structure": architecture_hash(student)}

@@ -16,7 +16,6 @@ from fedkd._utils.registry import load_plugins
 from fedkd.app.deploy.approval.decisions import check_client
 from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.app.deploy.demo import run_demo
-from fedkd.app.deploy.fetch import read_student_chunk
 from fedkd.app.report.results import read_result
 from fedkd.app.scenario.load import read_scenario
 from fedkd.app.tasks.task_type import make_plan
@@ -42,6 +41,7 @@ from tests.deploy.hospitals import NAMES, deploy
 from tests.deploy.jobs import approve, details, review, run_job, server_run, submit
 from tests.deploy.outages import CONSENT, SMALL
 from tests.deploy.sequences import Session
+from tests.deploy.students import download
 from tests.errors import assert_refused, events, raises
 from tests.patients import patients
 from tests.runtime.requests import FINAL_STUDENT, SEND, StepRequest
@@ -379,7 +379,7 @@ def test_clients_keep_their_models_and_there_is_no_student_to_fetch(root):
     model = fedkd.load_student(root / "clients/a/state" / job.id / "0/model")
     assert model.predict_proba(patients(5, 0)).shape == (5, 2)
     with raises(DeployError, code="no_student"):
-        read_student_chunk(run.root, 0)
+        download(root / "clients/a", run)
 
 
 @pytest.mark.parametrize("overrides", [(), (SECURE,)])
@@ -395,7 +395,7 @@ def test_job_sends_its_student_and_has_the_clients_evaluate_the_final_one(root, 
     assert result.num_rounds == 2
     for folder in (run.root / "student", root / "clients/a/state" / job.id / "0/model"):
         assert fedkd.load_student(folder).predict_proba(patients(5, 0)).shape == (5, 2)
-    assert read_student_chunk(run.root, 0)
+    assert download(root / "clients/a", run)
 
 
 @pytest.mark.slow

@@ -102,6 +102,8 @@ def run_both(deployment, scenario):
     deployment.imitate(scenario, inline := run(scenario))
     remote = deployment.finish(deployment.queue.submit(scenario).id)
     assert_matches(deployment, remote, inline)
+    expected = f"{remote.root.parent.name}-{remote.root.name}"
+    wait_for(lambda: all((c / "student").resolve().name == expected for c in deployment.clients))
     return remote, inline
 
 

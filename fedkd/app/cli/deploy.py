@@ -226,10 +226,12 @@ def resume(
 
 
 @app.command()
-def fetch(folder: Client, job: Annotated[str, typer.Argument(help="Job ID.")]) -> None:
-    """Download and verify the student of a completed job that this client approved."""
+def fetch(
+    folder: Client, job: Annotated[str, typer.Argument(help="ID of a completed job.")] = "latest"
+) -> None:
+    """Download and check a job's student, and point DIR/student at it."""
     os.environ.setdefault("HF_HUB_OFFLINE", "1")  # A job must not trigger downloads.
-    from fedkd.app.deploy.fetch import fetch_students
+    from fedkd.app.deploy.students.fetch import fetch_students
 
     for student in fetch_students(folder, job):
         typer.echo(student)

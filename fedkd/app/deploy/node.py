@@ -6,7 +6,6 @@ import logging
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated
 
 import httpx
 from flwr.app import Message
@@ -15,28 +14,26 @@ from pydantic import BaseModel, Field
 from fedkd._utils.disk import DISK_FULL, is_disk_error
 from fedkd._utils.files import read_json_or_none, read_text_or_none, write_json
 from fedkd._utils.logs import printable
+from fedkd.app.deploy.connection import connect
 from fedkd.app.deploy.probe import diagnose, raise_for_refusal
 from fedkd.app.deploy.settings import (
+    DELIVERED_FILE,
     MEMBER_PATH,
     OPEN_JOBS_FILE,
-    PROTOCOL_HEADER,
-    PROTOCOL_VERSION,
     STATE_DIR,
     check_protocol,
     read_client_settings,
     split_address,
 )
 from fedkd.app.deploy.status import Monitor
+from fedkd.app.deploy.students.listing import JobId
 from fedkd.app.deploy.worker import ForkedCall, Worker, repeat
 from fedkd.errors import DeployError, FedkdError, ReleaseError
-from fedkd.federation._flower.node import ClientConnection
 from fedkd.federation._flower.serde import content_bytes
-from fedkd.federation.client_settings import ClientSettings
 from fedkd.federation.protocol.client_config import is_approved
 from fedkd.federation.protocol.compression import decompress_request
 from fedkd.federation.protocol.messages import Failure, read_refusal, refusal_content
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
-from fedkd.federation.protocol.signatures import NODE_KEY_FILE, read_private_key
 
 logger = logging.getLogger(__name__)
 
@@ -46,7 +43,6 @@ APPROVED = "approved"
 PENDING = "not approved"
 # The standing policy is applied to open jobs again whenever one of these files changes.
 _APPROVAL_INPUTS = ("policy.toml", "client.toml", ROSTER_FILE, f"{STATE_DIR}/data-version.json")
-JobId = Annotated[str, Field(pattern="^[0-9a-f]{16}$")]
 
 
 class Heartbeat(BaseModel):
@@ -61,27 +57,16 @@ class Heartbeat(BaseModel):
 
 
 class HeartbeatReply(BaseModel):
-    """The client's Flower node ID, the server's roster fingerprint and the client's open jobs."""
+    """The client's Flower node ID, the roster's fingerprint, and its open and completed jobs."""
 
     node: int = 0
     roster: str = ""
     jobs: list[JobId] = Field([], max_length=MAX_OPEN_JOBS)
-
-
-def connect(folder: Path, settings: ClientSettings) -> ClientConnection:
-    """Return a connection to the server that authenticates as the client of a directory."""
-    split_address(settings.server)
-    return ClientConnection(
-        settings.server,
-        folder / "ca.crt",
-        lambda: read_private_key(folder / NODE_KEY_FILE),
-        {PROTOCOL_HEADER: str(PROTOCOL_VERSION)},
-        settings.max_message_mb * 10**6,
-    )
+    completed: list[JobId] = Field([], max_length=MAX_OPEN_JOBS)
 
 
 class ClientService:
-    """Sends heartbeats, downloads jobs and handles requests, each in a thread of its own."""
+    """Sends heartbeats, downloads jobs and students, and handles requests, each in a thread."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -96,10 +81,12 @@ class ClientService:
         self._state = Heartbeat()
         self._server = HeartbeatReply()
         self._inputs: list[str | None] = []
+        self._fetched: dict[str, str] = {}  # by job: why its student was refused, if it was
 
     def run(self) -> None:
         """Serve until the process is terminated, reconnecting after every outage."""
         repeat(self.update_jobs, 0.5)
+        repeat(self.update_students, 0.5)
         repeat(self.handle_request, 0)
         try:
             repeat(self.send_heartbeat, HEARTBEAT_SECONDS).join()
@@ -126,6 +113,7 @@ class ClientService:
             logger.info("%s", error or f"Connected to {self.settings.server}.")
         status.ready, status.error, status.error_code = state
         status.notes = [f"job {job}: {text}" for job, text in self._state.jobs.items()]
+        status.notes += [f"job {job}: {text}" for job, text in self._fetched.copy().items() if text]
         if status.ready and self._server.roster != status.roster:
             status.notes.append("The server has another roster. See `fedkd deploy trust --help`.")
         self.monitor.publish()
@@ -161,6 +149,24 @@ class ClientService:
             if is_disk_error(error):
                 self.monitor.report_failed_write()
         return PENDING
+
+    def update_students(self) -> None:
+        """Download the students of the approved jobs that have completed, oldest first."""
+        for job in self._server.completed:
+            state = self.folder / STATE_DIR / job
+            is_due = state.is_dir() and not (state / DELIVERED_FILE).is_file()
+            if job in self._fetched or not (is_due and self.monitor.status.ready):
+                continue
+            reason = ""
+            try:
+                ForkedCall("clients", _receive_students, self.folder, job).result()
+            except FedkdError as error:
+                if error.key == "server" or is_disk_error(error):  # The next call tries again.
+                    raise
+                if error.code != "no_student":
+                    reason = f"{printable(str(error))} `fedkd deploy fetch` tries again."
+                    logger.warning("job %s: %s", job, reason)
+            self._fetched[job] = reason
 
     def handle_request(self) -> None:
         """Wait for the next request and send the reply or a refusal."""
@@ -200,3 +206,9 @@ def _receive_job(folder: Path, data: bytes) -> None:
     from fedkd.app.deploy.approval.decisions import receive_job  # noqa: PLC0415  # imports PyTorch
 
     receive_job(folder, data)
+
+
+def _receive_students(folder: Path, job: str) -> None:
+    from fedkd.app.deploy.students.fetch import receive_students  # noqa: PLC0415  # imports PyTorch
+
+    receive_students(folder, job)

@@ -10,7 +10,7 @@ from typing import Annotated
 
 import uvicorn
 from fastapi import Body, FastAPI, Request
-from starlette.responses import FileResponse
+from starlette.responses import FileResponse, Response
 
 from fedkd._utils.disk import DISK_FULL
 from fedkd.app.deploy.access import AccessControl, LongPolling
@@ -20,10 +20,10 @@ from fedkd.app.deploy.probe import check_port_free
 from fedkd.app.deploy.scheduler import Scheduler, prepare_job
 from fedkd.app.deploy.settings import JOBS_PATH, MEMBER_PATH, TOKEN_FILE, read_server_settings
 from fedkd.app.deploy.status import JobStatus, Monitor
+from fedkd.app.deploy.students.listing import LATEST, Listing, list_students, read_chunk
 from fedkd.app.deploy.worker import ForkedCall, forkserver_context, repeat
 from fedkd.errors import DeployError
 from fedkd.federation._flower.superlink import SuperLink
-from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.protocol.job import JOB_FILE
 from fedkd.federation.protocol.roster import read_roster
 
@@ -41,7 +41,6 @@ class ServerService:
         self.monitor = Monitor(folder, self.settings)
         self.scheduler = Scheduler(folder, self.link.stop_runs, self.settings.max_outage_hours)
         self._lock = threading.RLock()
-        self._fetch_lock = threading.Lock()  # Clients cannot start more than one process.
         self._names: dict[bytes, str] = {}
         self._nodes: dict[str, int] = {}
         self._heartbeats: dict[str, Heartbeat] = {}
@@ -49,7 +48,8 @@ class ServerService:
         api = FastAPI(openapi_url=None, routes=[*self.monitor.routes])
         api.post(MEMBER_PATH)(self._heartbeat)
         api.get(MEMBER_PATH + "/{job}")(self._download)
-        api.get(MEMBER_PATH + "/{job}/{seed}/student/{index}")(self._student_chunk)
+        api.get(MEMBER_PATH + "/{job}/students")(self._students)
+        api.get(MEMBER_PATH + "/{job}/students/{run}")(self._student_chunk)
         api.post(JOBS_PATH)(self._submit)
         api.get(JOBS_PATH)(self._list)
         api.get(JOBS_PATH + "/{job}")(self.scheduler.find)
@@ -118,8 +118,13 @@ class ServerService:
         node = self._nodes[request.user]
         self._heartbeats[request.user] = heartbeat
         self.link.heartbeat(node)
-        jobs = self._open_jobs(request.user)
-        return HeartbeatReply(node=node, roster=self.monitor.status.roster, jobs=jobs)
+        completed = [job.id for job in self._completed() if request.user in job.clients]
+        return HeartbeatReply(
+            node=node,
+            roster=self.monitor.status.roster,
+            jobs=self._open_jobs(request.user),
+            completed=completed[-MAX_OPEN_JOBS:],
+        )
 
     def _open_jobs(self, client: str) -> list[str]:
         return [j.id for j in self._list() if j.is_open and client in j.clients][:MAX_OPEN_JOBS]
@@ -129,21 +134,22 @@ class ServerService:
             raise DeployError("This client has no open job $value.", key="JOB", value=job)
         return FileResponse((self.folder / self.scheduler.find(job).runs[0]).with_name(JOB_FILE))
 
-    def _student_chunk(
-        self, request: Request, job: str, seed: int, index: int
-    ) -> dict[str, Scalar]:
-        status = self.scheduler.jobs.get(job)
-        runs = {Path(run).name: run for run in status.runs} if status else {}
-        if status is None or request.user not in status.clients or str(seed) not in runs:
-            hint = "Ask the coordinator for the job's ID."
-            raise DeployError("This client is not in job $value.", key="JOB", value=job, hint=hint)
-        if status.state != "completed":
-            message = f"Job $value has no student, since its state is {status.state!r}."
-            hint = "Try again once the coordinator has completed it."
-            raise DeployError(message, key="JOB", value=job, code="unfinished", hint=hint)
-        with self._fetch_lock:
-            run = self.folder / runs[str(seed)]
-            return dict(ForkedCall("server", _read_student_chunk, run, index).result())
+    def _completed(self) -> list[JobStatus]:
+        return [job for job in self._list() if job.state == "completed"]
+
+    def _find_completed(self, job: str) -> JobStatus:
+        if job != LATEST:
+            return self.scheduler.find(job)
+        if not self._completed():
+            hint = "Try again once one has."
+            raise DeployError("No job has completed yet.", code="unfinished", hint=hint)
+        return self._completed()[-1]
+
+    def _students(self, job: str) -> Listing:
+        return list_students(self.folder, self._find_completed(job))
+
+    def _student_chunk(self, job: str, run: str, file: str, start: int) -> Response:
+        return Response(read_chunk(self.folder, self.scheduler.find(job), run, file, start))
 
     def _submit(self, scenario: Annotated[str, Body()]) -> JobStatus:
         self.monitor.reserve(len(scenario))
@@ -173,12 +179,6 @@ class ServerService:
             hint = "Free some space before restarting the server, or it will forget this."
             raise DeployError(message, key="JOB", value=job.id, code=DISK_FULL, hint=hint)
         return job
-
-
-def _read_student_chunk(run: Path, index: int) -> Fields:
-    from fedkd.app.deploy.fetch import read_student_chunk  # noqa: PLC0415  # imports PyTorch
-
-    return read_student_chunk(run, index)
 
 
 def _is_unexpected(record: logging.LogRecord) -> bool:

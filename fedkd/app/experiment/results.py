@@ -143,8 +143,13 @@ def find_student_dir(run: Path, method: str | None) -> Path:
     """Locate a method's student. Raise :class:`ModelError` if there is none.
 
     ``run`` is the directory of a student, a seed, a configuration (its first seed is used) or a
-    scenario (its newest configuration is used).
+    scenario (its newest configuration is used), or that of a deployed client.
     """
+    if (run / "client.toml").is_file():
+        run /= "student"
+        if not run.is_dir():
+            hint = "Once a job has completed, run `fedkd deploy fetch DIR`."
+            raise ModelError("This client has no student yet.", code="no_student", hint=hint)
     if (run / "fedkd.json").is_file():
         check_model_format(run)
         return run

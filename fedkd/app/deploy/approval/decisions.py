@@ -105,17 +105,28 @@ def approved_jobs(folder: Path) -> list[str]:
     return [job for job, approved in _decisions(folder).items() if approved]
 
 
-def check_student_approved(folder: Path, job_id: str) -> None:
-    """Raise :class:`PolicyError` if an approved job's student is a model that no operator has seen.
+def approved_job(folder: Path, job_id: str) -> Job | None:
+    """Return a job whose student the client may load, or None if it has not decided on the job.
 
-    A standing policy that declines students approves jobs without regard to their student.
+    Raises:
+        DeployError: If the client has rejected it.
+        PolicyError: If its student is a model that no operator has seen. A standing policy that
+            declines students approves jobs without regard to their student.
     """
+    decisions = _decisions(folder)
+    if job_id not in decisions:
+        return None
+    if not decisions[job_id]:
+        message = "This client has rejected job $value."
+        hint = "Name another job, or ask the coordinator for a copy of this student."
+        raise DeployError(message, key="JOB", value=job_id, code="not_approved", hint=hint)
+    job = _read_job(folder, job_id)
     log = read_jsonl(folder / STATE_DIR / DECISIONS_FILE)
-    if any(entry["job"] == job_id and entry.get("by") == BY_OPERATOR for entry in log):
-        return
-    scenario = parse_job(_read_job(folder, job_id), folder)
-    if isinstance(scenario, Scenario):
-        _check_known_models(folder, student_models(scenario))
+    if not any(entry["job"] == job_id and entry.get("by") == BY_OPERATOR for entry in log):
+        scenario = parse_job(job, folder)
+        if isinstance(scenario, Scenario):
+            _check_known_models(folder, student_models(scenario))
+    return job
 
 
 def review_job(folder: Path, job_id: str, *, attack: bool = True) -> list[str]:

@@ -1,0 +1,26 @@
+"""A client's authenticated connection to the server."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from fedkd.app.deploy.settings import (
+    PROTOCOL_HEADER,
+    PROTOCOL_VERSION,
+    split_address,
+)
+from fedkd.federation._flower.node import ClientConnection
+from fedkd.federation.client_settings import ClientSettings
+from fedkd.federation.protocol.signatures import NODE_KEY_FILE, read_private_key
+
+
+def connect(folder: Path, settings: ClientSettings) -> ClientConnection:
+    """Return a connection to the server that authenticates as the client of a directory."""
+    split_address(settings.server)
+    return ClientConnection(
+        settings.server,
+        folder / "ca.crt",
+        lambda: read_private_key(folder / NODE_KEY_FILE),
+        {PROTOCOL_HEADER: str(PROTOCOL_VERSION)},
+        settings.max_message_mb * 10**6,
+    )

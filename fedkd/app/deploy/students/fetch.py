@@ -1,0 +1,152 @@
+"""Download a completed job's students to a client. Nothing about its data is sent or spent."""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+from collections.abc import Mapping
+from contextlib import chdir, closing
+from pathlib import Path
+
+import httpx
+from pydantic import ValidationError
+
+from fedkd._utils.disk import MIN_FREE_BYTES, disk_full_error, free_bytes
+from fedkd._utils.files import atomic_open, file_lock, list_files, read_json_or_none, write_text
+from fedkd.app.deploy.approval.data_version import load_settings
+from fedkd.app.deploy.approval.decisions import approved_job, approved_jobs
+from fedkd.app.deploy.approval.plan import parse_job
+from fedkd.app.deploy.connection import connect
+from fedkd.app.deploy.probe import diagnose, raise_for_refusal
+from fedkd.app.deploy.settings import DELIVERED_FILE, MEMBER_PATH, STATE_DIR
+from fedkd.app.deploy.students.listing import LATEST, ListedFile, Listing
+from fedkd.app.deploy.students.validation import ApprovedJob, check_student
+from fedkd.app.scenario.config import Scenario
+from fedkd.errors import ReleaseError
+from fedkd.models import parse_model
+from fedkd.models.safe_load import MAX_STUDENT_BYTES, weights_hash
+
+STUDENTS_DIR = "students"
+STUDENT_LINK = "student"
+
+
+def receive_students(folder: Path, job: str) -> None:
+    """Fetch a job's students for the client's service, but only if the job is approved."""
+    if job in approved_jobs(folder):
+        fetch_students(folder, job)
+
+
+def fetch_students(folder: Path, job: str = LATEST, *, link: bool = True) -> list[Path]:
+    """Store each student of a job in ``students/JOB-SEED``, and return these directories.
+
+    A student that the client already has is never replaced.
+
+    Args:
+        folder: The client's directory.
+        job: ID of a completed job, which may precede the client's membership.
+        link: Whether to point the link ``student`` at the first of them.
+
+    Raises:
+        DeployError: If the client has rejected the job, or the server has no student for it.
+        ReleaseError: If the server sends anything but a valid student for the job.
+        PolicyError: If the standing policy approved the job, and no operator its model.
+    """
+    folder = folder.resolve()
+    settings = load_settings(folder)
+    lock = file_lock(folder / STATE_DIR / "students.lock")
+    try:
+        with closing(connect(folder, settings).http) as http, chdir(folder), lock:
+            listing = _request_listing(http, job)
+            approved = _approved_job(folder, listing.job)
+            _check_size(folder, listing, approved, settings.max_disk_mb * 10**6)
+            students = [_store(http, folder, listing, run, approved) for run in listing.students]
+            if link:
+                _relink(folder / STUDENT_LINK, students[0])
+            if approved:
+                write_text(folder / STATE_DIR / listing.job / DELIVERED_FILE, "")
+    except httpx.TransportError as error:
+        raise diagnose(settings.server, error) from error
+    except ReleaseError as error:
+        error.hint = "Tell the coordinator. The student was not accepted."
+        raise
+    return students
+
+
+def _request_listing(http: httpx.Client, job: str) -> Listing:
+    response = raise_for_refusal(http.get(f"{MEMBER_PATH}/{job}/students", timeout=300))
+    try:
+        listing = Listing.model_validate_json(response.content)
+    except ValidationError as error:
+        raise ReleaseError("The list of files is malformed.", code="malformed") from error
+    if job not in (LATEST, listing.job):
+        raise ReleaseError("The server offers job $value instead.", key="job", value=listing.job)
+    return listing
+
+
+def _approved_job(folder: Path, job_id: str) -> ApprovedJob | None:
+    """Return what the client agreed to, or None if it has not decided on the job."""
+    job = approved_job(folder, job_id)
+    if job is None:
+        return None
+    return ApprovedJob(parse_job(job, folder), next(iter(job.public.values())))
+
+
+def _check_size(folder: Path, listing: Listing, job: ApprovedJob | None, limit: float) -> None:
+    """Refuse students that are larger than the job's model, the ``limit`` or the free space."""
+    if job:
+        scenario = job.scenario
+        size = MAX_STUDENT_BYTES
+        if isinstance(scenario, Scenario):  # Half-precision weights can double in size.
+            base = list_files(parse_model(scenario.student, "student").files())
+            size += 2 * sum(file.stat().st_size for file in base.values())
+        limit = min(limit, size * len(scenario.seeds) * len(scenario.method))
+    total = sum(file.size for files in listing.students.values() for file in files.values())
+    if total > limit:
+        message = f"The students have $value bytes, but this client accepts {limit:,.0f}."
+        raise ReleaseError(message, key="size", value=total)
+    if total > free_bytes(folder) - MIN_FREE_BYTES:
+        raise disk_full_error()
+
+
+def _store(
+    http: httpx.Client, folder: Path, listing: Listing, run: str, job: ApprovedJob | None
+) -> Path:
+    """Download and check one student. Its directory appears only once it has passed."""
+    target = folder / STUDENTS_DIR / f"{listing.job}-{run}"
+    if target.is_dir():
+        return target
+    staging = target.with_name(".new")
+    shutil.rmtree(staging, ignore_errors=True)
+    try:
+        url = f"{MEMBER_PATH}/{listing.job}/students/{run}"
+        _download(http, url, listing.students[run], staging)
+        check_student(staging, job)
+        evaluated = read_json_or_none(folder / STATE_DIR / listing.job / run / "student.json")
+        if evaluated and evaluated["sha256"] != weights_hash(staging):
+            raise ReleaseError("This client has evaluated another $key in the job.", key="student")
+        return staging.rename(target)
+    finally:
+        shutil.rmtree(staging, ignore_errors=True)
+
+
+def _download(http: httpx.Client, url: str, files: Mapping[str, ListedFile], target: Path) -> None:
+    for name, listed in files.items():
+        digest = hashlib.sha256()
+        with atomic_open(target / name) as stream:
+            while stream.tell() < listed.size:
+                response = http.get(url, params={"file": name, "start": stream.tell()})
+                chunk = raise_for_refusal(response).content
+                if not 0 < len(chunk) <= listed.size - stream.tell():
+                    raise ReleaseError("$value does not have its $key.", key="size", value=name)
+                digest.update(chunk)
+                stream.write(chunk)
+        if digest.hexdigest() != listed.sha256:
+            raise ReleaseError("$value does not match its hash.", key="sha256", value=name)
+
+
+def _relink(link: Path, target: Path) -> None:
+    """Replace a link atomically, since an application may be loading the student."""
+    staging = link.with_name(f".{link.name}.new")
+    staging.unlink(missing_ok=True)
+    staging.symlink_to(target.relative_to(link.parent), target_is_directory=True)
+    staging.replace(link)
