@@ -24,6 +24,7 @@ nav:
       - Overview: index.md
       - Installation: installation.md
       - Python and notebooks: python.md
+      - Your own models: own-models.md
       - Four hospitals: heart-disease.md
       - Your own data: own-data.md
   - Concepts:

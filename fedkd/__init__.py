@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 import lazy_loader
 
 if TYPE_CHECKING:
+    from fedkd._utils.user_code import register
     from fedkd.app.api import load_student, plan, redistill, run
     from fedkd.app.experiment.results import RunResults
     from fedkd.app.fit.api import fit
@@ -59,6 +60,7 @@ __all__ = [
     "personalize",
     "plan",
     "redistill",
+    "register",
     "run",
     "sweep",
 ]
@@ -66,6 +68,7 @@ __all__ = [
 __getattr__, __dir__, _ = lazy_loader.attach(
     __name__,
     submod_attrs={
+        "_utils.user_code": ["register"],
         "app.api": ["load_student", "plan", "redistill", "run"],
         "app.fit.api": ["fit"],
         "app.sweep.api": ["sweep"],

@@ -147,7 +147,7 @@ def test_only_the_application_and_the_entry_points_know_the_scenario():
         for module, names in import_graph(plugins=True).items()
         if any(name.startswith("fedkd.app.scenario") for name in names) and package(module) != "app"
     }
-    own_apps = {f"fedkd.flower.{name}" for name in ("job", "modules", "node", "server")}
+    own_apps = {f"fedkd.flower.{name}" for name in ("job", "modules", "node")}
     assert importers == {"fedkd", "fedkd.testing", "clients.app", "server.app", *own_apps}
 
 

@@ -8,14 +8,17 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
 
+from fedkd._utils.user_code import RunFunctions
+
 SESSION_MODULE = "__session__"  # pseudo-module in `teacher.function`
 
 
 @dataclass
 class Session:
-    """Teacher functions, method classes and a partition function that exist only in memory."""
+    """Teacher functions, module factories, methods and a partitioner that exist only in memory."""
 
     functions: dict[str, Callable[..., Any]] = field(default_factory=dict)
+    modules: RunFunctions = field(default_factory=RunFunctions)
     classes: dict[str, type] = field(default_factory=dict)
     partition: Callable[..., Any] | None = None
 

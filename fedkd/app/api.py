@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from fedkd._utils.registry import load_plugins
+from fedkd._utils.session import current_session
 from fedkd.app.experiment import runner
 from fedkd.app.experiment.python_inputs import ScenarioLike, open_scenario
+from fedkd.app.experiment.python_models import with_models
 from fedkd.app.experiment.redistill import redistill_run
 from fedkd.app.experiment.results import RunResults, find_student_dir
 from fedkd.app.experiment.reuse import describe_reuse
@@ -21,7 +23,14 @@ from fedkd.federation.run_directory import completed_seeds
 from fedkd.models.student import Student
 
 
-def plan(scenario: ScenarioLike, overrides: Mapping[str, Any] | None = None) -> DryRun:
+def plan(
+    scenario: ScenarioLike,
+    overrides: Mapping[str, Any] | None = None,
+    *,
+    student: Any = None,
+    teachers: Any = None,
+    training_step: Callable[..., Any] | None = None,
+) -> DryRun:
     """Validate a scenario and describe the run without training anything.
 
     The arguments and errors are those of :func:`run`. Printing the plan shows each client's dataset
@@ -31,6 +40,9 @@ def plan(scenario: ScenarioLike, overrides: Mapping[str, Any] | None = None) -> 
         >>> len(plan("quickstart", {"clients.count": 3}).clients)
         3
     """
+    overrides = with_models(
+        overrides, student=student, teachers=teachers, training_step=training_step
+    )
     with open_scenario(scenario, overrides) as resolved:
         return make_plan(resolved)
 
@@ -39,6 +51,9 @@ def run(
     scenario: ScenarioLike,
     overrides: Mapping[str, Any] | None = None,
     *,
+    student: Any = None,
+    teachers: Any = None,
+    training_step: Callable[..., Any] | None = None,
     fresh: bool = False,
     callbacks: Sequence[Callback] = (),
 ) -> RunResults:
@@ -49,10 +64,16 @@ def run(
 
     Args:
         scenario: The name of a bundled example, a TOML file, a dict or a ``Scenario``. In a dict,
-            data sources may be DataFrames or Datasets, ``teacher`` a function, ``method`` a list
-            of ``Method`` classes or instances, and ``clients.partition`` a flwr-datasets
-            ``Partitioner``. ``data.schema`` may be a dict or a ``DataSchema``.
+            data sources may be DataFrames, Hugging Face or torch Datasets or ``(X, y)`` arrays,
+            ``method`` a list of ``Method`` classes or instances, and ``clients.partition`` a
+            flwr-datasets ``Partitioner``. ``data.schema`` may be a dict or a ``DataSchema``.
         overrides: Settings to change, with dotted keys or as nested dicts. None removes a key.
+        student: A built-in model's name, a scikit-learn estimator, a function that returns an
+            ``nn.Module``, or a dict with one of these as ``model`` and its hyperparameters.
+        teachers: One such model for all clients, a list with one per client, or a dict by client
+            name. A fitted classifier or a prediction function is used as it is.
+        training_step: A function ``(module, inputs, loss_fn) -> loss`` that trains your modules in
+            place of ``loss_fn(module(inputs))``.
         fresh: Whether to first delete earlier results of the same configuration. Stages
             with unchanged inputs still come from the cache, unless ``FEDKD_CACHE`` is ``off``.
         callbacks: :class:`Callback` objects, which receive each round's validation loss live.
@@ -62,7 +83,7 @@ def run(
 
     Raises:
         ValueError: If a setting or an in-memory dataset is invalid.
-        TypeError: If an object is not supported, such as an ``nn.Module`` as the student.
+        TypeError: If an object is not supported, such as an ``nn.Module`` instance as a teacher.
         FedkdError: If the run fails. Fix the cause and call again to resume.
 
     Example:
@@ -73,6 +94,9 @@ def run(
         ...     "accuracy" in result.metrics
         True
     """
+    overrides = with_models(
+        overrides, student=student, teachers=teachers, training_step=training_step
+    )
     with open_scenario(scenario, overrides) as resolved:
         if resolved.run.backend == "remote":
             raise ScenarioError(
@@ -82,6 +106,8 @@ def run(
                 hint="For a deployment, use `fedkd run FILE --server HOST:PORT --ca ca.crt`.",
             )
         results = runner.run_scenario(resolved, fresh=fresh, callbacks=callbacks)
+        if current_session().modules:
+            results.load_models()
     if seeds := list(results.reused_seeds):
         message = f"Reused seeds {seeds} from {results.folder}. Pass fresh=True to rerun them."
         print(message, file=sys.stderr)
@@ -125,7 +151,7 @@ def load_student(
     Args:
         folder: Directory of a saved student, or of a run, in which case its first seed is used.
         method: Method whose student to load from a run. Defaults to the scenario's first method.
-        plugins: Python files that define custom model types.
+        plugins: Python files that register module factories or define model types.
 
     Returns:
         A :class:`TrainedClassifier` or a topic model, with ``predict`` and ``predict_proba``.

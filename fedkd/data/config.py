@@ -110,8 +110,8 @@ class ReaderConfig(BaseReaderConfig):
 
     input_type: str | None = Field(
         None,
-        description="What a sample is: 'text', 'pair', 'table', 'image' or a plugin's type. The "
-        "default is 'text', except for arrays and image folders.",
+        description="What a sample is: 'text', 'pair', 'table', 'image', 'array' or a plugin's "
+        "type. The default is 'text', except for arrays and image folders.",
     )
     input_columns: tuple[str, ...] = Field(
         (), description="Columns that make up a sample, in order. The default depends on the type."

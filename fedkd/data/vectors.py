@@ -14,6 +14,7 @@ from fedkd._utils.files import read_arrays
 from fedkd._utils.seeds import make_rng
 from fedkd.data.readers.tables import ColumnNames, RawTable, Table, to_python_values
 from fedkd.data.types import to_inputs
+from fedkd.data.types.array import Arrays
 from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError
 
@@ -132,7 +133,8 @@ def read_vectors(path: Path, origin: str, columns: ColumnNames, split: str = "tr
             hint = f"Use {fix}. Multi-label targets are not supported."
             raise DataError(message, file=origin, code="bad_array", value=name, hint=hint)
         values[key] = to_python_values(array)
-    return RawTable(("label", "domain"), values, inputs=to_inputs(rows, origin))
+    read = Arrays.from_python if columns.input_type == Arrays.name else to_inputs
+    return RawTable(("label", "domain"), values, inputs=read(rows, origin))
 
 
 def _clusters(

@@ -47,10 +47,7 @@ from fedkd.distillation.inputs import (
 )
 from fedkd.distillation.options import FollowUp, label_space, local_follow_up, parse_method
 from fedkd.distillation.querying import query_teachers
-from fedkd.distillation.students import (
-    ModuleClassifier,
-    parse_student,
-)
+from fedkd.distillation.students import parse_student
 from fedkd.distillation.teachers import (
     as_names,
     by_teacher,
@@ -66,6 +63,7 @@ from fedkd.methods.transfer import StudentSamples
 from fedkd.models import TrainableModel
 from fedkd.models.coverage import TextUse, check_coverage, save_reference
 from fedkd.models.determinism import fork_rng
+from fedkd.models.modules.adapter import ModuleClassifier
 from fedkd.models.serialization import save_calibration
 from fedkd.models.standalone import make_standalone
 from fedkd.models.subclass_head import LAYOUT_FILE

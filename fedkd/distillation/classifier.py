@@ -28,7 +28,6 @@ from fedkd.data.types.base import Inputs, single_sample_error
 from fedkd.data.types.spec import InputSpec, select_samples
 from fedkd.distillation.inputs import read_inputs, read_labels
 from fedkd.distillation.masking import TableMasker
-from fedkd.distillation.students import ModuleClassifier
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice
 from fedkd.metrics.scores import expected_values
 from fedkd.models import Classifier
@@ -36,6 +35,7 @@ from fedkd.models.base import ClassifierWrapper, SoftLabelClassifier
 from fedkd.models.classifier import find_tokenizer, load_class_names, load_classifier
 from fedkd.models.coverage import TextUse, check_coverage, load_reference
 from fedkd.models.determinism import single_thread
+from fedkd.models.modules.adapter import ModuleClassifier
 from fedkd.models.training.trainer import predict_proba
 
 _INSPECTION_MODULES = ("sklearn.inspection.", "shap.")
@@ -238,6 +238,13 @@ class TrainedClassifier:
         if not isinstance(self._unwrapped, SoftLabelClassifier):
             raise AttributeError("Only a scikit-learn student has `estimator_`.")
         return model.estimator
+
+    @property
+    def module_(self) -> Any:
+        """Your own trained ``nn.Module``, whose logits are in the order of ``class_names``."""
+        if not isinstance(self._unwrapped, ModuleClassifier):
+            raise AttributeError("Only a model from your own PyTorch module has `module_`.")
+        return self._unwrapped.module
 
     @property
     def reference_class(self) -> int:

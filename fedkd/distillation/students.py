@@ -2,18 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-import torch
-from safetensors.torch import save_model
-from torch import Tensor, nn
+from torch import nn
 
-from fedkd._utils.arrays import AnyArray, Int64Array
-from fedkd._utils.files import write_json
 from fedkd._utils.registry import parse_config
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows
@@ -21,73 +15,8 @@ from fedkd.distillation.inputs import read_inputs, read_typed
 from fedkd.errors import ArgumentError, ArgumentTypeError, ModelError, rescope_error_key
 from fedkd.models import MODELS, Classifier, TrainableModel
 from fedkd.models.base import Epochs, LearningRate, Patience
-from fedkd.models.serialization import METADATA_FILE, WEIGHTS_FILE
-from fedkd.models.training.trainer import EVAL_BATCH_SIZE
+from fedkd.models.modules.adapter import TRANSFORMER_STUDENT, ModuleClassifier, eval_logits
 from fedkd.pipeline.fitting import min_epochs
-
-TRANSFORMER_STUDENT = "`{'model': 'transformer', 'name': DIRECTORY_OR_HUB_ID}`"
-
-
-@dataclass(frozen=True)
-class RawInputs:
-    """Texts, or a numeric array of shape (num_samples, ...), that need no featurizer."""
-
-    values: list[str] | AnyArray
-    lengths: None = None
-
-    def __len__(self) -> int:
-        return len(self.values)
-
-    def batch(self, indices: Int64Array) -> Any:
-        """Return a copy of the samples at ``indices``.
-
-        Args:
-            indices: Sample indices, shape (batch_size,).
-        """
-        values = self.values
-        return [values[i] for i in indices] if isinstance(values, list) else values[indices]
-
-
-def forward(module: nn.Module, batch: Any, key: str) -> Tensor:
-    """Return a module's logits for a list of texts or an array, which is moved to its device."""
-    if not isinstance(batch, list):
-        batch = np.asarray(batch)
-        if not np.isfinite(batch).all():
-            message = "The inputs of $key contain NaN or infinity."
-            raise ArgumentError(message, key=key, code="not_finite")
-        batch = torch.from_numpy(batch.copy())
-        like = next(module.parameters(), torch.empty(0))
-        batch = batch.to(like) if batch.is_floating_point() else batch.to(like.device)
-    try:
-        output = module(batch)
-    except (TypeError, AttributeError, RuntimeError) as error:
-        if isinstance(error, torch.OutOfMemoryError):
-            raise
-        by_name = TRANSFORMER_STUDENT if key == "student" else "its pipeline, directory or Hub ID"
-        hint = f"For texts, tokenize in `forward`. For a Transformers model, pass {by_name}."
-        hint = hint if isinstance(batch, list) else f"The batch is {batch.dtype}, {batch.shape}."
-        raise ArgumentTypeError("$key failed: $value.", key=key, value=error, hint=hint) from error
-    logits = getattr(output, "logits", output)
-    if not isinstance(logits, Tensor) or logits.shape[:-1] != (len(batch),):
-        message = "$key must return logits of shape (batch_size, num_classes), got $value."
-        raise ArgumentError(message, key=key, value=getattr(logits, "shape", type(logits).__name__))
-    return logits
-
-
-def eval_logits(module: nn.Module, inputs: Any, key: str) -> Tensor:
-    """Return a module's logits in evaluation mode, and refuse outputs that are probabilities."""
-    batches = (inputs[i : i + EVAL_BATCH_SIZE] for i in range(0, len(inputs), EVAL_BATCH_SIZE))
-    modes = {child: child.training for child in module.modules()}
-    try:
-        with torch.no_grad():
-            logits = torch.cat([forward(module.eval(), b, key).cpu().double() for b in batches])
-    finally:
-        for child, mode in modes.items():
-            child.training = mode
-    if logits.min() >= 0 and (logits.sum(dim=1) - 1).abs().max() < 5e-3:
-        message = "$key must return logits, but it returns probabilities. Remove its softmax."
-        raise ArgumentError(message, key=key, code="not_logits")
-    return logits
 
 
 def check_outputs(student: nn.Module, inputs: Any, num_classes: int) -> None:
@@ -96,52 +25,6 @@ def check_outputs(student: nn.Module, inputs: Any, num_classes: int) -> None:
     if width != num_classes:
         message = f"$key must have {num_classes} outputs, but it has $value."
         raise ArgumentError(message, key="student", value=width)
-
-
-@dataclass(frozen=True)
-class ModuleClassifier:
-    """Adapter from a user's PyTorch module to the ``Classifier`` protocol."""
-
-    num_classes: int
-    module: nn.Module
-
-    def featurize(self, inputs: Any) -> RawInputs:
-        """Wrap the inputs without preprocessing, for a user-defined ``nn.Module`` student."""
-        return inputs if isinstance(inputs, RawInputs) else RawInputs(inputs)
-
-    @property
-    def weights(self) -> dict[str, Tensor]:
-        """The module's own parameters and buffers, named as if it were not compiled."""
-        weights = dict(self.module.state_dict())
-        _remove_compile_prefix(self.module, weights)
-        return weights
-
-    def load_weights(self, weights: Mapping[str, Tensor]) -> None:
-        """Overwrite :attr:`weights` with tensors of the same names and shapes."""
-        for name, tensor in self.weights.items():
-            tensor.copy_(weights[name])
-
-    def logits(self, inputs: RawInputs, indices: Int64Array) -> Tensor:
-        """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
-        if self.module.training:  # batch normalization cannot train on a batch of one sample
-            for child in self.module.modules():
-                if isinstance(child, nn.modules.batchnorm._BatchNorm):
-                    child.train(len(indices) > 1)
-        return forward(self.module, inputs.batch(indices), "student")
-
-    def save(self, folder: Path, class_names: Sequence[str]) -> None:
-        """Save the weights for ``safetensors.torch.load_model``, and the class names."""
-        folder.mkdir(parents=True, exist_ok=True)
-        (folder / METADATA_FILE).unlink(missing_ok=True)
-        with self.module.register_state_dict_post_hook(_remove_compile_prefix):  # type: ignore[no-untyped-call]  # untyped in PyTorch
-            save_model(self.module, str(folder / WEIGHTS_FILE))
-        write_json(folder / "classes.json", {"class_names": list(class_names)})
-
-
-def _remove_compile_prefix(module: nn.Module, weights: dict[str, Tensor], *_: object) -> None:
-    """Name the weights as if neither the module nor its children were wrapped by the compiler."""
-    for key in list(weights):
-        weights[key.replace("_orig_mod.", "")] = weights.pop(key)
 
 
 class ModuleConfig(TrainableModel):

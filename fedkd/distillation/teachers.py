@@ -28,8 +28,8 @@ from fedkd.data.samples import format_truncated
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.text import is_pair
 from fedkd.distillation.classifier import TrainedClassifier
-from fedkd.distillation.students import eval_logits
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice, rescope_error_key
+from fedkd.models.modules.adapter import eval_logits
 from fedkd.models.serialization import METADATA_FILE
 from fedkd.models.teachers.base import parse_predictions
 from fedkd.models.teachers.class_names import match_spellings

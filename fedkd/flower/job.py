@@ -24,6 +24,7 @@ from fedkd.app.experiment.python_inputs import (
     save_frames,
     subtable,
 )
+from fedkd.app.experiment.python_models import bind_modules
 from fedkd.app.experiment.settings import flatten_keys
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.scenario.load import parse_scenario, set_value
@@ -33,7 +34,7 @@ from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import ArgumentError
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.roster import Roster
-from fedkd.flower.modules import bind_module, check_module
+from fedkd.flower.modules import check_module, shared_fingerprint
 
 # This replaces a deployment's enrollment and job delivery. The first request asks for a node's
 # roster entry. One with the roster and a job's ID asks the node to serve that job.
@@ -51,8 +52,9 @@ def open_settings(
 ) -> Iterator[Table]:
     """Yield a scenario's unvalidated tables, while its plugins and Python objects are available."""
     with open_session() as session:
-        values = merge_settings(bind_module(scenario, session), overrides)
+        values = merge_settings(scenario, overrides)
         values["plugins"] = list(load_plugins(values.get("plugins", ())))
+        bind_modules(values, session, shared_fingerprint)
         bind_methods(values, session)
         yield values
 

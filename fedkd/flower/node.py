@@ -21,11 +21,13 @@ from fedkd.app.deploy.approval.decisions import approve_job, approved_jobs, pend
 from fedkd.app.deploy.certificates import make_node_key
 from fedkd.app.deploy.reply_times import coarse_approval_time
 from fedkd.app.deploy.settings import CLIENT_FILE, STATE_DIR
-from fedkd.app.experiment.python_inputs import ScenarioLike, Table, bind_teachers, merge_settings
+from fedkd.app.experiment.python_inputs import ScenarioLike, Table, merge_settings
+from fedkd.app.experiment.python_models import bind_modules, bind_teachers
 from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.data.catalog.recipes import bundled_schema
 from fedkd.data.config import ReaderConfig
 from fedkd.data.frames import FrameWriter
+from fedkd.data.tensors import has_tensors, to_frame
 from fedkd.errors import ArgumentError, DataError, DeployError, PolicyError
 from fedkd.federation.privacy.policy import POLICY_FILE
 from fedkd.federation.protocol.client_config import check_agreement
@@ -33,6 +35,7 @@ from fedkd.federation.protocol.job import JOB_FILE, Job
 from fedkd.federation.protocol.roster import ROSTER_FILE, Member, Roster
 from fedkd.federation.protocol.signatures import NODE_KEY_FILE, PEERS_DIR, public_key
 from fedkd.flower.job import ADMITTED, NEW_RUN_HINT, JobDraft, open_settings
+from fedkd.flower.modules import shared_fingerprint
 from fedkd.models import filter_settings, is_pretrained
 
 logger = logging.getLogger("flwr.fedkd")
@@ -62,8 +65,8 @@ class Node:
         num_samples: The training set size to tell the server and the other nodes, in people with
             person-level DP. Under DP, round it.
         policy: The keys of a ``policy.toml``. It needs ``epsilon`` or ``allow_without_dp``.
-        teacher: A model type, a dict of ``[teacher]`` keys or a scikit-learn estimator to train, or
-            a fitted classifier or prediction function. The default is the scenario's teacher.
+        teacher: A model type, a dict of ``[teacher]`` keys, a module factory or an estimator to
+            train, or a fitted classifier or prediction function. The default is the scenario's.
         test: Samples like ``data``, on which the node evaluates if its policy allows that.
     """
 
@@ -197,7 +200,8 @@ class NodeDirectory:
         writer = FrameWriter(self.root / _PRIVATE_DIR, None, is_table=True)
         for key, argument, frame in (("path", "data", node.data), ("test", "test", node.test)):
             if frame is not None:
-                data[key] = f"{writer.save(frame, argument)}/train.parquet"
+                rows = to_frame(frame, argument) if has_tensors(frame) else frame
+                data[key] = f"{writer.save(rows, argument)}/train.parquet"
         for file in writer.root.rglob("*.parquet"):
             if str(file) not in writer.keys:  # It may have records that were deleted since.
                 file.unlink()
@@ -210,6 +214,7 @@ class NodeDirectory:
         session = current_session()
         values = merge_settings({"teacher": self.node.teacher}, None)
         bind_teachers(values, session)
+        bind_modules(values, session, shared_fingerprint)
         teacher: Table = values["teacher"]
         module, _, name = teacher.get("function", "").partition(":")
         if module == SESSION_MODULE:  # No hash covers a function, so jobs never share its answers.

@@ -19,8 +19,7 @@ from fedkd.app.deploy.settings import PROTOCOL_VERSION, WORK_DIR
 from fedkd.app.engines import apps
 from fedkd.app.experiment.prepare import write_scenario
 from fedkd.app.experiment.python_inputs import ScenarioLike, snapshot_dir
-from fedkd.app.experiment.results import RunResults, find_student_dir
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.experiment.results import RunResults
 from fedkd.app.tasks.task_type import get_task
 from fedkd.callbacks import Callback, CallbackList
 from fedkd.errors import DeployError, Notice, QuorumError
@@ -98,6 +97,7 @@ def run_server(
             with watch_rounds(folder, callback):
                 _run(grid, draft, folder)
         callback.on_train_end(draft.seed)
+        modules.update_module(scenario, folder.root)
         return _load_results(draft, folder, reused)
 
 
@@ -144,15 +144,12 @@ def _run(grid: Grid, draft: JobDraft, folder: RunDirectory) -> None:
 
 
 def _load_results(draft: JobDraft, folder: RunDirectory, reused: tuple[int, ...]) -> RunResults:
-    """Write the report, log the warnings, and give a user's module the student's weights."""
+    """Write the report and log the warnings."""
     scenario = draft.scenario
     job_dir = folder.root.parent
     results = RunResults(job_dir, (folder,), get_task(scenario).write_report(job_dir), reused)
     for warning in results.warnings:
         logger.warning("%s", warning)
-    if isinstance(scenario, Scenario) and scenario.student.model == modules.NAME:
-        modules.update_module(find_student_dir(folder.root, None))
-        _ = results.student  # It can only be loaded while the module is bound.
     return results
 
 

@@ -45,6 +45,7 @@ MODELS = Registry(
         "endpoint": "fedkd.models.teachers.endpoint:EndpointTeacher",
         "frozen": "fedkd.models.teachers.frozen:FrozenTeacher",
         "mlp": "fedkd.models.tabular.mlp:MLP",
+        "module": "fedkd.models.modules.model:ModuleModel",
         "prompt": "fedkd.models.teachers.prompt:CausalLMTeacher",
         "sklearn": "fedkd.models.tabular.estimator:SklearnModel",
         "transformer": "fedkd.models.hf.transformer:Transformer",

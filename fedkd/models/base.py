@@ -1,59 +1,7 @@
 """Base classes and protocols for models.
 
-A model type consists of a configuration class and the classifier that it builds. For example, save
-this plugin as ``letters.py``::
-
-    from typing import Literal
-
-    import numpy as np
-    from pydantic import Field
-    from torch import nn
-
-    from fedkd.models.base import TrainableModel
-    from fedkd.models.determinism import fork_rng
-    from fedkd.models.inputs import VectorInputs
-    from fedkd.models.serialization import read_metadata, read_weights, save_classifier
-
-
-    class Letters(TrainableModel):
-        model: Literal["letters"] = "letters"
-        alphabet: str = Field("etaoinshrdlu", description="Letters to count.")
-
-        def build(self, num_classes, *, seed, public_inputs, fit_inputs, cache_dir=None):
-            with fork_rng(seed):
-                return LettersClassifier(num_classes, self.alphabet)
-
-        @classmethod
-        def load(cls, folder, cache_dir=None):
-            metadata = read_metadata(folder)
-            classifier = LettersClassifier(len(metadata.class_names), metadata.values["alphabet"])
-            classifier.module.load_state_dict(read_weights(folder))
-            return classifier
-
-
-    class LettersClassifier:
-        def __init__(self, num_classes, alphabet):
-            self.num_classes, self.alphabet = num_classes, alphabet
-            self.module = nn.Linear(len(alphabet), num_classes)
-
-        def featurize(self, texts):
-            counts = [[text.lower().count(letter) for letter in self.alphabet] for text in texts]
-            return VectorInputs(np.array(counts, np.float32).reshape(len(texts), -1))
-
-        def logits(self, inputs, indices):
-            return self.module(inputs.batch(indices)["vectors"])
-
-        def save(self, folder, class_names):
-            weights = self.module.state_dict()
-            save_classifier(self, folder, class_names, "letters", weights, alphabet=self.alphabet)
-
-Then select it in a scenario::
-
-    plugins = ["letters.py"]
-
-    [teacher]
-    model = "letters"
-    alphabet = "aeiou"
+A model type consists of a configuration class and the classifier that it builds.
+A user's own module needs neither; see :mod:`fedkd.models.modules.model`.
 """
 
 from __future__ import annotations
@@ -208,6 +156,8 @@ class StepConfig:
             keeps the learning rate constant.
         min_steps: Number of steps before which neither ``epochs`` nor ``patience`` ends training.
         head_learning_rate: Separate learning rate of the output layer, if any.
+        training_step: Replaces the forward pass. It maps the classifier, its inputs, the loss
+            function and the indices of a batch to the loss.
     """
 
     num_microbatches: int = 1
@@ -215,6 +165,7 @@ class StepConfig:
     warmup_ratio: float | None = None
     min_steps: int = 0
     head_learning_rate: float | None = None
+    training_step: Callable[..., Tensor] | None = None
 
     def lr_scale(self, step: int, steps: int) -> float:
         """Return the learning rate multiplier at the zero-based ``step`` out of ``steps``."""
@@ -302,6 +253,10 @@ class TrainableModel(ModelConfig):
     def as_student(self) -> TrainableModel:
         """Return these settings."""
         return self
+
+    def check_dp_sgd(self, samples: Sequence[Any]) -> list[str]:
+        """Return warnings about DP-SGD on such samples, or raise :class:`ModelError`."""
+        return []
 
     def with_sgd(self) -> Self:
         """Return settings that train on minibatches, so that ``epochs`` applies."""

@@ -20,6 +20,7 @@ def output_layer(module: nn.Module) -> nn.Linear | None:
     base = module if get_base_model is None else get_base_model()
     named = base.named_modules()
     layers = [m for name, m in named if isinstance(m, nn.Linear) and not name.startswith(prefix)]
+    layers.sort(key=lambda layer: "is_output" in vars(layer))  # See `find_head`.
     return layers[-1] if layers else None
 
 

@@ -15,6 +15,7 @@ from torch import Tensor
 from fedkd._utils.files import read_json, read_json_or_none, write_json, write_text
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY, check_version
 from fedkd._utils.text import markdown_code
+from fedkd._utils.user_code import short_name
 from fedkd.calibration import Calibration, DecisionRule
 from fedkd.errors import ModelError
 from fedkd.models.base import Classifier
@@ -90,9 +91,13 @@ def write_classifier_readme(folder: Path, class_names: Sequence[str]) -> None:
     about = f"Classes, in output order: {', '.join(map(markdown_code, class_names))}."
     texts = '[("a text", "its pair")]' if metadata.values.get("pairs") else '["a text"]'
     kind = metadata.kind
-    modality, example = CARD["inputs"].get(kind, ("text", texts))
+    input_type = metadata.values.get("format", {}).get("input_type")  # of a user's module
+    modality, example = CARD["inputs"].get(input_type or kind, ("text", texts))
     title = f"{modality.title()} classifier ({kind})"
     code = CARD["classifier_usage"]
+    if name := short_name(metadata.values.get("factory", "")):
+        call = markdown_code(f"fedkd.register(factory, {name!r})")
+        about += f"\n\nThe module's code is not included. Before loading it, call {call}."
     write_readme(folder, title, about, code.format(example), task=f"{modality}-classification")
 
 

@@ -176,7 +176,8 @@ def test_method_subclass_does_not_resolve_to_its_built_in_parent():
     [
         (["seeds=[1]"], TypeError, "overrides"),
         ({"method.3.name": "kd"}, ValueError, "overrides"),
-        ({"student": torch.nn.Linear(1, 1)}, TypeError, "student"),
+        ({"student": torch.nn.Linear(1, 1)}, ValueError, "student"),
+        ({"teacher": torch.nn.Linear(1, 1)}, TypeError, "teacher"),
         ({"data.source": FRAME[["label"]]}, ValueError, "data.source"),
         ({"data.source": FRAME.assign(label=[np.nan, *LABELS[1:]])}, ValueError, "data.source"),
         ({"data.source": FRAME.assign(label=[1, *LABELS[1:]])}, ValueError, "data.source"),

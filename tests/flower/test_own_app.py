@@ -115,6 +115,23 @@ def test_texts(is_public, tmp_path):
     assert result.student.predict(["dull slow", "kind warm"]).tolist() == CLASSES
 
 
+def test_factories_read_arrays(tmp_path):
+    def build(width=4):
+        return nn.Sequential(nn.Conv1d(1, width, 2), nn.Flatten(), nn.Linear(width, 2))
+
+    def arrays(rows):
+        return rows[["a", "b"]].to_numpy()[:, None]
+
+    student = {"model": build, "max_steps": 40, "learning_rate": 0.05}
+    scenario = COMMON | {"data": {"source": arrays(ROWS), "labeled": False}, "student": student}
+    scenario |= {"rounds.count": 2, "rounds.bounded": True}
+    app = App(tmp_path, scenario, [(arrays(site), site.label) for site in SITES])
+    app.change(0, teacher=lambda: build(8))
+    result = app.run()
+    assert result.student.score(arrays(SITES[1]), SITES[1].label) > 0.85
+    assert not failed_clients(result)
+
+
 class WordCounts(nn.Linear):
     def forward(self, texts):
         counts = [[text.count(word) for word in ("dull", "kind")] for text in texts]

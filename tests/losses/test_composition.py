@@ -7,7 +7,6 @@ from safetensors.torch import load_model
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from fedkd.distillation.students import ModuleClassifier
 from fedkd.losses import (
     KDLoss,
     KnotLoss,
@@ -20,6 +19,7 @@ from fedkd.losses import (
     lelp_loss,
     topic_distillation_loss,
 )
+from fedkd.models.modules.adapter import ModuleClassifier
 from tests.errors import raises
 from tests.second_device import SECOND, SecondDevice
 

@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-import tomllib
-from pathlib import Path
-from textwrap import dedent
 from typing import Any
 
-import numpy as np
 import pytest
 
-from fedkd._utils.registry import load_plugins
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import ScenarioError
-from fedkd.models import MODELS, base, check_model_specs, classifier, parse_model, parse_teachers
+from fedkd.models import MODELS, base, check_model_specs, parse_model, parse_teachers
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
+from fedkd.models.modules.model import ModuleModel
 from fedkd.models.spec import ModelSpec, TeacherSpec
 from fedkd.models.tabular.estimator import SklearnModel
 from fedkd.models.tabular.mlp import MLP
@@ -26,16 +22,14 @@ from fedkd.models.teachers.endpoint import EndpointTeacher
 from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.models.teachers.predictions_file import PredictionsFileTeacher
 from fedkd.models.teachers.prompt import CausalLMTeacher
-from fedkd.models.training import trainer
 from fedkd.models.vision.backbone import BackboneModel
 from fedkd.models.vision.cnn import CNN
 from tests.errors import raises
 
-from .conftest import LABELS, make, sentences
-
 
 def test_registry_lists_built_in_models_and_defaults_to_bow() -> None:
     assert MODELS.built_in() == {
+        "module": ModuleModel,
         "predictions": PredictionsFileTeacher,
         "backbone": BackboneModel,
         "cnn": CNN,
@@ -163,25 +157,6 @@ def test_required_teacher_keys_are_checked_after_merging_overrides() -> None:
     check_model_specs(teacher, ModelSpec())
     with raises(ScenarioError, key="teacher.override.0.name", code="missing_key"):
         parse_teachers(teacher, ["a", "b"])
-
-
-def test_documented_model_plugin_trains_and_reloads(tmp_path: Path) -> None:
-    _, code, scenario = str(base.__doc__).split("::\n")
-    tables = tomllib.loads(dedent(scenario))
-    (plugin,) = (tmp_path / name for name in tables["plugins"])
-    # The last paragraph is the prose that introduces the scenario.
-    plugin.write_text(dedent(code.rpartition("\n\n")[0]), encoding="utf-8")
-    load_plugins([plugin])
-    texts, truth = sentences(60)
-    model = parse_model(ModelSpec(**tables["teacher"], epochs=3, hidden_size=4), "teacher")
-    assert model.model_dump(include={"alphabet", "epochs"}) == {"alphabet": "aeiou", "epochs": 3}
-    trained = make(model, texts)
-    trainer.fit(trained, texts, trainer.hard_label_loss(truth), model, seed=0)
-    trained.save(tmp_path / "student", LABELS)
-    loaded = classifier.load_classifier(tmp_path / "student")
-    assert np.array_equal(
-        trainer.predict_proba(loaded, texts), trainer.predict_proba(trained, texts)
-    )
 
 
 def test_check_rejects_unknown_model_keys() -> None:

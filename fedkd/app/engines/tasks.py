@@ -15,6 +15,8 @@ from pathlib import Path
 from typing import Any, Generic, Literal, Protocol, TypeVar
 
 from fedkd._utils.runtime import RUNTIME, RuntimeConfig
+from fedkd._utils.session import current_session
+from fedkd._utils.user_code import RunFunctions
 
 Result = TypeVar("Result")
 Role = Literal["teacher", "student"]
@@ -39,6 +41,7 @@ class Task(Generic[Result]):
         timeout: Seconds without activity after which a worker is killed. The result is then None.
         key: Tasks with equal keys do not overlap on Ray, so that they can share cached stages.
         runtime: Hardware settings, by default those of the code that creates the task.
+        modules: The run's module factories and training steps, which travel with the task.
     """
 
     function: Callable[..., Result]
@@ -51,6 +54,7 @@ class Task(Generic[Result]):
     timeout: float = math.inf
     key: Hashable = None
     runtime: RuntimeConfig | None = field(default_factory=RUNTIME.get)
+    modules: RunFunctions = field(default_factory=lambda: current_session().modules)
 
     def run(self) -> Result:
         """Call the function in this process."""

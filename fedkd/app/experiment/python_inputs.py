@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-import sys
 import uuid
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -13,13 +11,21 @@ from typing import Any
 
 import pandas as pd
 from pydantic import BaseModel, create_model
-from torch import nn
 
 from fedkd._utils.alignment import align, find_labels
 from fedkd._utils.files import hash_file
 from fedkd._utils.registry import plugin_hash
-from fedkd._utils.session import SESSION_MODULE, Session, open_session
+from fedkd._utils.session import Session, open_session
 from fedkd._utils.toml_files import is_overridden
+from fedkd.app.experiment.python_models import (
+    bind_modules,
+    bind_teachers,
+    check_num_teachers,
+    check_sendable,
+    code_fingerprint,
+    expand_models,
+    model_tables,
+)
 from fedkd.app.experiment.settings import flatten_keys
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.scenario.execution import ExecutionConfig, check_output_dir
@@ -29,10 +35,11 @@ from fedkd.data.config import DataConfig
 from fedkd.data.frames import FrameWriter, client_frames, is_frame
 from fedkd.data.partitioners import apply_partitioner
 from fedkd.data.schema import DataSchema
+from fedkd.data.tensors import converted_type, has_tensors, is_batch, to_frame
 from fedkd.data.types.text import TextPairs
 from fedkd.errors import ArgumentError, ArgumentTypeError, DataError, ModelError
 from fedkd.methods import METHODS, Method
-from fedkd.models.tabular.estimator import describe_estimator
+from fedkd.models import MODELS
 
 ScenarioLike = str | Path | Mapping[str, Any] | AnyScenario
 Table = dict[str, Any]
@@ -48,13 +55,19 @@ def open_scenario(
     resolve_plugins(values, import_plugins=True)
     with open_session() as session:
         has_functions = bind_teachers(values, session)
+        version = subtable(values, "run").get("code_version")
+        bind_modules(values, session, partial(code_fingerprint, version=version))
         bind_methods(values, session)
         _bind_partitioner(values, session)
         if has_functions or session.classes or session.partition:
             # No hash covers all that code depends on (globals, files, services), so never reuse.
             subtable(values, "run").setdefault("code_version", uuid.uuid4().hex)
         files = save_frames(values)
+        if isinstance(count := subtable(values, "clients").get("count"), int):
+            check_num_teachers((overrides or {}).get("teachers"), count)
         scenario = parse_scenario(values)
+        if scenario.run.backend == "ray" or scenario.run.num_workers > 1:
+            check_sendable(values, session.modules)
         _check_backend(scenario.run, session)
         for plugin in scenario.plugins:
             if plugin_hash(plugin) != hash_file(Path(plugin)):
@@ -97,10 +110,11 @@ def merge_settings(source: ScenarioLike, overrides: Mapping[str, Any] | None) ->
         source = {}
     elif isinstance(source, AnyScenario):
         source = unresolve_paths(_copy(source), source.run.input_dir)
+    overrides = _copy(overrides)
     for key, value in (*_copy(source).items(), *_copy(overrides).items()):
         set_value(values, str(key), value)
         _expand_shorthands(values)  # now, so that later overrides can address their keys
-    keys = [key for key, value in flatten_keys(_copy(overrides)) if not isinstance(value, dict)]
+    keys = [key for key, value in flatten_keys(overrides) if not isinstance(value, dict)]
     return resolve_paths(values, folder, partial(is_overridden, overrides=keys))
 
 
@@ -108,6 +122,9 @@ def _copy(value: Any, name: str = "") -> Any:
     """Copy nested settings to plain dicts and lists, leaving datasets and code as they are."""
     if isinstance(value, DataSchema):
         return value
+    is_dataset = name.rpartition(".")[2] in ("data", "source", "transfer")
+    if has_tensors(value) or (is_dataset and is_batch(value)):
+        return to_frame(value, name or "data.source")
     classes = find_labels(value) if name.removeprefix("labels.") in _BY_CLASS else None
     if classes is not None:
         value = dict(zip(map(str, classes), align(name, value, classes), strict=True))
@@ -132,26 +149,7 @@ def subtable(parent: Table, key: str) -> Table:
 
 def _expand_shorthands(values: Table) -> None:
     """Expand shorthand settings, such as a bare model name, into config dicts in place."""
-    for key in ("student", "teacher"):
-        model = values.get(key)
-        parts = model.values() if isinstance(model, dict) else [model]
-        if any(isinstance(part, nn.Module) for part in parts):
-            hint = "Use `fedkd.distill(teachers, transfer, student)` for your own modules."
-            raise ArgumentTypeError("$key cannot be an nn.Module here.", key=key, hint=hint)
-        if isinstance(model, str):
-            values[key] = {"model": model}
-    if _is_estimator(values.get("student")):
-        values["student"] = describe_estimator(values["student"], "student")
-    teacher = values.get("teacher")
-    if _is_estimator(teacher) and not _is_fitted(teacher):
-        values["teacher"] = {"estimator": teacher}
-    elif teacher is not None and hasattr(teacher, "predict_proba"):
-        values["teacher"] = {"function": teacher.predict_proba}
-    elif callable(teacher):
-        values["teacher"] = {"function": teacher}
-    elif isinstance(teacher, list):
-        hint = "Use {'override': [{'clients': [0], 'function': f}, ...]} for per-client teachers."
-        raise ArgumentTypeError("$key must be a dict or a function.", key="teacher", hint=hint)
+    expand_models(values)
     if "method" in values:
         methods = values["method"] if isinstance(values["method"], list) else [values["method"]]
         values["method"] = [_method_table(m, f"method.{i}") for i, m in enumerate(methods)]
@@ -172,34 +170,6 @@ def _method_table(method: Any, key: str) -> Table:
             return settings | {"name": type(method)}
     message = "$key cannot be saved: its state must consist of fields with TOML-compatible values."
     raise ArgumentError(message, key=key, hint="Keep other objects outside the instance.")
-
-
-def bind_teachers(values: Table, session: Session) -> bool:
-    """Replace teacher functions with references, and return whether any teacher is a function."""
-    common = subtable(values, "teacher") if "teacher" in values else {}
-    for table in (common, *common.get("override", ())):
-        if "estimator" in table and _is_estimator(table["estimator"]):
-            settings = describe_estimator(table["estimator"], "teacher.estimator")
-            table.update(settings, params=settings["params"] | table.get("params", {}))
-    tables = [t for t in (common, *common.get("override", ())) if "function" in t]
-    for index, table in enumerate(tables):
-        function = table["function"]
-        if isinstance(function, str) and function.startswith("__main__:"):
-            function = getattr(sys.modules["__main__"], function.partition(":")[2], None)
-        if callable(function):
-            name = re.sub(r"\W", "", f"{getattr(function, '__name__', 'teacher')}_{index}")
-            session.functions[name] = function
-            table.update(model="callable", function=f"{SESSION_MODULE}:{name}")
-    return bool(tables)
-
-
-def _is_estimator(value: object) -> bool:
-    """Return whether a value follows scikit-learn's estimator API, which needs no base class."""
-    return hasattr(value, "get_params")
-
-
-def _is_fitted(classifier: object) -> bool:
-    return hasattr(classifier, "classes_")
 
 
 def bind_methods(values: Table, session: Session) -> None:
@@ -262,6 +232,8 @@ def save_frames(values: Table) -> dict[str, str]:
         schema = DataSchema.from_dict(schema)
     if isinstance(schema, DataSchema) and schema.fields:
         data.setdefault("input_type", "table")
+    if converted := converted_type(data.get("source")):
+        data.setdefault("input_type", input_type_for(converted, values))
     columns = _columns(data)
     transfer = subtable(data, "transfer")
     inputs = data.get("input_columns", ())
@@ -281,6 +253,10 @@ def save_frames(values: Table) -> dict[str, str]:
             hint = "Override it, or concatenate the datasets to partition them differently."
             raise ArgumentError(message, key="clients.partition.by", hint=hint)
         data["source"] = [writer.save(f, f"data.source.{name}", name) for name, f in frames.items()]
+    if converted_type(transfer.get("source")) == "table" and inputs:  # Match them by position.
+        renamed = {f"x{index}": name for index, name in enumerate(inputs)}
+        if not set(inputs) <= set(transfer["source"]):
+            transfer["source"] = transfer["source"].rename(columns=renamed)
     if isinstance(transfer.get("source"), list):
         names = inputs or (TextPairs.columns if kind == "pair" else [columns["text"]])
         transfer["source"] = pd.DataFrame(transfer["source"], columns=list(names))
@@ -291,6 +267,13 @@ def save_frames(values: Table) -> dict[str, str]:
         if table and not all(isinstance(part, str | list | None) for part in parts):
             table["source"] = writer.save(source, f"{key}.source")
     return writer.keys
+
+
+def input_type_for(converted: str, values: Table) -> str:
+    """Return the input type of converted samples. Arrays are images if a model needs those."""
+    kinds = (MODELS.find(str(table.get("model"))) for _, table in model_tables(values))
+    needs_images = any(kind and kind.input_types == ("image",) for kind in kinds)
+    return "image" if needs_images and converted == "array" else converted
 
 
 def _check_backend(run: ExecutionConfig, session: Session) -> None:

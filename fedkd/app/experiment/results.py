@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from copy import copy
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -69,6 +70,18 @@ class RunResults:
         """The clients' own models by name, if a custom ``[algorithm]`` trained any."""
         folders = self.seeds[0].client_models().items()
         return {name: task_from_student(path).load_student(path) for name, path in folders}
+
+    def load_models(self) -> None:
+        """Load the models now, before a variable that a module factory reads can change."""
+        _ = self.client_models
+        if (self.seeds[0].root / "student").is_dir():
+            _ = self.student
+
+    def with_warnings(self, warnings: tuple[str, ...]) -> RunResults:
+        """Return a copy with these ``fit_warnings``, which keeps the loaded models."""
+        results = copy(self)
+        vars(results)["fit_warnings"] = warnings
+        return results
 
     @property
     def seed_metrics(self) -> pd.DataFrame:

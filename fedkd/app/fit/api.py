@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
@@ -14,9 +14,16 @@ import numpy as np
 
 from fedkd.app.api import run
 from fedkd.app.experiment.profile import ColumnRoles
-from fedkd.app.experiment.python_inputs import merge_settings, open_scenario, snapshot_dir, subtable
+from fedkd.app.experiment.python_inputs import (
+    input_type_for,
+    merge_settings,
+    open_scenario,
+    snapshot_dir,
+    subtable,
+)
+from fedkd.app.experiment.python_models import check_num_teachers, with_models
 from fedkd.app.experiment.results import MAX_WARNINGS, RunResults
-from fedkd.app.fit.inference import InferredScenario, infer_scenario
+from fedkd.app.fit.inference import InferredScenario, infer_scenario, tensor_scenario
 from fedkd.app.fit.messages import reword_errors, reword_warning, schema_required
 from fedkd.app.fit.sites import Site, count_unused_splits, keep_string_codes, read_sites
 from fedkd.app.scenario.config import AnyScenario, Scenario
@@ -33,6 +40,9 @@ def fit(
     sites: Iterable[Any] | Mapping[Any, Any] | str | Path,
     label: str | None = None,
     *,
+    student: Any = None,
+    teachers: Any = None,
+    training_step: Callable[..., Any] | None = None,
     epsilon: float | None = None,
     schema: DataSchema | Mapping[str, Any] | str | Path | None = None,
     text: str | Literal[False] | None = None,
@@ -48,10 +58,14 @@ def fit(
     :func:`run`. A fifth of each site's samples are held out for testing.
 
     Args:
-        sites: A list, or a dict by name, of DataFrames, Datasets, files or ``(X, y)`` pairs. ``X``
-            is a DataFrame, a list of texts or an array of shape (num_samples, num_features), and
-            ``y`` has shape (num_samples,). A directory of files or a ``groupby`` works too.
+        sites: A list, or a dict by name, of DataFrames, Hugging Face or torch Datasets, files or
+            ``(X, y)`` pairs. ``X`` is a DataFrame, texts or an array of shape (num_samples, ...),
+            and ``y`` has shape (num_samples,). A directory of files or a ``groupby`` works too.
         label: Name of the label column. By default, it is inferred if that is unambiguous.
+        student: A built-in model's name, a scikit-learn estimator or a function that returns an
+            ``nn.Module``, as in :func:`run`. The default suits the inputs.
+        teachers: One such model for all sites, a list with one per site, or a dict by site name.
+        training_step: A function ``(module, inputs, loss_fn) -> loss`` that trains your modules.
         epsilon: Each site's differential privacy budget for this call, or None for no guarantee.
             The noise derives from the seed, so the student shows what the budget costs but is not
             a private release. That needs a deployment, whose clients draw secret noise.
@@ -80,6 +94,11 @@ def fit(
         >>> result = fit({"north": north, "south": south}, label="disease")  # doctest: +SKIP
         >>> result.student.predict(new_patients)  # doctest: +SKIP
     """
+    if isinstance(teachers, Mapping) and isinstance(sites, Mapping):  # Numbers are names here.
+        teachers = {str(name): model for name, model in teachers.items()}
+    overrides = with_models(
+        overrides, student=student, teachers=teachers, training_step=training_step
+    )
     paths: dict[str, str] = {}  # the argument behind each saved file
     with reword_errors(paths):
         # Inference must know about the overrides that replace its decisions.
@@ -89,9 +108,19 @@ def fit(
         declared = _read_schema(data.get("schema", schema))
         binning = _read_bins(labels.get("bins", bins))
         parts, label, notices = read_sites(sites, _column(data.get("label_column", label), "label"))
+        check_num_teachers(teachers, len(parts))
         given = _given_roles(data, declared, label=label, text=text, group=group)
         writer = FrameWriter(snapshot_dir(changes), None, is_table=True, keys=paths)
-        inferred = _infer(parts, writer, given, declared, binning, labels=labels)
+        if kind := parts[0].tensor_type:
+            unused = {"schema": schema, "text": text, "group": group, "bins": bins}
+            inferred = tensor_scenario(parts, str(label), input_type_for(kind, changes), unused)
+        else:
+            inferred = _infer(parts, writer, given, declared, binning, labels=labels)
+        # The inferred models' settings do not apply to the user's.
+        if student is not None:
+            inferred.settings.pop("student", None)
+        if "factory" in subtable(changes, "student") or teachers is not None:
+            inferred.settings.pop("teacher", None)
         writer.columns = [*inferred.columns, *(v for k, v in data.items() if k.endswith("_column"))]
         settings = inferred.settings | {"data.source": [site.save(writer) for site in parts]}
         if epsilon is not None:
@@ -108,7 +137,7 @@ def fit(
     repeated = {w.code for w in results.warnings if isinstance(w, Notice) and w.code}
     warnings = [w for w in warnings if not (isinstance(w, Notice) and w.code in repeated)]
     reworded = (reword_warning(warning, paths) for warning in (*warnings, *results.warnings))
-    return replace(results, fit_warnings=tuple(dict.fromkeys(reworded)))
+    return results.with_warnings(tuple(dict.fromkeys(reworded)))
 
 
 def _infer(

@@ -119,6 +119,30 @@ def infer_scenario(
     return InferredScenario(settings, used, draft, notices)
 
 
+def tensor_scenario(
+    sites: Sequence[Site], label: str, input_type: str, unused: Mapping[str, Any]
+) -> InferredScenario:
+    """Return the scenario for arrays or images, which have no columns to infer anything from.
+
+    Args:
+        sites: The sites.
+        label: The name of their label column.
+        input_type: "array" or "image".
+        unused: The arguments of ``fit`` that must not be set, by name.
+    """
+    for key, value in unused.items():
+        if value is not None and value is not False:
+            raise ArgumentError("$key only applies to tables and texts.", key=key, hint="Omit it.")
+    cells = {site.key: site.frames["train"][label].tolist() for site in sites}
+    class_names = sort_class_names({to_label(cell) for part in cells.values() for cell in part})
+    settings = {
+        "name": "fit",
+        "data": {"input_type": input_type, "label_column": label},
+        "labels": {"original": _original_labels(sites, cells, label, class_names)},
+    }
+    return InferredScenario(settings, list(sites[0].frames["train"]), None, [])
+
+
 def _choose_roles(
     tables: interview.Tables,
     columns: Sequence[str],

@@ -17,6 +17,7 @@ from fedkd._utils.frames import index_names, to_pandas, with_index_columns
 from fedkd.app.fit.declarations import find_string_codes, split_groups
 from fedkd.data.frames import FrameWriter, is_frame
 from fedkd.data.readers.sources import ResolvedSource, find_client_files, resolve_sources
+from fedkd.data.tensors import converted_type, has_tensors, is_batch, is_torch_dataset, to_frame
 from fedkd.data.types.spec import column_names
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice, rescope_error_key
 
@@ -52,6 +53,12 @@ class Site:
         splits = {} if isinstance(self.data, ResolvedSource) else self.data
         return {split: part for split, part in splits.items() if isinstance(part, pd.DataFrame)}
 
+    @property
+    def tensor_type(self) -> str | None:
+        """The input type of samples that are neither texts nor table rows."""
+        kind = converted_type(self.frames)
+        return kind if kind in ("array", "image") else None
+
     def save(self, writer: FrameWriter) -> str:
         """Return a ``data.source`` that has the site's name and changes with its content.
 
@@ -86,6 +93,8 @@ def read_sites(sites: Any, label: str | None) -> tuple[list[Site], str | None, l
     if pairs and label is None:
         name = getattr(pairs[0][1], "name", None)
         label = name if name and isinstance(name, str) else "label"
+    if label is None and any(map(_has_tensors, entries.values())):
+        label = "label"
     names = list(map(str, sites)) if isinstance(sites, Mapping) else _default_names(entries)
     result = [
         _read_site(name, f"sites[{index!r}]", data, str(label))
@@ -177,6 +186,8 @@ def _read_site(name: str, key: str, data: Any, label: str) -> Site:
         with rescope_error_key("data.source", key):
             (source,) = resolve_sources(str(_existing_path(data, key)))
         return Site(name, key, source)
+    if _has_tensors(data):
+        return _read_tensors(name, key, data, label)
     shape = None
     if _is_pair(data):
         inputs, shape = _read_inputs(data[0], key)
@@ -186,6 +197,25 @@ def _read_site(name: str, key: str, data: Any, label: str) -> Site:
     index = tuple(index_names(frames["train"]))
     frames = {split: with_index_columns(frame, index) for split, frame in frames.items()}
     return Site(name, key, frames, shape, index)
+
+
+def _has_tensors(data: Any) -> bool:
+    """Whether a site or its splits are torch data, or arrays with more axes than a table."""
+    if isinstance(data, Mapping):
+        return "train" in data and all(map(has_tensors, data.values()))
+    if _is_pair(data) and is_batch(data[0]):
+        return data[0].ndim > 2 or not isinstance(data[0], np.ndarray)
+    return is_torch_dataset(data)
+
+
+def _read_tensors(name: str, key: str, data: Any, label: str) -> Site:
+    data = tuple(data) if _is_pair(data) else data
+    splits = data if isinstance(data, Mapping) else {"train": data}
+    frames = {split: to_frame(part, key, label) for split, part in splits.items()}
+    if label not in frames["train"]:
+        raise ArgumentError("$key has no labels.", key=key, hint="Its items must be `(x, y)`.")
+    shapes = {"text": (), "table": (frames["train"].shape[1] - 1,)}
+    return Site(name, key, frames, shapes.get(str(converted_type(frames))))
 
 
 def _check_frame(data: Any, key: str) -> Any:
@@ -215,7 +245,7 @@ def _read_inputs(X: Any, key: str) -> tuple[pd.DataFrame, tuple[int, ...] | None
         return pd.DataFrame({"text": array}), ()
     if array.ndim != 2 or not array.shape[1]:
         message = "X of $key must be texts or have shape (num_samples, num_features), not $value."
-        hint = "Reshape it with `X.reshape(len(X), -1)`. For images, use `fedkd.run`."
+        hint = "Reshape it with `X.reshape(len(X), -1)`, or pass a numeric array of any shape."
         raise ArgumentError(message, key=key, value=array.shape, hint=hint)
     return pd.DataFrame(array).add_prefix("x").infer_objects(), array.shape[1:]
 
@@ -240,12 +270,12 @@ def _check_shapes(sites: Sequence[Site]) -> None:
 
     def describe(site: Site) -> str:
         if site.unnamed_shape is None:
-            return "named columns"
+            return f"{site.tensor_type}s" if site.tensor_type else "named columns"
         return f"{site.unnamed_shape[0]} unnamed columns" if site.unnamed_shape else "only texts"
 
     first, *others = sites
     for site in others:
-        if site.unnamed_shape != first.unnamed_shape:
+        if describe(site) != describe(first):
             message = f"$key has {describe(site)}, but `{first.key}` has {describe(first)}."
             hint = "Pass the same form for all sites. Only named columns may differ between them."
             raise ArgumentError(message, key=site.key, code="different_inputs", hint=hint)

@@ -15,6 +15,7 @@ INPUT_TYPES: Registry[Inputs] = Registry(
     "fedkd.inputs",
     Inputs,
     {
+        "array": "fedkd.data.types.array:Arrays",
         "image": "fedkd.data.types.image:Images",
         "pair": "fedkd.data.types.text:TextPairs",
         "table": "fedkd.data.types.table:TableRows",

@@ -21,6 +21,7 @@ from fedkd._utils.progress import track
 from fedkd.data.coverage.findings import Finding, Labels, Summary
 from fedkd.data.coverage.images import MAX_IMAGES, ImageSample, check_images, summarize_images
 from fedkd.data.schema.model import ImageSchema
+from fedkd.data.types.array import decode_cell
 from fedkd.data.types.base import Inputs, Schema, single_sample_error
 from fedkd.data.types.pixels import (
     PixelRange,
@@ -309,6 +310,7 @@ def _hash(data: AnyArray) -> str:
 
 
 def _parse_cell(cell: Any, origin: str, root: Path | None) -> str | AnyArray:
+    cell = decode_cell(cell)
     if isinstance(cell, Mapping):  # the storage of `datasets.Image`
         cell = cell.get("bytes") or cell.get("path")
     if isinstance(cell, str | Path):

@@ -12,6 +12,7 @@ import numpy as np
 from fedkd._utils.columns import to_cells
 from fedkd._utils.files import read_json, write_json
 from fedkd._utils.frames import to_pandas, with_index_columns
+from fedkd.data.tensors import is_torch_dataset, read_dataset
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs, Schema
 from fedkd.data.types.embedded import Embedded
@@ -69,6 +70,9 @@ class InputSpec:
         if isinstance(data, Inputs):
             return self.conform(data, key)
         kind = get_input_type(self.input_type)
+        if is_torch_dataset(data):
+            data = read_dataset(data, key)[0]
+            data = np.stack(data) if kind is TableRows else data
         data = to_pandas(data)
         names = self.columns or kind.default_columns(column_names(data) or ())
         data = select_samples(data, names, key, columnar=kind is TableRows and len(names) > 1)

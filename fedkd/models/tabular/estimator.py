@@ -75,7 +75,7 @@ class SklearnModel(EstimatorModel):
     it cannot use the loss of KNOT or LELP, or anchored rounds.
     """
 
-    input_types = ("table",)
+    input_types = ("table", "array")
     cpu_only = True
 
     model: Literal["sklearn"] = "sklearn"
@@ -215,7 +215,7 @@ class SklearnModel(EstimatorModel):
 class SklearnStudent(TrainableModel):
     """An estimator in the role of a student. Of the training settings, only the split applies."""
 
-    input_types = ("table",)
+    input_types = ("table", "array")
     cpu_only = True
     needs_smoke_test = uses_gradients = False
 

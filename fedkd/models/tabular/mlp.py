@@ -43,7 +43,7 @@ MAX_SMALL_CLIENT_STEPS = 150
 class MLP(TrainableModel):
     """A multilayer perceptron with ReLU activations, for tables and feature vectors."""
 
-    input_types = ("table",)
+    input_types = ("table", "array")
     cpu_only = cheap_training = is_portable = cosine_decay = True
     max_epoch_samples = 100_000
     max_small_samples = 500

@@ -22,6 +22,7 @@ from fedkd.data.schema.draft import (
     max_categories,
 )
 from fedkd.data.schema.validation import read_number
+from fedkd.data.types.array import Arrays
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import ModelError
@@ -100,11 +101,12 @@ class TableEncoder(BaseModel, frozen=True):
         return cls.fit(TableRows.from_arrays(arrays, schema))
 
     @classmethod
-    def fit(cls, rows: TableRows) -> Self:
+    def fit(cls, rows: TableRows | Arrays) -> Self:
         """Use what the rows' schema declares, and their statistics only for what it leaves open.
 
         The rows must be public, since every model saves the result.
         """
+        rows = rows.to_table() if isinstance(rows, Arrays) else rows
         schema = rows.data_schema or to_data_schema(rows.schema)
         columns = {column.name: column for column in schema.model_columns}
         numbers = to_differences(rows.numbers, schema)
@@ -180,6 +182,7 @@ class TableEncoder(BaseModel, frozen=True):
 
     def encode(self, samples: Any, *, squash: bool = True) -> Float32Array | TableFeatures:
         """Like :meth:`transform`, but expand many indicators only in the rows that are indexed."""
+        samples = samples.to_table() if isinstance(samples, Arrays) else samples
         rows: Any = self.spec.read(samples, "inputs")
         if not len(rows):
             return np.empty((0, self.dim), np.float32)

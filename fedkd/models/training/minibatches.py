@@ -186,9 +186,12 @@ def training_step(
     optimizer.zero_grad()
     num_parts = step_config.num_microbatches
     for micro in filter(len, np.array_split(indices, num_parts) if num_parts > 1 else [indices]):
-        with autocast(classifier):
-            logits = classifier.logits(inputs, micro)
-        value = loss(logits.float(), torch.from_numpy(micro))
+        if step_config.training_step:
+            value = step_config.training_step(classifier, inputs, loss, micro)
+        else:
+            with autocast(classifier):
+                logits = classifier.logits(inputs, micro)
+            value = loss(logits.float(), torch.from_numpy(micro))
         if len(micro) < len(indices):
             value = value * (len(micro) / len(indices))
         torch.autograd.backward(optimizer.scaler.scale(value))

@@ -12,6 +12,7 @@ from fedkd._utils.cache.stages import shared_cache_dir
 from fedkd._utils.files import hash_files, list_files
 from fedkd._utils.registry import plugin_modules
 from fedkd._utils.seeds import teacher_seed
+from fedkd._utils.user_code import short_name
 from fedkd.app.scenario.algorithm import check_sent_student
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.coverage import check_federation
@@ -44,7 +45,7 @@ from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.samples import Samples
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
-from fedkd.errors import ModelError, Notice, rescope_error_key
+from fedkd.errors import ModelError, Notice, ScenarioError, rescope_error_key
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.policy import write_policy
 from fedkd.federation.protocol.client_config import LABELED_FILE
@@ -55,6 +56,7 @@ from fedkd.methods.feature_distillation import FeatureMethod
 from fedkd.models import ModelConfig, TrainableModel, parse_model, parse_teachers
 from fedkd.models.base import EstimatorModel
 from fedkd.models.hf.hub import local_model_files
+from fedkd.models.modules.model import ModuleModel
 from fedkd.models.shallow import DenseClassifier
 from fedkd.models.spec import TeacherSpec
 from fedkd.models.teachers.base import (
@@ -129,6 +131,12 @@ def input_hashes(scenario: Scenario) -> dict[str, str]:
     for function in filter(None, (model.settings.get("function") for model in models)):
         with suppress(ModelError):  # reported when the teacher is checked
             files |= list_files(CallableTeacher(function=function).files())
+    functions = (
+        model.settings.get(key) for model in models for key in ("factory", "training_step")
+    )
+    for function in filter(None, functions):
+        with suppress(ScenarioError):  # reported when the model is checked
+            files |= list_files(ModuleModel(factory=function).files())
     for module in plugin_modules(scenario.plugins):  # the plugin itself is in the config hash
         files |= list_files(source_files(module)[1:])
     files |= local_model_files(names)
@@ -161,9 +169,12 @@ def build_federation(scenario: Scenario, seed: int, split: Federation | None = N
     teachers = parse_teachers(scenario.teacher, names)
     student = parse_model(scenario.student, "student")
     if scenario.server is not None:
-        evaluate = scenario.plan.clients.evaluate_student
         check_server_model(
-            scenario.server, student, federation.class_names, names, client_evaluation=evaluate
+            scenario.server,
+            student,
+            federation.class_names,
+            names,
+            client_evaluation=scenario.plan.clients.evaluate_student,
         )
     num_classes = len(federation.class_names)
     quorum = scenario.clients.quorum or len(names)
@@ -176,6 +187,7 @@ def build_federation(scenario: Scenario, seed: int, split: Federation | None = N
     models = dict.fromkeys(trainable.values(), "teacher")
     if scenario.plan.has_student:
         models.setdefault(student, "student")
+        check_student_module(student, methods, longest_samples(inputs), num_classes)
         check_sent_student(scenario, simulated_schedule(scenario, federation))
     private: dict[TrainableModel, str] = {}
     for index, model in trainable.items():
@@ -183,13 +195,13 @@ def build_federation(scenario: Scenario, seed: int, split: Federation | None = N
         if mechanism.needs_linear_layers:
             private[model] = mechanism.name
     cache_dir = shared_cache_dir(scenario.folder().parents[1])
-    _check_models(models, inputs, num_classes, private, cache_dir)
+    notes = _check_models(models, inputs, num_classes, private, cache_dir)
     for estimator in {repr(t): t for t in teachers if isinstance(t, EstimatorModel)}.values():
         estimator.check_inputs(inputs, "teacher.model")
         with rescope_error_key("model", "teacher"):
             estimator.check_files()
     _check_pretrained_support([t for t in teachers if isinstance(t, PretrainedTeacher)], scenario)
-    notes = check_pretrained_clients(scenario, federation, teachers) + [
+    notes += check_pretrained_clients(scenario, federation, teachers) + [
         _name_client(client.name, note)
         for client, teacher in zip(federation.clients, teachers, strict=True)
         if isinstance(teacher, PretrainedTeacher)
@@ -250,12 +262,13 @@ def _check_models(
     num_classes: int,
     private: Mapping[TrainableModel, str],
     cache_dir: Path | None,
-) -> None:
+) -> list[str]:
     """Check each model's input type and files, and smoke-test it on the two longest samples.
 
     ``models`` maps each model to its scenario table, and ``private`` maps teachers to the privacy
-    mechanism that requires them to consist of linear layers.
+    mechanism that requires them to consist of linear layers. The result lists any warnings.
     """
+    notes = []
     longest = longest_samples(inputs)
     # Cached embeddings show that an encoder works without loading it. A check creates no cache.
     cache_dir = cache_dir if cache_dir and cache_dir.is_dir() else None
@@ -263,11 +276,35 @@ def _check_models(
         model.check_inputs(inputs, f"{table}.model")
         with rescope_error_key("model", table):
             model.check_files()
+            if isinstance(model, ModuleModel) and table == "teacher":
+                model.check_module(longest, num_classes, table)
+            if model in private:
+                notes += model.check_dp_sgd(longest)
             if not model.needs_smoke_test and model not in private:
                 continue
             is_dense = _smoke_test(model, longest, num_classes, cache_dir)
         if model in private and not is_dense:
             raise _needs_frozen_features(model, private[model])
+    return notes
+
+
+def check_student_module(
+    student: TrainableModel, methods: Sequence[Method], samples: Inputs, num_classes: int
+) -> None:
+    """Raise :class:`ScenarioError` if a module does not fit the methods, samples or classes."""
+    if not isinstance(student, ModuleModel):
+        return
+    with rescope_error_key("model", "student"):
+        student.check_files()
+    student.check_module(samples, num_classes, "student")
+    for method in methods:
+        if not (method.requirements.one_output_per_class or student.takes("num_classes")):
+            raise ScenarioError(
+                f"{method.key!r} sets the number of outputs, but that of the $key $value is fixed.",
+                key="student",
+                value=short_name(student.factory),
+                hint="Pass a function with a `num_classes` argument that returns the module.",
+            )
 
 
 def _needs_frozen_features(model: TrainableModel, mechanism: str) -> ModelError:

@@ -31,7 +31,7 @@ from fedkd.errors import ModelError, PolicyError
 from fedkd.federation.privacy.accountant import PrivacyEvent, calibrate_noise
 from fedkd.federation.privacy.mechanisms.base import SharesBudget, TeacherSetup, require_epsilon
 from fedkd.federation.privacy.people import person_weights
-from fedkd.models import classifier
+from fedkd.models import classifier, parse_model
 from fedkd.models.base import Classifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.shallow import DenseClassifier
@@ -117,6 +117,7 @@ class DPSGD(SharesBudget):
             return classifier.load_classifier(setup.init_from, cache_dir)
 
         with single_thread():
+            parse_model(setup.model, "teacher").check_dp_sgd(public)
             # Hits in the private cache would let the training time reveal members.
             public_inputs = load(setup.public_cache_dir).featurize(public)
             teacher = load(setup.cache_dir)

@@ -1,0 +1,127 @@
+"""Numeric samples of any one shape, which reach a user's module unchanged."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import json
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, BinaryIO, Self
+
+import numpy as np
+
+from fedkd._utils.arrays import AnyArray, Int64Array
+from fedkd.data.types.base import Inputs, Schema
+from fedkd.data.types.table import TableRows
+from fedkd.errors import DataError
+
+
+def encode_cell(sample: AnyArray) -> bytes:
+    """Return one sample of any shape in the npy format, for a cell of a Parquet file."""
+    buffer = io.BytesIO()
+    np.save(buffer, sample, allow_pickle=False)
+    return buffer.getvalue()
+
+
+def decode_cell(cell: Any) -> Any:
+    """Invert :func:`encode_cell`, and return any other cell as it is."""
+    if isinstance(cell, bytes | memoryview) and cell[:6] == np.lib.format.MAGIC_PREFIX:
+        return np.load(io.BytesIO(cell), allow_pickle=False)
+    return cell
+
+
+@dataclass(frozen=True, eq=False)
+class Arrays(Inputs):
+    """Signals, token IDs, normalized images or any other tensors.
+
+    Attributes:
+        values: The samples as float32 or integers, shape (num_samples, ...).
+    """
+
+    name = "array"
+    default_model = "mlp"
+
+    values: AnyArray
+
+    @classmethod
+    def from_columns(cls, columns: Mapping[str, Any], origin: str, root: Path | None) -> Self:
+        """Stack one column of arrays or nested lists, or several columns of numbers."""
+        try:
+            parts = [np.asarray(list(map(decode_cell, cells))) for cells in columns.values()]
+            values = parts[0] if parts[0].ndim > 1 and len(parts) == 1 else np.stack(parts, axis=1)
+            return cls(values if values.dtype.kind in "biu" else values.astype(np.float32))
+        except (ValueError, TypeError) as error:
+            message = f"The samples of {origin} must be numeric arrays of one shape."
+            raise DataError(message, code="bad_array", hint="Pad or resize them.") from error
+
+    def __len__(self) -> int:
+        return len(self.values)
+
+    def __str__(self) -> str:
+        return f"{self.values.dtype} arrays of shape {self.values.shape[1:]}"
+
+    @property
+    def schema(self) -> Schema:
+        """The ``shape`` and ``dtype`` of a sample."""
+        return {"shape": list(self.values.shape[1:]), "dtype": self.values.dtype.name}
+
+    def conform(self, schema: Schema, origin: str) -> Self:
+        """Refuse another shape, or integers in place of floats, which suggest another scale."""
+        shape = tuple(schema["shape"])
+        dtype = np.dtype(schema["dtype"])
+        is_alike = self.values.shape[1:] == shape and self.values.dtype.kind == dtype.kind
+        if len(self) and not is_alike:
+            message = f"{origin} has {self}, but needs {dtype} samples of shape $value."
+            hint = "Preprocess all samples alike. The first axis must index the samples."
+            raise DataError(message, value=shape, code="bad_array", hint=hint)
+        return replace(self, values=self.values.astype(dtype, copy=False).reshape(-1, *shape))
+
+    def invalid_samples(self) -> dict[int, str]:
+        """Find the samples that are not finite."""
+        rows = np.flatnonzero(~np.isfinite(self._flat).all(axis=1))
+        return dict.fromkeys(rows.tolist(), "NaN or infinity")
+
+    def sample(self, index: int) -> AnyArray:
+        """Return one sample, of the shape in :attr:`schema`."""
+        return np.asarray(self.values[index])
+
+    def select(self, indices: Int64Array) -> Self:
+        """Return the samples at ``indices``, shape (num_selected,)."""
+        return replace(self, values=self.values[indices])
+
+    def concat(self, others: Sequence[Self]) -> Self:
+        """Append other samples of the same shape."""
+        return replace(self, values=np.concatenate([part.values for part in (self, *others)]))
+
+    def content_keys(self) -> Sequence[str]:
+        """Hash each sample."""
+        return [hashlib.sha256(sample.tobytes()).hexdigest() for sample in self.values]
+
+    def to_python(self) -> AnyArray:
+        """Return a copy of the samples, shape (num_samples, ...)."""
+        return self.values.copy()
+
+    def to_table(self) -> TableRows:
+        """Flatten each sample to a row, for an MLP or an estimator."""
+        return TableRows.from_python(self._flat.astype(np.float64), "inputs")
+
+    def write(self, file: BinaryIO) -> None:
+        """Write the shape and dtype as a line of JSON, then the raw numbers."""
+        header = json.dumps([self.values.shape, self.values.dtype.str])
+        file.writelines([f"{header}\n".encode(), self.values.tobytes()])
+
+    @classmethod
+    def from_buffer(cls, buffer: memoryview) -> Self:
+        """Invert :meth:`write`."""
+        header, _, data = bytes(buffer).partition(b"\n")
+        shape, dtype = json.loads(header)
+        if np.dtype(dtype).kind not in "biuf" or min(shape[1:], default=0) < 1:
+            raise ValueError("The samples are not numeric arrays.")
+        return cls(np.frombuffer(data, dtype).reshape(shape))
+
+    @property
+    def _flat(self) -> AnyArray:
+        return self.values.reshape(len(self), math.prod(self.values.shape[1:]))

@@ -1,0 +1,1 @@
+"""A user's own PyTorch modules as teachers and students."""

@@ -1,0 +1,321 @@
+"""The model type of a user's function that returns an ``nn.Module``."""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, Literal
+
+import numpy as np
+import torch
+from pydantic import Field
+from torch import Tensor, nn
+
+from fedkd._utils.arrays import Int64Array
+from fedkd._utils.cache.keys import source_files
+from fedkd._utils.runtime import default_device
+from fedkd._utils.seeds import derive_seed
+from fedkd._utils.user_code import Function, find_function, short_name
+from fedkd.data.types.base import Inputs
+from fedkd.errors import ArgumentError, ModelError, Notice, ScenarioError, StructuredError
+from fedkd.models.base import Classifier, Epochs, LearningRate, StepConfig, TrainableModel
+from fedkd.models.determinism import fork_rng
+from fedkd.models.head import capture_inputs, output_layer
+from fedkd.models.inputs import ModelInputs
+from fedkd.models.modules.adapter import (
+    ModuleClassifier,
+    copy_module,
+    eval_logits,
+    forward,
+    to_batch,
+)
+from fedkd.models.modules.batches import BatchFormat
+from fedkd.models.modules.layers import find_head, find_row_mixing
+from fedkd.models.runtime import unwrap
+from fedkd.models.serialization import read_metadata, read_weights, save_classifier
+from fedkd.models.shallow import DenseNetwork
+
+FACTORY_ARGUMENTS = ("num_classes", "num_features")
+MIN_STEPS = 200  # Small datasets have short epochs, and batch statistics take long to settle.
+
+
+def call_factory(factory: Function, **sizes: int) -> nn.Module:
+    """Call a factory with those of the ``sizes`` that it has an argument for."""
+    accepted = inspect.signature(factory).parameters
+    module = factory(**{name: size for name, size in sizes.items() if name in accepted})
+    if not (isinstance(module, nn.Module) and any(p.requires_grad for p in module.parameters())):
+        message = "It must return an nn.Module with trainable parameters, not this $value."
+        raise ArgumentError(message, value=type(module).__name__)
+    return module
+
+
+class ModuleModel(TrainableModel):
+    """Your own PyTorch module, which maps a batch to logits."""
+
+    input_types = ("array", "image", "pair", "table", "text")
+    cosine_decay = is_portable = True
+
+    model: Literal["module"] = "module"
+    factory: str = Field(description="Registered name of a function that returns an `nn.Module`.")
+    training_step: str | None = Field(
+        None, description="Registered name of a function `(module, inputs, loss_fn) -> loss`."
+    )
+    epochs: Epochs = Field(30, description=f"Maximum epochs, after at least {MIN_STEPS} steps.")
+    learning_rate: LearningRate = 0.003
+
+    @property
+    def is_deep(self) -> bool:
+        """True, since the settings do not tell how large the module is."""
+        return True
+
+    @property
+    def step_config(self) -> StepConfig:
+        """A schedule that is long enough for small clients, and any custom training step."""
+        if self.training_step is None:
+            return StepConfig(min_steps=MIN_STEPS)
+        step = find_function(self.training_step, "model.training_step")
+        return StepConfig(min_steps=MIN_STEPS, training_step=partial(_custom_loss, step))
+
+    def fixed_steps(self, num_samples: int) -> int:
+        """Return the length of a fixed schedule, of at least ``MIN_STEPS`` steps."""
+        return max(MIN_STEPS, super().fixed_steps(num_samples))
+
+    def takes(self, argument: str) -> bool:
+        """Return whether the factory has one of the ``FACTORY_ARGUMENTS``."""
+        return argument in inspect.signature(self._factory).parameters
+
+    def files(self) -> Iterator[Path]:
+        """Yield the source files of the functions whose names have no fingerprint."""
+        for key, name in self._names().items():
+            if name == short_name(name):
+                module = inspect.getmodule(find_function(name, key))
+                yield from source_files(module) if module else ()
+
+    def check_files(self) -> None:
+        """Raise :class:`ScenarioError` if this machine does not know one of the functions."""
+        for key, name in self._names().items():
+            find_function(name, key)
+
+    def open_set_model(self) -> None:
+        """Select the input type's default model, since the module may have no spare output."""
+
+    def check_module(self, samples: Inputs, num_classes: int, key: str) -> None:
+        """Try the module and its training step, or raise ``ScenarioError`` for table ``key``."""
+        name = short_name(self.factory)
+        try:
+            num_outputs = num_classes * (self.num_subclasses or 1)
+            classifier = self.build(num_outputs, seed=0, public_inputs=samples)
+            inputs = classifier.featurize(samples)
+            rows = np.arange(len(samples))
+            classifier.logits(inputs, rows)
+            eval_logits(classifier.module, inputs.batch(rows), "forward")
+            if step := self.step_config.training_step:
+                key = f"{key}.training_step"
+                name = short_name(str(self.training_step))
+                with fork_rng(0), torch.enable_grad():
+                    step(classifier, inputs, lambda logits, _: logits.mean(), rows)
+        except Exception as error:  # The user's code can raise anything.
+            is_ours = isinstance(error, StructuredError)
+            raise ScenarioError(
+                "$key is $value, which cannot be trained.",
+                key=key,
+                value=name,
+                code=getattr(error, "code", None) or "module_failed",
+                hint=str(error) if is_ours else f"{type(error).__name__}: {error}",
+            ) from error
+
+    def check_dp_sgd(self, samples: Sequence[Any]) -> list[str]:
+        """Warn of layers that DP-SGD leaves frozen, or raise ``ModelError`` with all obstacles."""
+        classifier = self.build(2, seed=0, public_inputs=samples)
+        name = short_name(self.factory)
+        other = "or set `privacy.mechanism` to 'pate', which trains any model."
+        errors = []
+        if self.training_step:
+            message = "DP-SGD must clip each sample's gradient, so it cannot use $key = $value."
+            step = short_name(self.training_step)
+            hint = f"Remove it, {other}"
+            errors.append(ModelError(message, key="teacher.training_step", value=step, hint=hint))
+        if layers := find_row_mixing(classifier.module, classifier.format.example()):
+            message = f"DP-SGD cannot train the $key {name!r}, which mixes samples in $value."
+            hint = f"Use GroupNorm or LayerNorm, {other}"
+            errors.append(ModelError(message, key="teacher", value=layers, hint=hint))
+        if not isinstance(classifier, LinearHeadClassifier):
+            message = "DP-SGD trains the final linear layers, but the $key $value has none."
+            hint = f"End it with an `nn.Linear` that has a bias, {other}"
+            errors.append(ModelError(message, key="teacher", value=name, hint=hint))
+        if errors:
+            raise ModelError.from_errors(errors)
+        assert isinstance(classifier, LinearHeadClassifier)
+        frozen = set(classifier.module.parameters()) - set(classifier.head.parameters())
+        count = sum(weight.numel() for weight in frozen if weight.requires_grad)
+        text = (
+            f"DP-SGD trains only the final linear layers of {name!r}, not its other {count:,} "
+            f"weights. Pretrain and freeze those, {other}"
+        )
+        return [Notice(text, code="frozen_layers")] if count else []
+
+    def build(
+        self, num_classes: int, *, seed: int, public_inputs: Any, **_: Any
+    ) -> FactoryClassifier:
+        """Call the factory.
+
+        Args:
+            num_classes: Number of output logits.
+            seed: Seed of PyTorch's generator during the call.
+            public_inputs: The transfer set, which determines the format of a batch.
+            **_: The other arguments of :meth:`TrainableModel.build`, which are not needed.
+        """
+        batches = BatchFormat.fit(public_inputs, encode=self.takes("num_features"))
+        with fork_rng(derive_seed(seed, "", 0, "initial weights")):
+            return self._build(num_classes, batches)
+
+    @classmethod
+    def load(cls, folder: Path, cache_dir: Path | None = None) -> FactoryClassifier:
+        """Load saved weights into a new module from this machine's factory of the same name."""
+        saved = read_metadata(folder)
+        config = cls(factory=saved.values["factory"])
+        classifier = config._build(len(saved.class_names), BatchFormat(**saved.values["format"]))
+        weights = read_weights(folder)
+        has_same_layers = classifier.layer_types == saved.values["layers"]
+        if not has_same_layers or _shapes(weights) != _shapes(classifier.weights):
+            raise ModelError(
+                "The $key $value builds other layers than the saved model has.",
+                key="factory",
+                value=short_name(config.factory),
+                hint="Register the version with which it was trained.",
+            )
+        classifier.load_weights(weights)
+        return classifier
+
+    @property
+    def _factory(self) -> Function:
+        return find_function(self.factory, "model.factory")
+
+    def _names(self) -> dict[str, str]:
+        names = {"model.factory": self.factory, "model.training_step": self.training_step}
+        return {key: name for key, name in names.items() if name is not None}
+
+    def _build(self, num_classes: int, batches: BatchFormat) -> FactoryClassifier:
+        example = batches.example()
+        sizes = {"num_features": math.prod(batches.shape)} if batches.shape else {}
+        # Layers that a factory reuses would otherwise carry one client's training to the next.
+        module = copy_module(call_factory(self._factory, num_classes=num_classes, **sizes))
+        head = find_head(module.eval(), example)  # This also initializes lazy layers.
+        parts = (num_classes, module.to(default_device()), self.factory, batches)
+        return FactoryClassifier(*parts) if head is None else LinearHeadClassifier(*parts, head)
+
+
+@dataclass(frozen=True)
+class _Computed:
+    """Stands in for a batch that a training step has already passed through the module."""
+
+    logits: Tensor
+    features: Tensor | None
+    lengths: None = None
+
+
+@dataclass(frozen=True)
+class FactoryClassifier(ModuleClassifier):
+    """A module that reads a scenario's samples, and is saved with the name of its factory."""
+
+    factory: str
+    format: BatchFormat
+
+    @property
+    def layer_types(self) -> list[str]:
+        """The names of its layers' classes, in the order of their definition."""
+        layers = (layer for layer in self.module.modules() if not list(layer.children()))
+        return [type(layer).__name__ for layer in layers]
+
+    def featurize(self, inputs: Any) -> Any:
+        """Convert samples to the module's format."""
+        return self.format.featurize(inputs)
+
+    def logits(self, inputs: Any, indices: Int64Array) -> Tensor:
+        """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
+        if isinstance(inputs, _Computed):
+            layer = output_layer(self.module)
+            if layer is not None and inputs.features is not None:
+                layer(inputs.features)  # A loss on features reads them with a hook on this layer.
+            return inputs.logits
+        logits = super().logits(inputs, indices)
+        if logits.shape[1] != self.num_classes:
+            raise ModelError(
+                f"{short_name(self.factory)!r} needs {self.num_classes} outputs, but has $value.",
+                value=logits.shape[1],
+                code="output_width",
+                hint="Change its last layer, or give its factory a `num_classes` argument.",
+            )
+        return logits
+
+    def save(self, folder: Path, class_names: Sequence[str]) -> None:
+        """Save the class names and every tensor, even those that layers share."""
+        weights = {name: tensor.clone() for name, tensor in self.weights.items()}
+        values = {"format": self.format.model_dump(), "layers": self.layer_types}
+        save_classifier(
+            self, folder, class_names, "module", weights, factory=self.factory, **values
+        )
+
+
+@dataclass(frozen=True)
+class LinearHeadClassifier(FactoryClassifier):
+    """A module that ends in the linear layers ``head``."""
+
+    head: nn.Sequential
+
+    def as_dense(self) -> DenseNetwork:
+        """Return the head for DP training on the CPU. The layers before it stay frozen."""
+        # Only a copy sees private samples, so no buffer of the saved module can remember them.
+        body, first = copy_module(nn.Sequential(self.module, self.head[0])).eval()
+        self.module.cpu()
+
+        @torch.no_grad()
+        def features(inputs: ModelInputs, rows: Int64Array) -> Tensor:
+            with capture_inputs(first) as captured:
+                for row in rows[:, None]:  # A sample must not affect the others.
+                    forward(body, inputs.batch(row), "forward")
+            empty = torch.empty(0, next(first.parameters()).shape[1])
+            return torch.cat([empty, *(vector.cpu() for vector in captured)])
+
+        return DenseNetwork(self.head, features)
+
+
+def _custom_loss(
+    step: Function,
+    classifier: Classifier,
+    inputs: ModelInputs,
+    loss: Callable[[Tensor, Tensor], Tensor],
+    indices: Int64Array,
+) -> Tensor:
+    """Call a user's training step with the loss of the current phase, as a function of logits."""
+    inner = unwrap(classifier)
+    assert isinstance(inner, FactoryClassifier), "only this model type has the setting"
+    inner.allow_batch_size(len(indices))
+    layer = output_layer(inner.module)
+    losses = []
+    with ExitStack() as stack:
+        features = [] if layer is None else stack.enter_context(capture_inputs(layer))
+
+        def loss_fn(logits: Tensor) -> Tensor:
+            outputs = classifier.logits(
+                _Computed(logits, features[-1] if features else None), indices
+            )
+            losses.append(loss(outputs.float(), torch.from_numpy(indices)))
+            return losses[-1]
+
+        value = step(
+            inner.module, to_batch(inner.module, inputs.batch(indices), "forward"), loss_fn
+        )
+    if not (losses and isinstance(value, Tensor) and value.ndim == 0 and value.requires_grad):
+        message = "A training step must call `loss_fn`, and return a scalar tensor with a gradient."
+        raise ModelError(message, code="bad_loss", hint="Start from `loss_fn(module(inputs))`.")
+    return value
+
+
+def _shapes(weights: dict[str, Tensor]) -> dict[str, torch.Size]:
+    return {name: tensor.shape for name, tensor in weights.items()}
