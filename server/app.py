@@ -9,6 +9,7 @@ from flwr.serverapp import Grid, ServerApp
 
 from fedkd._utils.runtime import use_runtime
 from fedkd.app.experiment.prepare import prepare_run
+from fedkd.app.experiment.runner import open_engine, run_other_experiments
 from fedkd.app.scenario.execution import check_output_dir
 from fedkd.app.scenario.load import read_scenario, scenario_from_run_config
 from fedkd.app.tasks.task_type import get_task
@@ -42,6 +43,9 @@ def main(grid: Grid, context: Context) -> None:
         get_task(scenario).check(scenario)
         check_output_dir(scenario.run.output_dir)
         folder = prepare_run(scenario, seed)
+        if scenario.experiments[1:]:  # The nodes of a Flower run serve only one directory.
+            with open_engine(scenario) as grid_for:
+                run_other_experiments(scenario, seed, grid_for)
     # A run that was just stopped only releases the lock when it sends its next message.
     with lock_run_directory(folder.root, timeout=STOP_TIMEOUT), use_runtime(scenario.run):
         if folder.done:

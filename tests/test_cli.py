@@ -149,8 +149,9 @@ def test_example_scenarios_are_listed_and_resolved_by_name(tmp_path):
     assert all(len(line.split()) > 3 for line in lines if line[:1].islower())
     result = fedkd("check", "quickstart", cwd=tmp_path)
     assert result.returncode == 0, result.stderr
-    (warning,) = (line for line in result.stdout.splitlines() if "warning" in line)
-    assert "soft labels" in warning  # Its two methods share the rounds.
+    assert "warning" not in result.stdout
+    (other,) = (line for line in result.stdout.splitlines() if line.startswith("experiment"))
+    assert "cross-entropy" in other
 
 
 def test_schema_lists_keys_with_defaults(tmp_path):

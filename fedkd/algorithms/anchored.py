@@ -9,7 +9,7 @@ Student 0 learns from the generator's classifier, if there is one. Independent t
 needed, answer the first round. All other teachers are anchored to the previous student. Round r
 starts from student r − 1, so the last student is validated in a further round without teachers.
 
-The result is a set of soft labels, from which every method distills its final student.
+The result is a set of soft labels, from which the method distills its final student.
 """
 
 from __future__ import annotations
@@ -126,6 +126,8 @@ class AnchoredRounds(OneShot):
         >>> len(schedule), schedule.num_queries  # three validations, and two teachers' answers
         (5, 103)
     """
+
+    depends_on_method = True
 
     name: Literal["anchored"] = "anchored"
     count: PositiveInt = Field(

@@ -55,6 +55,8 @@ class ConsensusRounds(OneShot):
         30
     """
 
+    depends_on_method = True
+
     name: str = "consensus"
     teachers: TeacherRequests = Field(TeacherRequests(), description="What teachers send.")
     rounds: RoundsConfig = Field(RoundsConfig(), description="The scenario's [rounds] table.")

@@ -197,6 +197,7 @@ class OneShot(Algorithm):
 
     has_student = True
     is_custom = False
+    depends_on_method = False
 
     name: str = "one-shot"
     teachers: TeacherRequests | None = Field(

@@ -101,6 +101,7 @@ class PrivateVotes(Algorithm):
 
     has_student: ClassVar[bool] = True
     is_custom: ClassVar[bool] = False
+    depends_on_method: ClassVar[bool] = False
 
     name: Literal["votes"] = "votes"
     count: PositiveInt = Field(DEFAULT_NUM_ROUNDS, description="Number of rounds.")

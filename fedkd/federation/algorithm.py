@@ -361,12 +361,14 @@ class Algorithm(BaseConfig):
 
     Attributes:
         has_student: Whether it trains the global student, with ``federation.students``.
+        depends_on_method: Whether a method can affect its releases, so that each needs its own run.
         needs_queries: Whether an algorithm without one gets the public or synthetic transfer set.
         is_custom: Whether ``[algorithm]`` names it, and its steps alone decide what is learned.
             Otherwise the plan selects it, and provides teachers or the generator's classifier.
     """
 
     has_student: ClassVar[bool] = False
+    depends_on_method: ClassVar[bool] = True
     needs_queries: ClassVar[bool] = False
     is_custom: ClassVar[bool] = True
 

@@ -169,9 +169,11 @@ class TopicPlan(BasePlan):
 
 @dataclass(frozen=True, kw_only=True)
 class Plan(BasePlan):
-    """The plan of a classification ``Scenario``.
+    """The plan of a classification ``Scenario``, or of the first of its ``experiments``.
 
     Attributes:
+        listed_methods: The methods of all experiments, whose students the result compares.
+        unread_steps: For each method's key, the steps that only other methods ask for.
         student_rounds: The ``[rounds]`` table if rounds improve the soft labels of one set of
             students.
         requires_rounds: Whether the scenario asks for these rounds, whatever their noise.
@@ -186,6 +188,8 @@ class Plan(BasePlan):
         ('none', 'gaussian')
     """
 
+    listed_methods: tuple[MethodSpec, ...]
+    unread_steps: Mapping[str, Sequence[str]]
     labels: LabelsConfig
     teacher: TeacherSpec
     student: ModelSpec

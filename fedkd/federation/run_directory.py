@@ -34,8 +34,10 @@ _DONE = "DONE"
 PRIVATE_LOG = "private_details"  # messages that may quote cells and paths, for the terminal
 ROUNDS_DIR = "rounds"
 FOLDS_DIR = "folds"
+EXPERIMENTS_DIR = "experiments"
 MODEL_DIR = "model"  # a client's own model, after the last step that used it
-_SEED_OR_FOLD = re.compile(rf"(.*/)[^/]+/[0-9a-f]{{12,16}}/\d+(/{FOLDS_DIR}/fold-\d+)?")
+_NESTED_RUN = rf"/{FOLDS_DIR}/fold-\d+|/{EXPERIMENTS_DIR}/[^/]+/\d+"
+_RUN_PATH = re.compile(rf"(.*/)[^/]+/[0-9a-f]{{12,16}}/\d+({_NESTED_RUN})?")
 TEMPLATE_FILE = "template.jsonl"  # no samples, but the input type and schema of a sampled set
 POOL_FILE = "pool.jsonl"  # any public texts from which a generator selects the transfer set
 GENERATOR_FILE = "generator.bin"
@@ -125,7 +127,7 @@ class RunDirectory:
     @property
     def cache(self) -> StageCache:
         """The cache shared by all runs in the output directory, or else one for this run alone."""
-        layout = _SEED_OR_FOLD.fullmatch(str(self.root.absolute()))
+        layout = _RUN_PATH.fullmatch(str(self.root.absolute()))
         shared = shared_cache_dir(layout[1]) if layout else None
         return StageCache(shared or self.root / "cache", shares_stages=shared is not None)
 
@@ -226,6 +228,15 @@ class RunDirectory:
     def fold(self, number: int) -> RunDirectory:
         """Return the run directory of one of those folds."""
         return RunDirectory(self.folds / f"fold-{number}")
+
+    def experiment(self, key: str) -> RunDirectory:
+        """Return this seed's directory for a further experiment, given its first method's key."""
+        return RunDirectory(self.root / EXPERIMENTS_DIR / slugify(key) / self.root.name)
+
+    def other_experiments(self) -> list[RunDirectory]:
+        """Return those of these directories that are complete."""
+        files = sorted(self.root.glob(f"{EXPERIMENTS_DIR}/*/*/{_DONE}"))
+        return [RunDirectory(file.parent) for file in files]
 
     @property
     def predictions_file(self) -> Path:
@@ -380,8 +391,10 @@ def started_seeds(folder: Path) -> list[RunDirectory]:
     if (folder / "scenario.toml").is_file() and folder.resolve().name.isdecimal():
         return [RunDirectory(folder)]
     patterns = ("*/" * depth + "[0-9]*/scenario.toml" for depth in range(5))
-    roots = (file.parent for pattern in patterns for file in folder.glob(pattern))
-    return [RunDirectory(root) for root in sorted(roots) if root.name.isdecimal()]
+    roots = {file.parent for pattern in patterns for file in folder.glob(pattern)}
+    seeds = {root for root in roots if root.name.isdecimal()}
+    # Further experiments belong to the seed that contains them.
+    return [RunDirectory(root) for root in sorted(seeds) if seeds.isdisjoint(root.parents)]
 
 
 def completed_seeds(run: Path) -> tuple[RunDirectory, ...]:

@@ -15,7 +15,13 @@ from typing import Any, Self
 from fedkd._utils.cache.keys import digest
 from fedkd._utils.registry import load_plugins, plugin_hash
 from fedkd._utils.session import open_session
-from fedkd.app.deploy.layout import as_remote, check_deployable, job_settings, load_setups
+from fedkd.app.deploy.layout import (
+    as_remote,
+    check_deployable,
+    check_one_experiment,
+    job_settings,
+    load_setups,
+)
 from fedkd.app.experiment.python_inputs import (
     ScenarioLike,
     Table,
@@ -29,6 +35,7 @@ from fedkd.app.experiment.settings import flatten_keys
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.scenario.load import parse_scenario, set_value
 from fedkd.app.scenario.paths import path_kind
+from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.app.tasks.deployment import ServerSetup
 from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import ArgumentError
@@ -94,6 +101,8 @@ class JobDraft:
             message = "A Flower run has one seed, but $key is $value."
             raise ArgumentError(message, key="seeds", value=list(scenario.seeds))
         get_task(scenario).check(scenario, deployed=True)
+        check_settings_are_used(scenario)
+        check_one_experiment(scenario)
         ((seed, setup),) = load_setups(scenario).items()
         check_module(scenario, setup.public)
         public = {seed: setup.public_data()}

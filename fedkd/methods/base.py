@@ -243,7 +243,8 @@ class Method(BaseConfig):
     @property
     def _default_key(self) -> str:
         """Default result name: the method name and any non-default weighting scheme."""
-        return self.name if self.weights == "size" else f"{self.name}/{self.weights}"
+        is_default = self.weights == type(self).model_fields["weights"].default
+        return self.name if is_default else f"{self.name}/{self.weights}"
 
     @property
     def requirements(self) -> Requirements:

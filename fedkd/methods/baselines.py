@@ -13,9 +13,17 @@ from torch import Tensor
 from fedkd.aggregation.chunks import iter_chunks, weighted_sum
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.means import geometric_mean, mixture
+from fedkd.aggregation.weights import WeightingScheme
 from fedkd.config import PositiveFloat
 from fedkd.errors import ScenarioError
-from fedkd.methods.base import Method, Requirements, Targets, concat_chunks, cross_entropy
+from fedkd.methods.base import (
+    WEIGHTS_DESCRIPTION,
+    Method,
+    Requirements,
+    Targets,
+    concat_chunks,
+    cross_entropy,
+)
 from fedkd.models.inputs import take_rows
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -127,6 +135,7 @@ class FedDF(AveragingMethod):
     """
 
     name: Literal["feddf"] = "feddf"
+    weights: WeightingScheme = Field("uniform", description=WEIGHTS_DESCRIPTION)
     temperature: PositiveFloat = Field(1.0, description="Softmax temperature for distillation.")
 
     def build_targets(self, predictions: Ensemble, space: LabelSpace) -> Targets:
@@ -151,6 +160,7 @@ class FedMD(AveragingMethod):
     """FedMD: regression on the weighted mean of the teachers' logits (Li and Wang, 2019)."""
 
     name: Literal["fedmd"] = "fedmd"
+    weights: WeightingScheme = Field("uniform", description=WEIGHTS_DESCRIPTION)
 
     def build_targets(self, predictions: Ensemble, space: LabelSpace) -> Targets:
         """Return the softmax of the teachers' mean logits."""
@@ -172,6 +182,7 @@ class DSFL(AveragingMethod):
     """DS-FL: cross-entropy to a sharpened mean softmax(Σ_k w_k p_k / T) (Itahara et al., 2021)."""
 
     name: Literal["ds-fl"] = "ds-fl"
+    weights: WeightingScheme = Field("uniform", description=WEIGHTS_DESCRIPTION)
     temperature: PositiveFloat = Field(
         0.1, description="Temperature of entropy reduction aggregation (ERA). Lower is sharper."
     )

@@ -18,7 +18,7 @@ from fedkd.errors import ScenarioError
 
 
 class MethodSpec(ExtensibleConfig):
-    """A distillation method. Each [[method]] table trains a separate student."""
+    """A distillation method. Each [[method]] table gives the student that it would give alone."""
 
     name: str = Field(description="Distillation method, which determines the other valid keys.")
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, Protocol
@@ -10,10 +10,7 @@ from typing import Literal, Protocol
 from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.calibration.validation import VALIDATION_FRACTION
-from fedkd.data.samples import format_truncated
 from fedkd.data.types.base import Inputs
-from fedkd.errors import Notice
-from fedkd.methods.base import Method
 
 MIN_HELD_OUT_SAMPLES = 20  # over all clients; with fewer, validation would pick rounds at random
 UNANSWERED = "discarded: too few replies"
@@ -95,22 +92,3 @@ class Rounds(Protocol):
 
     def run(self, distiller: Distiller) -> RoundsResult:
         """Improve the student in rounds."""
-
-
-def check_shared_labels(
-    methods: Sequence[Method], *, has_teachers: bool = True
-) -> Iterator[Notice]:
-    """Say that the methods after the first have no rounds of their own."""
-    main, *others = (method.key for method in methods)
-    if others:
-        text = (
-            f"The soft labels are shared: only {main!r} runs the rounds, and their result teaches "
-            f"a new student for {format_truncated(others)}. To compare whole methods, give each "
-            "its own run."
-        )
-        if not has_teachers:
-            text = (
-                "The soft labels are shared, and come from no teachers that a method could weigh. "
-                "This run compares only the students' losses."
-            )
-        yield Notice(text, code="shared_soft_labels", methods=others)

@@ -51,11 +51,6 @@ class PipelineSettings:
     kept_student: Path | None = None
 
 
-def only_student(methods: Sequence[Method]) -> tuple[Method]:
-    """Return the one method to train without teachers, since all would copy the same classifier."""
-    return (next((m for m in methods if not m.requirements.follow_ups), methods[0]),)
-
-
 def needs_independent_teachers(methods: Sequence[Method]) -> bool:
     """Return whether any method reads the teachers one by one, which statistics cannot replace."""
     requirements = (method.requirements for method in methods)

@@ -158,7 +158,6 @@ class StudentTrainer:
         elif start is not None:
             trainer = replace(trainer, init_from=self.folder.root / "prototypes")
             start.save(self.folder.root / "prototypes", self.class_names)
-        files = {m.key: self.folder.student(m.key) / "predictions.npz" for m in methods}
         results = run_tasks(
             Task(
                 distill_student,
@@ -174,7 +173,7 @@ class StudentTrainer:
                 for name, record in records:  # unless an interrupted run has logged them
                     self.folder.log(name, record)
                 self.folder.end_stage(f"distill {method.key}", seconds)
-        return {key: read_arrays(file)["test"].astype(np.float64) for key, file in files.items()}
+        return {m.key: read_test_probabilities(self.folder, m.key) for m in methods}
 
     def refit(  # noqa: PLR0917
         self,
@@ -265,6 +264,11 @@ class StudentTrainer:
         write_json(folder / HISTORY_FILE, {"val_loss": losses, "best_epoch": history.best_epoch})
         for epoch, loss in enumerate(losses):
             self.folder.log("metrics", {"student": method.key, "epoch": epoch, "val_loss": loss})
+
+
+def read_test_probabilities(folder: RunDirectory, key: str) -> Float64Array:
+    """Return a saved student's predictions for the test set, shape (num_samples, num_classes)."""
+    return read_arrays(folder.student(key) / "predictions.npz")["test"].astype(np.float64)
 
 
 def _refit_student(

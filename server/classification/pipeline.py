@@ -18,7 +18,6 @@ from fedkd.pipeline.rounds import (
     Rounds,
     RoundsResult,
     Teachers,
-    check_shared_labels,
 )
 from fedkd.pipeline.settings import PipelineSettings
 from fedkd.pipeline.student import (
@@ -89,8 +88,6 @@ def run_pipeline(
         rounds = federated.run(Distiller(starts, refit, queries.samples))
         soft_labels = rounds.soft_labels
         kept = rounds.history[rounds.best].student.folder if rounds.history else None
-        for notice in check_shared_labels(methods, has_teachers=bool(rounds.history)):
-            collector.warn(notice)
 
     targets: Mapping[str, TeacherPredictions] = views
     if soft_labels is not None:
@@ -100,11 +97,8 @@ def run_pipeline(
         collector.answer_follow_ups(refit(0, targets[main.key], None, None), follow_ups)
         follow_ups = []
     targets = collector.follow_up(targets, follow_ups)
-    train = partial(trainer.train, views=targets, spaces=spaces, positive=positive)
-    if kept is None:
-        students = train(methods, start=start_from_prototypes(setup, queries))
-    else:  # Any other method would get credit for what the main one has taught this student.
-        students = {**train([main], start=kept), **train(methods[1:], start=None)}
+    start = kept or start_from_prototypes(setup, queries)
+    students = trainer.train(methods, targets, spaces, positive=positive, start=start)
     return Outcome(replies, targets if soft_labels is None else views, students, rounds)
 
 

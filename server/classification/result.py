@@ -24,6 +24,7 @@ from fedkd.errors import Notice
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.methods import parse_methods
 from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap
 from fedkd.metrics.scores import (
     compute_scores,
@@ -42,7 +43,7 @@ from ..result import student_hash
 from ..task import RunContext
 from .chance import check_against_constant
 from .client_evaluation import ClientEvaluation
-from .distill import ROUND_OUTPUTS_FILE
+from .distill import ROUND_OUTPUTS_FILE, read_test_probabilities
 from .round import RoundOutcome
 
 MAX_PAIRWISE_CLIENTS = 32  # with more, teachers are not scored on each other client's test set
@@ -68,7 +69,9 @@ def evaluate_classifiers(
     outcome = history[-1]
     folder = outcome.folder
     replies = outcome.replies
-    students = {**outcome.students, **sharpness_controls(outcome)}
+    listed = parse_methods(context.plan.listed_methods)  # with those of the other experiments
+    trained = {method.key: read_test_probabilities(folder, method.key) for method in listed}
+    students = trained | sharpness_controls(replace(outcome, methods=listed, students=trained))
     teachers = teacher_prediction_loaders(replies.test)
     baselines: dict[str, FloatArray] = {**ensemble_predictions(replies.test, teachers)}
     mean = baselines.get("teachers-mean")
@@ -83,7 +86,7 @@ def evaluate_classifiers(
     owner = truth["client"].astype(np.int64)
     annotations = folder.test_annotations()
     names = list(context.clients)
-    rules = {key: DecisionRule.load(folder.student(key)) for key in outcome.students}
+    rules = {key: DecisionRule.load(folder.student(key)) for key in trained}
     positive = rules[outcome.methods[0].key].positive
     predictions = LazyPredictions(students, teachers, baselines)
     metrics = {

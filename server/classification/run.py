@@ -31,7 +31,7 @@ from fedkd.models import parse_model
 from fedkd.models.standalone import make_standalone
 from fedkd.pipeline.queries import Queries, QuerySource
 from fedkd.pipeline.rounds import Distiller, RoundsResult, RoundStudent
-from fedkd.pipeline.settings import needs_independent_teachers, only_student
+from fedkd.pipeline.settings import needs_independent_teachers
 from fedkd.pipeline.targets import add_server_teacher
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -43,6 +43,7 @@ from .client_evaluation import evaluate_on_clients
 from .collector import RoundCollector
 from .custom import distill_once_error, run_custom, store_soft_labels
 from .distill import StudentTrainer
+from .experiments import add_rows, link_students
 from .pipeline import run_pipeline
 from .protocol import ProtocolSettings
 from .result import evaluate_classifiers
@@ -75,12 +76,10 @@ class ClassificationServer:
         is_redistilled = context.folder.origin.is_file()
         self._skips_steps = plan.shares_budget and (is_redistilled or not has_budget)
         self._skips_steps |= plan.is_custom and is_redistilled
-        if not (plan.has_teachers or has_budget or plan.is_custom):
-            self.pipeline = replace(self.pipeline, methods=only_student(plan.methods))
         if context.folder.origin.is_file() and context.folder.soft_labels.is_file():
             # `fedkd redistill` has copied the result of the rounds.
             self.pipeline = replace(self.pipeline, soft_labels=np.load(context.folder.soft_labels))
-            if len(self.pipeline.methods) > 1 or not context.folder.kept_student.is_dir():
+            if not context.folder.kept_student.is_dir():
                 text = "The soft labels are shared: they come from the original run's rounds."
                 context.folder.warn(Notice(text, code="shared_soft_labels"))
             if not needs_independent_teachers(plan.methods):
@@ -217,9 +216,9 @@ class ClassificationServer:
         if plan.sampling and self.queries.generator is not None:
             inputs = (context.test if has_test_set else context.transfer).inputs
             baselines |= {GENERATOR_BASELINE: self.queries.classify(inputs)}
-        if not has_test_set:
-            return evaluate_agreement(context, history, self.space, baselines, evaluation)
-        return evaluate_classifiers(context, history, self.space, baselines, evaluation)
+        others = link_students(history[-1].folder)
+        evaluate = evaluate_classifiers if has_test_set else evaluate_agreement
+        return add_rows(evaluate(context, history, self.space, baselines, evaluation), others, plan)
 
     def _ensemble(self, outcome: RoundOutcome) -> Float32Array:
         method = self.methods[0]

@@ -9,7 +9,7 @@ import pytest
 from fedkd.app.tasks.classification.policies import build_policies, describe_privacy_cost
 from fedkd.app.tasks.classification.prepare import build_federation
 from fedkd.app.tasks.task_type import make_plan
-from fedkd.errors import FedkdError, Notice
+from fedkd.errors import FedkdError, Notice, ScenarioError
 from tests.classification.scenarios import make_scenario, plan
 from tests.errors import codes, raises
 from tests.system.small import write_server_csv
@@ -111,13 +111,11 @@ def test_plan_only_warns_about_refusing_client_if_quorum_is_met() -> None:
     assert warning.details == {"key": "privacy.override.0.min_train_samples"}
 
 
-def test_single_round_ignores_client_and_sample_subsampling() -> None:
+def test_single_round_refuses_client_and_sample_subsampling() -> None:
     """Noise calibrated to ``samples_per_round`` would exceed the budget on all samples."""
-    default = plan(privacy=PATE)
-    rounds = {"count": 1, "samples_per_round": 4, "clients_per_round": 1}
-    planned = plan(privacy=PATE, rounds=rounds, clients={"count": 2, "quorum": 2})
-    assert planned.releases == default.releases
-    assert plan(rounds=rounds | {"samples_per_round": 4000}).num_transfer == default.num_transfer
+    for key in ("samples_per_round", "clients_per_round"):
+        with raises(ScenarioError, key=f"rounds.{key}", code="unused_key"):
+            plan(privacy=PATE, rounds={"count": 1, key: 1}, clients={"count": 2, "quorum": 2})
 
 
 def test_missing_epsilon_error_points_to_the_clients_override() -> None:
@@ -154,8 +152,8 @@ def test_privacy_forecast_splits_budget_across_seeds_only_in_deployment(
 
 
 @pytest.mark.parametrize("mechanism", ["gaussian", "none"])
-def test_single_round_conflicts_with_nothing(mechanism: str) -> None:
+def test_single_round_refuses_early_stopping(mechanism: str) -> None:
     privacy = {"mechanism": {"name": mechanism}, "epsilon": None if mechanism == "none" else 1}
-    rounds = {"count": 1, "samples_per_round": 4, "early_stopping": {"metric": "coherence"}}
-    one_shot = plan(privacy=privacy, rounds={"protocol": "one-shot"})
-    assert plan(privacy=privacy, rounds=rounds).releases == one_shot.releases
+    rounds = {"count": 1, "early_stopping": {"metric": "coherence"}}
+    with raises(ScenarioError, key="rounds.early_stopping", code="unused_key"):
+        plan(privacy=privacy, rounds=rounds)

@@ -110,7 +110,7 @@ def test_clients_codistill_in_their_own_label_sets(tmp_path: Path, monkeypatch) 
     monkeypatch.setattr("clients.classification.client.train_on_soft_labels", train)
     maps = [SIGN, {"low": 1, "middle": [2, 3]}]
     folder = run(scenario(tmp_path, maps, rounds={"count": 2}, clients={"count": 3}))
-    assert learned == [[0, 2], [0, 1], [0, 1, 2, 3]]
+    assert learned == [[0, 2], [0, 1], [0, 1, 2, 3]] * 3  # in each method's rounds
     result = read_result(folder)
     assert all(scores["accuracy"] == 1 for scores in result.methods.values())
     for scores in result.rounds[1]["clients"].values():

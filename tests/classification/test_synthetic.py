@@ -287,7 +287,10 @@ def test_dp_needs_declared_ranges_and_warns_about_noise(tmp_path):
 @pytest.mark.parametrize(
     "changes",
     [
-        {"method": [{"name": "lelp"}, {"name": "embedding-distillation"}, {"name": "feddf"}]},
+        {
+            "method": [{"name": "lelp"}, {"name": "embedding-distillation"}, {"name": "feddf"}],
+            "rounds.protocol": "one-shot",
+        },
         {"method": [{"name": "knot", "weights": "bias"}], "baseline": [FEDAVG]},
         {"teacher.model": "sklearn", "teacher.max_steps": None, "clients.evaluate_student": True},
         {"rounds.count": 2, "rounds.samples_per_round": 200},

@@ -160,13 +160,15 @@ def test_feddf_and_dsfl_targets_match_reference(make_predictions: MakePrediction
     p = reference_probs(predictions)
     product = np.prod(p ** size_weights()[:, None, None], axis=0)
     for temperature in (1.0, 2.0):
-        targets = FedDF(temperature=temperature).build_targets(predictions, make_space())
+        targets = FedDF(temperature=temperature, weights="size").build_targets(
+            predictions, make_space()
+        )
         raised = product ** (1 / temperature)
         np.testing.assert_allclose(
             targets.probs, raised / raised.sum(axis=1, keepdims=True), rtol=1e-5
         )
     scores = np.exp(np.einsum("t,trc->rc", size_weights(), p) / 0.1)
-    sharp = DSFL().build_targets(predictions, make_space()).probs
+    sharp = DSFL(weights="size").build_targets(predictions, make_space()).probs
     np.testing.assert_allclose(sharp, scores / scores.sum(axis=1, keepdims=True), rtol=1e-5)
 
 
@@ -175,7 +177,9 @@ def test_fedmd_loss_is_the_l1_loss_of_centered_logits(make_predictions: MakePred
     mean = np.einsum("t,trc->rc", size_weights(), np.log(reference_probs(predictions)))
     pair = (x - x.mean(dim=1, keepdim=True) for x in (student_logits(), torch.as_tensor(mean)))
     expected = torch.nn.functional.l1_loss(*(x[indices] for x in pair))
-    assert loss_value(FedMD(), predictions, indices) == pytest.approx(float(expected), rel=1e-5)
+    assert loss_value(FedMD(weights="size"), predictions, indices) == pytest.approx(
+        float(expected), rel=1e-5
+    )
 
 
 def test_tempered_cross_entropy_is_scaled_by_the_temperature_squared(

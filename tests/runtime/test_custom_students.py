@@ -71,7 +71,7 @@ def test_each_student_continues_from_the_last(teach, monkeypatch):
 
     monkeypatch.setattr("fedkd.pipeline.student.fit_student", spy)
     teach(lesson, {"method": [{"name": "cross-entropy"}, {"name": "kd", "temperature": 2}]})
-    assert starts == [None, *fitted, None]
+    assert starts == [None, *fitted[:2], None, *fitted[2:]] and len(set(fitted)) == 4
 
 
 @pytest.mark.slow

@@ -44,7 +44,7 @@ CASES = {
     "only-predictions": {"privacy": {"override": [{"clients": [0], "allow": ["predictions"]}]}},
     "one-shot": {
         "rounds": {"protocol": "one-shot"},
-        "method": [LELP, {"name": "knot", "weights": "bias"}],
+        "method": [LELP | {"weights": "bias"}, {"name": "knot", "weights": "bias"}],
     },
 }
 CONSENT = "allow = ['defaults', 'exact_statistics', 'anchored_rounds', 'validation']\n"

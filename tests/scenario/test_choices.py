@@ -63,10 +63,10 @@ def test_writing_out_the_choices_changes_nothing(tmp_path):
         ({"rounds.count": 1}, 1, 1),
         ({"aggregation.robust": "median"}, 1, 1),
         ({"method": [{"name": "knot", "weights": "bias"}]}, 1, 1),
-        ({"method": [{"name": "knot"}, {"name": "kd", "weights": "uniform"}]}, None, 1),
+        ({"method": [{"name": "knot"}, {"name": "kd", "weights": "uniform"}]}, 5, 1),
         ({"rounds.protocol": "one-shot"}, None, 1),
         ({"privacy.epsilon": 3}, None, 1),
-        ({"method": [{"name": "fedmd"}]}, None, 1),
+        ({"method": [{"name": "fedmd"}]}, None, 5),
         ({"method": [{"name": "fedmd"}], "rounds.count": 3}, None, 3),
     ],
 )

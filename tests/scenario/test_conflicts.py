@@ -175,8 +175,8 @@ EXPECTED = {
     "secure own-median": ["method.0.aggregation.robust"],
     "secure unnormalized": ["method.0.normalize_weights"],
     "secure bias-weights": [],
-    "secure two-weights": ["method.1.weights"],
-    "secure two-caps": ["aggregation.max_client_weight"],
+    "secure two-weights": [],  # Each has its own run.
+    "secure two-caps": [],
     "secure two-clients": ["clients.count"],
     "secure min-clients": ["privacy.min_clients"],
     "secure colluding": ["privacy.max_colluding"],

@@ -75,12 +75,10 @@ def test_supplied_test_set_is_not_mixed_into_folds(tmp_path):
     assert count_folds(scenario, split(scenario)) == 1
 
 
-def test_folds_keep_a_method_that_determines_the_protocol(tmp_path):
+def test_folds_have_the_protocol_of_the_first_method(tmp_path):
     methods = [{"name": "cross-entropy"}, {"name": "knot", "weights": "uniform"}]
     scenario = tiny(tmp_path, SITES, {"method": methods})
-    assert (
-        scenario.plan.student_rounds is None and fold_scenario(scenario).plan.student_rounds is None
-    )
+    assert fold_scenario(scenario).plan.student_rounds == scenario.plan.student_rounds is not None
 
 
 @pytest.mark.parametrize("privacy", [{}, {"privacy": {"epsilon": 8.0, "secure_aggregation": True}}])

@@ -55,9 +55,9 @@ def test_sweep_over_epsilon_tabulates_each_run_at_its_own_epsilon(scenario):
     )
     for epsilon, entry in zip((0.5, 2.0), results.trials, strict=False):
         seeds = [read_result(folder) for folder in entry.trial.folders]
-        assert all(list(seed.methods) == ["cross-entropy"] for seed in seeds)
+        assert all(list(seed.methods) == ["cross-entropy", "feddf"] for seed in seeds)
         for model in ("cross-entropy", "feddf", "statistics-alone", "dp-fedavg"):
-            rows = [s.baselines.get(model, s.methods["cross-entropy"]) for s in seeds]
+            rows = [(s.baselines | s.methods).get(model, s.methods["cross-entropy"]) for s in seeds]
             values = [row["accuracy"] for row in rows]
             point = table.loc[model, epsilon]
             assert point["mean"] == pytest.approx(np.mean(values)) and not point.has_teachers

@@ -62,13 +62,15 @@ def small(out: Path, *, public: bool = False, chunk_size: int = 500, **changes: 
         "clients": {"count": 4, "partition": {"by": "domain"}},
         "teacher": {"model": "bow", "epochs": 4},
         "student": {"model": "bow", "epochs": 4},
-        "method": [{"name": "knot"}, {"name": "cross-entropy"}],
+        "method": [{"name": "knot"}],
         "run": {"output_dir": str(out), "chunk_size": chunk_size},
     }
     if public:
         rounds = changes.get("rounds", {})
         protocol = "consensus" if rounds and rounds.get("count") != 1 else "one-shot"
         changes["rounds"] = {"protocol": protocol} | rounds
+        if "one-shot" in (protocol, rounds.get("protocol")):  # Then one run serves both methods.
+            values["method"].append({"name": "cross-entropy"})
     return parse_scenario(values | changes)
 
 

@@ -111,9 +111,7 @@ def test_method_without_a_loss_gains_nothing_from_the_first_methods_student(
     monkeypatch.setattr(KD, "loss", lambda self, logits, targets, indices: 0 * logits.sum())
     nothing = {"name": "kd", "temperature": 2.0, "calibration": "none"}
     scenario = skewed(tmp_path, method=[{"name": "cross-entropy"}, nothing])
-    assert "shared_soft_labels" in codes(make_plan(scenario).warnings)
     folder = run(scenario)
-    assert warned(folder, "shared_soft_labels")
     first, second = read_result(folder).methods.values()
     assert second["accuracy"] < 0.56 < first["accuracy"]
     assert first["nll"] == read_result(plain).methods["cross-entropy"]["nll"]

@@ -43,7 +43,8 @@ NUM_WEIGHTS = 8  # So many consecutive weights cannot occur by chance.
 SECURE = {"privacy.secure_aggregation": True}
 PUBLIC = {
     "data.transfer.from": "train",
-    "method": [{"name": "knot", "weights": "bias"}, {"name": "cross-entropy"}],
+    "method": [{"name": "knot", "weights": "bias"}, {"name": "cross-entropy", "weights": "bias"}],
+    "rounds.protocol": "one-shot",
 }
 ONE_ROUND = {"rounds.count": 1}
 ANCHORED = {"rounds.count": 2, "teacher.max_steps": 5, "teacher.epochs": None}

@@ -62,9 +62,7 @@ def copy_incomplete(folder: RunDirectory, out: Path) -> RunDirectory:
     return copy
 
 
-@pytest.mark.parametrize(
-    "deleted", ["students/cross-entropy", "teacher_predictions", "rounds/1/students"]
-)
+@pytest.mark.parametrize("deleted", ["students", "teacher_predictions", "rounds/1/students"])
 def test_resume_recreates_deleted_artifacts_identically(brief_run, tmp_path, deleted):
     shutil.rmtree(copy_incomplete(brief_run, tmp_path).root / deleted)
     assert same_result(brief_run, run(brief(tmp_path)))

@@ -229,4 +229,4 @@ def test_method_without_a_loss_does_not_inherit_the_student_of_the_rounds(tmp_pa
     folder = run(hospitals(tmp_path, **FORCED | {"method": methods, "privacy.epsilon": 8}))
     first, second = read_result(folder).methods.values()
     assert second["nll"] > 1.5 * first["nll"]
-    assert {"shared_soft_labels", "student_untrained"} <= set(codes(folder.warnings()))
+    assert "student_untrained" in codes(folder.warnings())

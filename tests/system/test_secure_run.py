@@ -269,7 +269,6 @@ def test_secure_aggregation_defeats_per_client_inference_attacks(secure, plain):
             {"method": [{"name": "cross-entropy", "normalize_weights": False}]},
             "method.0.normalize_weights",
         ),
-        ({"method": [METHODS[0], {"name": "knot", "objective": "mixture"}]}, "method.0.weights"),
         ({"privacy": SECURE | {"max_colluding": 0.9}}, "privacy.max_colluding"),
         ({"privacy": SECURE | {"min_clients": 11}}, "privacy.min_clients"),
         ({"clients": {"count": 2}}, "clients.count"),
@@ -282,6 +281,12 @@ def test_secure_aggregation_rejects_incompatible_settings_before_training(tmp_pa
     with raises(ScenarioError, key=key):
         run_scenario(scenario)
     assert not scenario.folder().exists()
+
+
+def test_differently_weighted_sums_are_never_in_one_run(tmp_path):
+    scenario = ten_clients(tmp_path, privacy=SECURE, method=[METHODS[0], {"name": "knot"}])
+    sums = [experiment.plan.secure_sum for experiment in scenario.experiments]
+    assert [plan.weighting.weights for plan in sums] == [WEIGHTS, "size"]
 
 
 def test_secure_aggregation_accepts_methods_that_need_only_weighted_mean(tmp_path):

@@ -105,7 +105,13 @@ def test_calibrating_the_student_does_not_affect_its_training_in_later_rounds(tm
             "calibrate": calibrate,
         }
         folder = run(
-            small(tmp_path / str(calibrate), public=True, server=server, rounds={"count": 2})
+            small(
+                tmp_path / str(calibrate),
+                public=True,
+                server=server,
+                rounds={"count": 2},
+                method=[{"name": "cross-entropy"}],
+            )
         )
         undo = Calibration.load(folder.student("cross-entropy")).inverse()
         with np.load(folder.predictions_file) as arrays:

@@ -83,7 +83,7 @@ def _client_audit(
 ) -> ClientAudit:
     path = client_dirs[name]
     is_secure = scenario.plan.privacy.secure_aggregation
-    methods = parse_methods(scenario.method)
+    methods = parse_methods(scenario.plan.method)
     return ClientAudit(
         read_client_config(path),
         read_policy(path) or PrivacyPolicy(),

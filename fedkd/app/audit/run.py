@@ -207,7 +207,7 @@ def audit_seed(
                 folder, scenario, predictions, max_samples, aggregated=aggregated
             )
             notes += found
-            methods = parse_methods(scenario.method)
+            methods = parse_methods(scenario.plan.method)
             splits = [split for method in methods for _, split in method.requirements.follow_ups]
             embeddings = attack_embeddings(folder, clients, splits, seed)
         senders = {entry["client"] for entry in entries if entry["row_range"] is not None}

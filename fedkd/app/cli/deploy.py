@@ -180,13 +180,13 @@ def status(folder: Folder, *, as_json: AsJson = False) -> None:
 
 @app.command()
 def submit(folder: Server, file: ScenarioFile, *, overrides: Overrides = None) -> None:
-    """Queue a job and print its ID, without waiting for it."""
+    """Queue a job and print its ID. Each method that needs its own rounds gets its own job."""
     from fedkd.app.scenario.load import read_scenario
 
     queue = deploy.submit.JobClient.from_directory(folder)
-    job = queue.submit(read_scenario(file, overrides or ()))
-    typer.echo(job.disclosure, err=True)  # Scripts capture the ID.
-    typer.echo(job.id)
+    for job in queue.submit_experiments(read_scenario(file, overrides or ())):
+        typer.echo(job.disclosure, err=True)  # Scripts capture the ID.
+        typer.echo(job.id)
 
 
 @app.command()

@@ -115,7 +115,7 @@ def demo_policy(
 def run_demo(
     root: Path, file: Path | None, log: LogFunction, *, allow_without_dp: bool = False
 ) -> Path:
-    """Deploy a scenario's simulated clients, run one seed and return the report.
+    """Deploy a scenario's simulated clients, run one seed and experiment, and return the report.
 
     Args:
         root: New directory for the server and the clients.
@@ -130,7 +130,7 @@ def run_demo(
     output = f"run.output_dir={root / 'data'}"
     scenario = read_scenario(file or Path("quickstart"), [*overrides, output])
     server = root / "server"
-    scenario = scenario.model_copy(update={"seeds": scenario.seeds[:1]})
+    scenario = scenario.experiments[0].model_copy(update={"seeds": scenario.seeds[:1]})
     if isinstance(scenario, Scenario):
         scenario = scenario.model_copy(update={"baseline": ()})
     get_task(scenario).check(scenario, deployed=True)

@@ -49,11 +49,24 @@ def check_deployable(scenario: AnyScenario, clients: Sequence[str]) -> None:
         if value > limit:
             raise DeployError(f"A job limits $key to {limit:,}, got $value.", key=key, value=value)
     get_task(scenario).check(scenario, deployed=True)
+    check_one_experiment(scenario)
     if scenario.clients.count != len(clients):
         message = f"$key is $value, but the roster has {len(clients)} clients."
         hint = "Update it."
         raise DataError(message, key="clients.count", value=scenario.clients.count, hint=hint)
     scenario.check_clients(clients)
+
+
+def check_one_experiment(scenario: AnyScenario) -> None:
+    """Raise :class:`DeployError` unless the schedule that clients approve serves all methods."""
+    for other in scenario.experiments[1:]:
+        raise DeployError(
+            "$key is $value, which needs its own releases, and so its own job.",
+            key=f"method.{scenario.method.index(other.method[0])}.name",
+            value=other.method[0].name,
+            code="several_experiments",
+            hint="Remove it. `fedkd deploy submit` queues one job per experiment.",
+        )
 
 
 def create_job(folder: Path, scenario: AnyScenario) -> Job:

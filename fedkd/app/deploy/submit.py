@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import Any
@@ -24,6 +25,7 @@ from fedkd.app.deploy.settings import (
 from fedkd.app.deploy.status import JobStatus
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.scenario.load import dump_scenario
+from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.errors import DeployError
 
 POLL_SECONDS = 0.5
@@ -52,6 +54,17 @@ class JobClient:
     def submit(self, scenario: AnyScenario) -> JobStatus:
         """Queue a scenario, whose data files must exist on the server."""
         return JobStatus(**self._call("POST", "", dump_scenario(scenario)))
+
+    def submit_experiments(self, scenario: AnyScenario) -> list[JobStatus]:
+        """Queue a job for each experiment, or none. Clients approve and pay for each separately."""
+        check_settings_are_used(scenario)
+        with ExitStack() as undo:
+            jobs = []
+            for experiment in scenario.experiments:
+                jobs.append(self.submit(experiment))
+                undo.callback(self.cancel, jobs[-1].id)
+            undo.pop_all()
+        return jobs
 
     def jobs(self) -> list[JobStatus]:
         """Return all jobs in order of submission."""
@@ -124,7 +137,7 @@ def run_remote(
     *,
     log: LogFunction = lambda line: None,
 ) -> tuple[PurePosixPath, ...]:
-    """Submit a job with :class:`JobClient` and wait for it. Interrupting this call cancels it.
+    """Submit a job per experiment and wait for them. Interrupting this call cancels them.
 
     Args:
         scenario: The scenario to run.
@@ -140,11 +153,11 @@ def run_remote(
         DeployError: If the server is unreachable or refuses the job, or if the job fails.
     """
     client = JobClient(server, ca, token)
-    status = client.submit(scenario)
-    job = status.id
+    jobs = client.submit_experiments(scenario)
     try:
-        log(status.disclosure)
-        return tuple(map(PurePosixPath, client.wait(job, log).runs))
+        log(jobs[0].disclosure)
+        return tuple(PurePosixPath(run) for job in jobs for run in client.wait(job.id, log).runs)
     except KeyboardInterrupt:
-        client.cancel(job)
+        for job in jobs:
+            client.cancel(job.id)
         raise

@@ -20,7 +20,9 @@ from fedkd._utils.runtime import RuntimeConfig, default_device
 from fedkd.algorithms.one_shot import OneShot
 from fedkd.app.report.seed_warnings import warning_code
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
+from fedkd.app.scenario.experiments import renumber_methods
 from fedkd.app.scenario.load import dump_scenario
+from fedkd.app.scenario.published import describe_deviations
 from fedkd.app.tasks.classification.label_sets import resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
 from fedkd.app.tasks.classification.privacy_units import count_people
@@ -46,6 +48,7 @@ from fedkd.federation.protocol.client_config import (
 from fedkd.federation.protocol.config import ReleaseConfig
 from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.run_directory import PRIVATE_LOG, Manifest, RunDirectory
+from fedkd.methods import parse_methods
 from fedkd.models import is_pretrained
 from fedkd.models.runtime import describe_device, num_threads
 from fedkd.models.spec import ModelSpec, TeacherSpec
@@ -61,20 +64,35 @@ def prepare_run(scenario: AnyScenario, seed: int) -> RunDirectory:
     folder = RunDirectory(scenario.folder(seed))
     folder.check_format()
     is_new = not folder.root.exists()
-    if not folder.scenario.is_file():
-        write_scenario(folder, scenario)
-    if not folder.manifest.is_file():
-        try:
-            federation = get_task(scenario).prepare(scenario, seed, folder)
-        except FedkdError:
-            if is_new:  # No client has been asked yet, so no budget is forgotten.
-                shutil.rmtree(folder.root, ignore_errors=True)
-            raise
-        write_federation(scenario, seed, federation, folder)
-        forget_large_splits(federation)
-        del federation
-        release_memory()
+    try:
+        for experiment, directory in experiment_folders(scenario, folder):
+            if not directory.scenario.is_file():
+                write_scenario(directory, scenario if directory == folder else experiment)
+            if not directory.manifest.is_file():
+                with renumber_methods(scenario, experiment):
+                    _prepare_experiment(experiment, seed, directory)
+                release_memory()
+    except FedkdError:
+        if is_new:  # No client has been asked yet, so no budget is forgotten.
+            shutil.rmtree(folder.root, ignore_errors=True)
+        raise
     return folder
+
+
+def experiment_folders(
+    scenario: AnyScenario, folder: RunDirectory
+) -> list[tuple[AnyScenario, RunDirectory]]:
+    """Pair each experiment with its run directory. The first has ``folder``, that of the seed."""
+    pairs: list[tuple[AnyScenario, RunDirectory]] = [(scenario.experiments[0], folder)]
+    for other in scenario.experiments[1:]:
+        pairs.append((other, folder.experiment(parse_methods(other.method)[0].key)))
+    return pairs
+
+
+def _prepare_experiment(scenario: AnyScenario, seed: int, folder: RunDirectory) -> None:
+    federation = get_task(scenario).prepare(scenario, seed, folder)
+    write_federation(scenario, seed, federation, folder)
+    forget_large_splits(federation)
 
 
 def write_federation(
@@ -146,6 +164,9 @@ def write_scenario(folder: RunDirectory, scenario: AnyScenario) -> None:
     choices = {c.key: {"value": c.value, "reason": c.reason} for c in scenario.plan.choices}
     write_json(folder.root / "plan.json", choices)
     write_json(folder.root / "environment.json", environment_info())
+    if isinstance(scenario, Scenario):
+        for notice in describe_deviations(scenario.plan):
+            folder.warn(notice)
 
 
 def write_server_files(

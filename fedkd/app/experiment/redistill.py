@@ -6,8 +6,10 @@ import re
 import shutil
 from collections.abc import Collection, Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from itertools import takewhile
 from pathlib import Path
+from typing import NamedTuple
 
 from fedkd._utils.cache.keys import digest
 from fedkd._utils.files import read_json_or_none, truncate_name, write_json
@@ -25,6 +27,7 @@ from fedkd.app.scenario.rounds import RoundsTable
 from fedkd.app.tasks.task_type import check_execution, get_task
 from fedkd.config import unknown_client_error
 from fedkd.errors import Notice, ScenarioError
+from fedkd.federation.plan import Plan
 from fedkd.federation.run_directory import RunDirectory, completed_seeds, lock_run_directory
 from fedkd.methods import parse_methods
 from fedkd.models import parse_model
@@ -43,16 +46,32 @@ _COPIED = (
 )
 
 
+class _Part(NamedTuple):
+    """Some of the new methods, and the original experiment whose releases they learn from."""
+
+    old: AnyScenario
+    new: AnyScenario
+
+    def source(self, seed: RunDirectory) -> RunDirectory:
+        if not isinstance(self.old, Scenario) or not self.old.method:
+            return seed
+        return read_result(seed).experiment(parse_methods(self.old.method)[0].key).folder
+
+    def needs_teachers(self, excluded: Collection[str]) -> bool:
+        return bool(excluded) or _changes_aggregation(self.old, self.new)
+
+
 def redistill_run(
     sources: Sequence[RunDirectory], scenario: AnyScenario, exclude: Collection[str]
 ) -> RunResults:
     """Write a new run for ``scenario`` from the releases in ``sources``, which are only read."""
     original = load_scenario(sources[0].scenario)
     excluded = sorted(set(exclude))
-    _check_request(original, scenario, excluded, list(sources[0].read_manifest().clients))
-    needs_teachers = bool(excluded) or _changes_aggregation(original, scenario)
-    for source in sources:
-        _check_rounds(source, needs_teachers=needs_teachers)
+    parts = _match_experiments(original, scenario, has_soft_labels=sources[0].soft_labels.is_file())
+    for part in parts:
+        _check_request(part.old, part.new, excluded, list(sources[0].read_manifest().clients))
+        for source in sources:
+            _check_rounds(part.source(source), needs_teachers=part.needs_teachers(excluded))
     origin = sources[0].root.resolve().parent
     output_dir = scenario.run.output_dir
     is_elsewhere = original.folder().parents[1].resolve() != origin.parents[1]
@@ -82,24 +101,58 @@ def redistill_run(
     with ExitStack() as stack, lock_run_directory(base), use_runtime(scenario.run):
         stack.callback(_remove_if_empty, base, base.parent)
         stack.enter_context(start_workers(scenario, scenario.run.num_workers))
-        for seed, source, folder in zip(scenario.seeds, sources, folders, strict=True):
+        for source, folder in zip(sources, folders, strict=True):
             _keep_only_checkpoints(folder.root)  # finished students are in the cache
             try:
-                _copy_releases(source, folder, excluded)
-                _copy_soft_labels(source, folder, needs_teachers=needs_teachers)
-                if folder.soft_labels.is_file() and _has_same_student(original, scenario):
-                    _copy_kept_student(source, folder, original)
-                write_scenario(folder, scenario)
-                no_clients = InlineGrid(None, 0, {})
-                import_app_module("server.run").run_seed(no_clients, scenario.plan, seed, folder)
+                for part in parts[1:]:
+                    other = folder.experiment(parse_methods(part.new.method)[0].key)
+                    own = scenario.model_copy(update={"method": part.new.method})
+                    _distill(part, own, source, other, excluded)
+                _distill(parts[0], scenario, source, folder, excluded)
             except BaseException:
                 _keep_only_checkpoints(folder.root)
                 raise
         return RunResults(base, tuple(folders), task.write_report(base))
 
 
+def _match_experiments(old: AnyScenario, new: AnyScenario, *, has_soft_labels: bool) -> list[_Part]:
+    """Give each method the releases of its own original experiment, or else those of the first."""
+    if not (isinstance(old, Scenario) and isinstance(new, Scenario) and new.method):
+        return [_Part(old, new)]
+    if len(old.experiments) == 1 and not has_soft_labels:
+        return [_Part(old, experiment) for experiment in new.experiments]
+    originals = dict(zip((m.key for m in parse_methods(old.method)), old.method, strict=True))
+    parts = []
+    for method, spec in zip(parse_methods(new.method), new.method, strict=True):
+        original = originals.get(method.key, old.method[0])
+        alone = new.model_copy(update={"method": (spec,)})
+        parts.append(_Part(old.model_copy(update={"method": (original,)}), alone))
+    return parts
+
+
+def _distill(
+    part: _Part,
+    scenario: AnyScenario,
+    source: RunDirectory,
+    folder: RunDirectory,
+    excluded: list[str],
+) -> None:
+    """Train a part's students in ``folder``, whose result lists the methods of ``scenario``."""
+    source = part.source(source)
+    _copy_releases(source, folder, excluded)
+    _copy_soft_labels(source, folder, needs_teachers=part.needs_teachers(excluded))
+    if folder.soft_labels.is_file() and _has_same_student(part.old, part.new):
+        _copy_kept_student(source, folder, part.old)
+    write_scenario(folder, scenario)
+    plan = scenario.model_copy(update={"method": part.new.method}).plan
+    if isinstance(plan, Plan):
+        plan = replace(plan, listed_methods=scenario.method)
+    no_clients = InlineGrid(None, 0, {})
+    import_app_module("server.run").run_seed(no_clients, plan, int(folder.root.name), folder)
+
+
 def _keep_only_checkpoints(root: Path) -> None:
-    for path in sorted({*root.rglob("*")} - {*root.glob("checkpoints/*.pt")}, reverse=True):
+    for path in sorted({*root.rglob("*")} - {*root.rglob("checkpoints/*.pt")}, reverse=True):
         _remove_if_empty(path) if path.is_dir() and not path.is_symlink() else path.unlink()
     _remove_if_empty(root)
 

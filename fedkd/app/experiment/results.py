@@ -220,7 +220,7 @@ def find_ledger_dirs(run: Path) -> list[Path]:
     for seed in started_seeds(run):
         seed.check_format()
     if (run / "ledger.jsonl").is_file():
-        return [run]
+        return [run, *(other.root for other in RunDirectory(run).other_experiments())]
     depths = (f"{'*/' * depth}ledger.jsonl" for depth in range(1, 6))
     folders = {file.parent for pattern in depths for file in run.glob(pattern)}
     return sorted(

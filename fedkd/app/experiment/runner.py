@@ -23,10 +23,11 @@ from fedkd.app.engines.placement import client_task_options, plan_placement
 from fedkd.app.engines.tasks import coordinate
 from fedkd.app.engines.workers import worker_pool
 from fedkd.app.experiment.cross_validation import CrossValidation
-from fedkd.app.experiment.prepare import prepare_run
+from fedkd.app.experiment.prepare import experiment_folders, prepare_run
 from fedkd.app.experiment.results import RunResults
 from fedkd.app.experiment.settings import read_scenario_values
 from fedkd.app.scenario.config import AnyScenario
+from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.app.tasks.task_type import TaskType, check_execution, check_resumable, get_task
 from fedkd.callbacks import Callback, CallbackList
 from fedkd.federation.progress import read_rounds, watch_rounds
@@ -60,6 +61,7 @@ def run_scenario(
     callback = CallbackList(callbacks)
     task = get_task(scenario)
     task.check(scenario)
+    check_settings_are_used(scenario)
     check_execution(scenario.run)
     plan_placement(scenario)
     base = scenario.folder()
@@ -157,8 +159,16 @@ def _finish_seed(
 def run_seed(scenario: AnyScenario, seed: int, grid_factory: GridFactory) -> RunDirectory:
     """Run the Flower ServerApp for one seed in this thread, reaching clients through a ``Grid``."""
     folder = prepare_run(scenario, seed)
+    run_other_experiments(scenario, seed, grid_factory)
     _simulate(grid_factory, folder, seed)
     return folder
+
+
+def run_other_experiments(scenario: AnyScenario, seed: int, grid_factory: GridFactory) -> None:
+    """Run all experiments of a prepared seed but the first, whose result will include theirs."""
+    for _, folder in experiment_folders(scenario, RunDirectory(scenario.folder(seed)))[1:]:
+        with label_stages(folder.root.parent.name):
+            _simulate(grid_factory, folder, seed)
 
 
 def _simulate(grid_factory: GridFactory, folder: RunDirectory, seed: int) -> None:

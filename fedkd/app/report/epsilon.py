@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from functools import cache
 
 import numpy as np
 
@@ -25,12 +26,13 @@ class PrivacyCosts:
     """
 
     def __init__(self, results: Sequence[SeedResult]) -> None:
-        ledgers = (read_jsonl(result.folder.root / LEDGER_FILE) for result in results)
-        self._seeds = list(zip(results, map(guarantees_by_client, ledgers), strict=True))
+        self._results = results
+        self._guarantees = cache(lambda root: guarantees_by_client(read_jsonl(root / LEDGER_FILE)))
 
     def epsilon(self, name: str) -> float:
         """Return a model's largest ε in any seed: infinite without DP, or NaN without a ledger."""
-        return float(np.max([_epsilon(name, *seed) for seed in self._seeds]))
+        runs = [result.experiment(name) for result in self._results]
+        return float(np.max([_epsilon(name, r, self._guarantees(r.folder.root)) for r in runs]))
 
 
 def _epsilon(name: str, result: SeedResult, clients: dict[str, Guarantee]) -> float:

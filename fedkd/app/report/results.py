@@ -65,6 +65,7 @@ class SeedResult:
         statistics_share: Under DP, the fraction of the budget that a generator's statistics kept.
             The rest went to private votes.
         positive: Index of the students' positive class, if there are two classes.
+        unread_steps: For each method, the steps of a shared run that only others asked for.
     """
 
     folder: RunDirectory
@@ -97,10 +98,33 @@ class SeedResult:
     custom_algorithm: str = ""
     statistics_share: float = 1.0
     positive: int = 1
+    unread_steps: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
     def write(self) -> None:
         """Write ``result.json``."""
         write_json(self.folder.result, {name: getattr(self, name) for name in _STORED_FIELDS})
+
+    def experiment(self, name: str) -> SeedResult:
+        """Return the result of the run that trained a model, with its own rounds and ledger."""
+        return self._other_experiments.get(name, self)
+
+    @cached_property
+    def _other_experiments(self) -> dict[str, SeedResult]:
+        results = map(read_result, self.folder.other_experiments())
+        return {name: result for result in results for name in result.methods}
+
+    @property
+    def algorithm(self) -> str:
+        """The name of the algorithm that ran, which the clients' answers can have changed."""
+        if self.custom_algorithm:
+            return self.custom_algorithm
+        if self.has_private_rounds:
+            return "votes"
+        if not self.has_teachers:
+            return "statistics"
+        if self.has_anchored_rounds:
+            return "anchored"
+        return "consensus" if self.rounds else "one-shot"
 
     @property
     def num_rounds(self) -> int:
@@ -167,6 +191,17 @@ class SeedResult:
                 totals[record["direction"]] += record["bytes"]
         return totals["up"], totals["down"]
 
+    def student_cost(self, key: str) -> tuple[int, int, int]:
+        """Return the rounds, and the bytes sent and received by the clients, behind one student."""
+        run = self.experiment(key)
+        totals = dict(zip(("up", "down"), run.training_bytes, strict=True))
+        if unread := run.unread_steps.get(key):
+            for record in run.folder.records("wire"):
+                step = _STEP_REQUEST.match(record.get("request", ""))
+                if step and step[1] in unread:
+                    totals[record["direction"]] -= record["bytes"]
+        return run.num_rounds, totals["up"], totals["down"]
+
     @property
     def fingerprints(self) -> dict[str, str]:
         """This seed's reproducibility hashes, including one per student, flattened for display."""
@@ -191,6 +226,7 @@ class SeedResult:
 
 
 _EVALUATION_REQUEST = re.compile(r"evaluat|\w+/evaluation-|(send-)?student|[\w-]+/test\b")
+_STEP_REQUEST = re.compile(r"(?:send/)?(\w+)")  # for a step, or its input of the same name
 _STORED_FIELDS = [item.name for item in fields(SeedResult) if item.name != "folder"]
 
 

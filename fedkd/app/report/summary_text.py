@@ -204,13 +204,13 @@ def overview_rows(results: Sequence[SeedResult], summary: Summary) -> list[list[
     # On other sites' samples, a site's teacher says nothing about what that site gains.
     local = summary.row("local-only") if summary.sites else local_baseline(summary)
     rows = []
-    shared = np.mean([(r.num_rounds, *r.training_bytes) for r in results], axis=0)
+    algorithms = {row.name: results[0].experiment(row.name).algorithm for row in summary.students}
     for row in filter(None, (local, *summary.students, *map(summary.row, _REFERENCES))):
         cost = None  # rounds, uploaded bytes and downloaded bytes
         if seeds := baseline_histories(results, row.name):
             cost = np.mean([(len(h), h[-1]["up"], h[-1]["down"]) for h in seeds], axis=0)
         elif row.is_method:
-            cost = shared
+            cost = np.mean([result.student_cost(row.name) for result in results], axis=0)
         elif row is local:
             cost = np.zeros(3)
         scores = (
@@ -218,6 +218,8 @@ def overview_rows(results: Sequence[SeedResult], summary: Summary) -> list[list[
             for name in overview_metrics(summary)
         )
         traffic = [DASH] * 3 if cost is None else [f"{cost[0]:g}", *map(format_bytes, cost[1:])]
+        if row.is_method and len(set(algorithms.values())) > 1:
+            traffic[0] = f"{algorithms[row.name]} {traffic[0]}"
         rows.append([row.name, *scores, *traffic, format_epsilon(row.epsilon)])
     return rows
 

@@ -8,6 +8,7 @@ from fedkd._utils.validation import suggest
 from fedkd.algorithms import ALGORITHMS
 from fedkd.app.scenario.compatibility import features
 from fedkd.app.scenario.compatibility.base import Settings, match_keys
+from fedkd.app.scenario.published import PAPERS
 from fedkd.app.scenario.tables import ClassificationTables
 from fedkd.errors import ScenarioError
 from fedkd.federation.algorithm import Algorithm
@@ -15,7 +16,6 @@ from fedkd.federation.schedule import Schedule
 from fedkd.methods import parse_methods
 from fedkd.models.base import SCHEDULE_KEYS
 
-CONSENSUS_METHODS = ("fedmd", "feddf", "ds-fl")
 _STUDENT_KEYS = (
     *("method", "student", "baseline", "metrics", "run.baselines", "clients.evaluate_student"),
     *("labels.geometry", "labels.matrix", "labels.encoder", "labels.pos_label"),
@@ -85,7 +85,7 @@ def _check_methods(scenario: ClassificationTables, name: str) -> None:
     for index, method in enumerate(parse_methods(scenario.method)):
         needs = method.requirements
         reads_clients = needs.predictions == "individual" or needs.follow_ups or needs.statistics
-        if reads_clients or method.name in CONSENSUS_METHODS or not needs.one_output_per_class:
+        if reads_clients or method.name in PAPERS or not needs.one_output_per_class:
             message = f"$key is $value, which needs more than the soft labels of {name!r}."
             key = f"method.{index}.name"
             raise ScenarioError(message, key=key, value=method.name, code="conflict", hint=hint)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import cached_property
-from typing import Any
+from typing import Any, Self
 
 from fedkd.algorithms import ALGORITHMS
 from fedkd.app.scenario.config_hash import with_defaults
+from fedkd.app.scenario.experiments import split_experiments
 from fedkd.app.scenario.plan import resolve_plan, resolve_topic_plan
 from fedkd.app.scenario.tables import ClassificationTables, TopicTables
 from fedkd.federation.plan import Plan, TopicPlan
@@ -28,7 +30,16 @@ class Scenario(ClassificationTables):
         Raises:
             ScenarioError: If a choice is impossible.
         """
-        return resolve_plan(self)
+        return replace(resolve_plan(self.experiments[0]), listed_methods=self.method)
+
+    @property
+    def experiments(self) -> tuple[Self, ...]:
+        """The scenarios that run in this one's place, each with the methods that share a run."""
+        return self._split or (self,)
+
+    @cached_property
+    def _split(self) -> tuple[Self, ...]:
+        return split_experiments(self)
 
     def resolved_config(self) -> dict[str, Any]:
         """Return every setting that can change a result, with the defaults of the named classes."""
@@ -47,6 +58,8 @@ class Scenario(ClassificationTables):
             for override in common["override"]
         ]
         config["teacher"] = [with_defaults(t, MODELS) for t in (common, *overrides)]
+        if len(self.method) > 1:
+            config["experiments"] = [other.config_hash for other in self.experiments[1:]]
         return config
 
 

@@ -14,10 +14,11 @@ from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.algorithms.consensus import ConsensusRounds
 from fedkd.algorithms.one_shot import FollowUp, OneShot, TeacherRequests
 from fedkd.algorithms.votes import PrivateVotes
-from fedkd.app.scenario.algorithm import CONSENSUS_METHODS, parse_algorithm
+from fedkd.app.scenario.algorithm import parse_algorithm
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.consent import check_scenario_entries
 from fedkd.app.scenario.generators import choose_generator, frozen_encoder, input_type
+from fedkd.app.scenario.published import PAPERS, PLAIN_AVERAGE
 from fedkd.app.scenario.rounds import RoundsTable
 from fedkd.app.scenario.tables import BaseScenario, ClassificationTables, TopicTables
 from fedkd.data.clients_config import NATURAL_PARTITIONS, ClientsConfig
@@ -32,7 +33,7 @@ from fedkd.federation.releases import CLASS_SUMS, TOPIC_STATISTICS, WORD_ANSWERS
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.generators import GENERATORS
 from fedkd.methods import METHODS, Method, needs_bias, parse_methods
-from fedkd.models import can_anchor, is_deep, is_pretrained
+from fedkd.models import can_anchor, is_deep, is_pretrained, is_trainable
 from fedkd.models.spec import ModelSpec, TeacherSpec
 from fedkd.topics.method import distinct_queries, parse_topic_methods
 
@@ -134,6 +135,8 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
             step(draft)
     return Plan(
         **draft.shared_settings(),
+        listed_methods=scenario.method,
+        unread_steps=_unread_steps(parse_methods(scenario.method)),
         labels=scenario.labels,
         teacher=scenario.teacher,
         student=scenario.main_model,
@@ -309,17 +312,6 @@ def _choose_teachers(draft: _Draft[ClassificationTables]) -> None:
         draft.choices.append(Choice("teachers", "are not trained", reason))
 
 
-def _explain_single_student(draft: _Draft[ClassificationTables]) -> None:
-    """Say that further methods are skipped if there are no teachers to tell them apart."""
-    if (
-        len(draft.tables.method) > 1
-        and sends_only_statistics(draft.privacy)
-        and not draft.is_private
-    ):
-        reason = "without teachers, every method would copy the same classifier"
-        draft.choices.append(Choice("methods after the first", "are skipped", reason))
-
-
 def _choose_instance_weights(draft: _Draft[ClassificationTables]) -> None:
     """Sites choose rows from the schema to send no statistics, so also omit class counts."""
     tables = draft.tables
@@ -366,6 +358,33 @@ def _choose_private_rounds(draft: _Draft[ClassificationTables]) -> None:
     draft.choose("rounds.protocol", "votes", reason, cause)
 
 
+def _choose_published_protocol(draft: _Draft[ClassificationTables]) -> None:
+    """Give a method that is named after a paper its plain average and, if possible, its rounds."""
+    tables = draft.tables
+    paper = PAPERS.get(tables.method[0].name)
+    if paper is None or sends_only_statistics(draft.privacy):
+        return
+    written = set(tables.aggregation.model_fields_set)
+    if "prior_strength" in written:
+        written.add("prior_correction")
+    for key, value in PLAIN_AVERAGE.items():
+        if key not in written:
+            draft.choose(f"aggregation.{key}", value, f"{paper} take a plain average")
+    if tables.rounds is not None:
+        return
+    can_learn = any(is_trainable(model.model) for model in _teacher_tables(tables.teacher).values())
+    # DP teachers can only share their budget with a generator's statistics in one round.
+    shares_budget = draft.privacy.uses_dp and draft.privacy.generator_statistic
+    rounds = RoundsTable(protocol="consensus")
+    proposed = tables.model_copy(update={"rounds": rounds})
+    ruling_out = keys_ruling_out(features.ROUNDS, proposed)
+    if draft.privacy.secure_aggregation:
+        ruling_out += keys_ruling_out(features.SECURE_ROUNDS, proposed)
+    if can_learn and tables.data.labeled and not (shares_budget or ruling_out):
+        draft.set("rounds", rounds)
+        draft.choose("rounds.protocol", "consensus", f"{paper} run several rounds")
+
+
 def _choose_rounds(draft: _Draft[ClassificationTables]) -> None:
     """Run anchored rounds if nothing rules them out, and else one round or those on a consensus."""
     tables = draft.tables
@@ -377,7 +396,9 @@ def _choose_rounds(draft: _Draft[ClassificationTables]) -> None:
     if asks_for_several and obstacle:
         draft.choose("rounds.protocol", "consensus", obstacle, "rounds.count")
         return
-    if not asks_for_several and (obstacle := obstacle or _reason_for_one_shot(tables)):
+    if not (obstacle or tables.data.labeled):
+        obstacle = "`data.labeled` is false"
+    if obstacle and not asks_for_several:
         draft.choices.append(Choice("teachers", "answer one round, without validation", obstacle))
         return
     if tables.rounds is None and (reason := _reason_for_one_round(tables)):
@@ -393,24 +414,10 @@ def _choose_rounds(draft: _Draft[ClassificationTables]) -> None:
 def _obstacle_to_anchoring(tables: ClassificationTables) -> str:
     """Return why clients cannot or should not receive students, or ""."""
     method = tables.method[0].name
-    if method in CONSENSUS_METHODS:
+    if method in PAPERS:
         return f"{method!r} is published with independent teachers"
     ruling_out = keys_ruling_out(features.ANCHORED, tables)
     return f"`{ruling_out[0]}` rules out anchored rounds" if ruling_out else ""
-
-
-def _reason_for_one_shot(tables: ClassificationTables) -> str:
-    """Return why validation is impossible or would hide what a scenario compares, or "".
-
-    Validation selects one set of soft labels, from which all methods then learn.
-    """
-    if not tables.data.labeled:
-        return "`data.labeled` is false"
-    methods = parse_methods(tables.method)
-    for index, method in enumerate(methods):
-        if len(methods) > 1 and method.combines_teachers:
-            return f"`method.{index}` combines the teachers in its own way"
-    return ""
 
 
 def _reason_for_one_round(tables: ClassificationTables) -> str:
@@ -590,6 +597,16 @@ def _distinct_follow_ups(methods: Sequence[Method]) -> tuple[FollowUp, ...]:
     return tuple(distinct.values())
 
 
+def _unread_steps(methods: Sequence[Method]) -> dict[str, list[str]]:
+    """Name the follow-up steps that each method would not have if it ran alone."""
+    steps = TeacherRequests(follow_ups=_distinct_follow_ups(methods)).follow_up_steps
+    first_step = {asked: name for name, asked in reversed(steps.items())}
+    return {
+        method.key: sorted(set(steps) - {first_step[a] for a in method.requirements.follow_ups})
+        for method in methods
+    }
+
+
 def _teacher_requests(draft: _Draft[ClassificationTables]) -> TeacherRequests:
     """Ask independent teachers for all that the methods and baselines need."""
     tables = draft.tables
@@ -632,13 +649,13 @@ _CLASSIFICATION_STEPS: tuple[Callable[[_Draft[ClassificationTables]], None], ...
     _choose_mechanism,
     _choose_statistics_cost,
     _choose_private_rounds,
+    _choose_published_protocol,
     _choose_rounds,
     _explain_one_round_teachers,
     _choose_bound,
     _explain_teacher_schedule,
     _choose_teachers,
     _choose_instance_weights,
-    _explain_single_student,
     _explain_defenses,
     _choose_client_evaluation,
     _choose_cell_repair,

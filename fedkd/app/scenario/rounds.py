@@ -23,7 +23,7 @@ class RoundsTable(RoundsConfig):
     protocol: Literal["anchored", "consensus", "one-shot", "votes"] | None = Field(
         None,
         description="What clients receive between rounds: the student, soft labels or nothing. The "
-        "default is `anchored`, unless the first method is FedMD, FedDF or DS-FL, or another "
+        "default is `anchored`, or `consensus` for FedMD, FedDF and DS-FL, unless another "
         "setting rules it out. `one-shot` is the papers' single round, without validation. Under "
         "DP without public data, the default is `votes`: noisy gradients on the queries.",
     )

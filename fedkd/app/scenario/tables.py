@@ -160,10 +160,16 @@ class BaseScenario(BaseConfig):
             ScenarioError: If a choice is impossible.
         """
 
+    @property
+    def experiments(self) -> tuple[Self, ...]:
+        """The scenarios that run in this one's place, each with the methods that share a run."""
+        return (self,)
+
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
         """Return a copy, which gets its own plan."""
         copy = super().model_copy(update=update, deep=deep)
         vars(copy).pop("plan", None)
+        vars(copy).pop("_split", None)
         return copy
 
     def check_clients(self, names: Sequence[str]) -> None:

@@ -16,6 +16,7 @@ from fedkd.app.report.summary import CENTRALIZED_BASELINE, Summary, SummaryRow, 
 from fedkd.app.report.summary_text import overview_metrics
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.scenario.sharing import PathMask
+from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.app.sweep.points import Trial, format_params
 from fedkd.app.tasks.classification.dp_fedavg import DP_FEDAVG
 from fedkd.app.tasks.task_type import get_task
@@ -175,7 +176,7 @@ def _statistics_alone(trial: Trial) -> Trial | None:
     params = {**trial.params, "statistics_only": True}
     # The first method would train this student if the plan itself chose statistics.
     for method in (written["method"][0], {"name": "cross-entropy"}):
-        tables = {"method": [method], "rounds": None, "baseline": None}
+        tables = {"method": [method], "rounds": None, "baseline": None, "release": None}
         if derived := _derive(trial, params, privacy=privacy, **tables):
             return derived
     return None
@@ -208,6 +209,7 @@ def _derive(trial: Trial, params: Mapping[str, Any], **tables: Any) -> Trial | N
     with suppress(FedkdError):
         scenario = parse_scenario(values)
         get_task(scenario).check(scenario)
+        check_settings_are_used(scenario)
         return Trial(params, scenario)
     return None
 
@@ -297,8 +299,7 @@ def _models(
     names = [method.key for method in parse_methods(budget.trial.scenario.method)]
     # All methods learn the same soft labels from votes, so the first stands for them.
     for index, name in enumerate([PRIVATE_VOTES] if _has_votes(budget.trial) else names):
-        # Without teachers, the only student is what every method would have learned.
-        yield name, "method", own.students[index if own.has_teachers else 0], own.has_teachers
+        yield name, "method", own.students[index], own.has_teachers
     if teachers:
         yield from ((row.name, "method", row, True) for row in teachers.students)
     if not own.has_teachers:

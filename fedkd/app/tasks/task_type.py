@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import tomllib
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -19,6 +20,8 @@ from fedkd.app.report.summary import Summary
 from fedkd.app.report.terminal.dry_run import DryRun
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.execution import ExecutionConfig, check_output_dir
+from fedkd.app.scenario.experiments import renumber_methods
+from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.app.tasks.deployment import ClientSetup, ScenarioT, ServerSetup
 from fedkd.data.federation import Federation
 from fedkd.data.types.base import Inputs
@@ -133,10 +136,15 @@ def make_plan(scenario: AnyScenario) -> DryRun:
     """Run the checks that precede a run and return its plan, without training anything."""
     task = get_task(scenario)
     task.check(scenario, deployed=scenario.run.backend == "remote")
+    check_settings_are_used(scenario)
     check_execution(scenario.run)
     check_resumable(scenario)
-    with use_runtime(scenario.run):
-        plan = task.dry_run(scenario)
+    plans = []
+    for experiment in scenario.experiments:
+        with use_runtime(scenario.run), renumber_methods(scenario, experiment):
+            plans.append(task.dry_run(experiment))
+    warnings = tuple(dict.fromkeys(text for plan in plans for text in plan.warnings))
+    plan = replace(plans[0], scenario=scenario, warnings=warnings, others=tuple(plans[1:]))
     if scenario.run.backend == "remote" and (scenario.plan.has_student or plan.num_transfer):
         check_transfer_size(plan.num_transfer)
     return plan

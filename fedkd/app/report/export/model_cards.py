@@ -13,7 +13,7 @@ import tomli_w
 from fedkd.app.report.export.private_values import find_private_values
 from fedkd.app.report.metrics import MetricStats
 from fedkd.app.report.parts import render_template
-from fedkd.app.report.results import SeedResult
+from fedkd.app.report.results import SeedResult, read_result
 from fedkd.app.report.sections.client_evaluation import federated_headline
 from fedkd.app.report.summary import AGREEMENT_CAVEAT, Summary
 from fedkd.app.scenario.sharing import PathMask
@@ -49,7 +49,7 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
         row.name: {summary.titles[name].title: value for name, value in row.metrics.items()}
         for row in summary.methods
     }
-    for index, result in enumerate(results):
+    for index, result in _experiments(results):
         mask = PathMask()
         scenario = mask.read(result.folder.scenario)
         students = dict(_students(result, scenario))
@@ -102,6 +102,13 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
             metadata[DISCLOSED_KEY] = result.num_disclosed or None
             metadata[PRIVATE_VALUES_KEY] = list(private_values) or None
             update_readme(result.folder.student(key), sections, metadata)
+
+
+def _experiments(results: Sequence[SeedResult]) -> Iterator[tuple[int, SeedResult]]:
+    """Yield each run with the index of its seed. A card states the ledger of its own run."""
+    for index, result in enumerate(results):
+        yield index, result
+        yield from ((index, read_result(other)) for other in result.folder.other_experiments())
 
 
 def describe_released(entries: Sequence[LedgerEntry]) -> Mapping[str, str]:
@@ -183,5 +190,6 @@ def _students(result: SeedResult, scenario: dict[str, Any]) -> Iterator[tuple[st
     keys = result.hashes.get("student", {})
     model = {"student": scenario["student"]} if "student" in scenario else {}
     for key, method in zip(keys, scenario.get("method", ()), strict=False):
-        if (result.folder.student(key) / README_FILE).is_file():
+        is_own = result.experiment(key) is result
+        if is_own and (result.folder.student(key) / README_FILE).is_file():
             yield key, {"method": [method], **model}

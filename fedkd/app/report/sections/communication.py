@@ -30,7 +30,6 @@ def draw_communication(results: Sequence[SeedResult], summary: Summary) -> SvgFi
         return None
     accuracy = {row.name: row.mean("accuracy") or 0.0 for row in summary.models}
     local = local_baseline(summary)
-    traffic = np.mean([result.training_bytes for result in results], axis=0)
     students = [row.name for row in summary.students]
 
     def draw(figure: Figure) -> None:
@@ -40,7 +39,8 @@ def draw_communication(results: Sequence[SeedResult], summary: Summary) -> SvgFi
         ax.xaxis.set_major_formatter(lambda x, _: format_bytes(x))
         ax.axhline(accuracy["centralized"], color=TEXT_COLOR, lw=1, ls="--", label="centralized")
         for name, marker in zip(students, "osD^vP*X" * len(students), strict=False):
-            ax.plot(traffic.sum(), accuracy[name], marker, color=BLUE, zorder=3, label=name)
+            traffic = np.mean([sum(result.student_cost(name)[1:]) for result in results])
+            ax.plot(traffic, accuracy[name], marker, color=BLUE, zorder=3, label=name)
         for (name, curve), style in zip(curves.items(), (".-", "x:"), strict=False):
             ax.plot(curve[:, 1:].sum(axis=1), curve[:, 0], style, color=ORANGE, label=name)
         if local:

@@ -29,6 +29,15 @@ NO_TEACHERS = Notice(
     code="no_teachers",
 )
 
+# The mechanism, and any protocol that another setting has selected in place of the default.
+_SHOWN_CHOICES = (
+    "privacy.",
+    "rounds.count",
+    "rounds.protocol = 'consensus'",
+    "teachers answer one round",
+    "the whole budget",
+)
+
 
 def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
     """Summarize the bytes sent by clients, the weakest DP guarantee, its gaps and the audit."""
@@ -58,7 +67,7 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
         *([NOISY_VOTES] if results[0].has_private_rounds else []),
         *([f"The students learned from {results[0].stand_in}."] if has_custom_labels else []),
         *describe_disclosed(results),
-        *(f"Chosen: {text}." for text in results[0].choices if text.startswith("privacy.")),
+        *(f"Chosen: {text}." for text in results[0].choices if text.startswith(_SHOWN_CHOICES)),
         *_describe_split(results),
         *describe_audit(results),
     )

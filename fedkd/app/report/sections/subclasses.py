@@ -25,7 +25,8 @@ _COLORS = colormaps["tab10"].colors  # type: ignore[attr-defined]  # only listed
 def subclass_section(results: Sequence[SeedResult]) -> str:
     """Render the report section on LELP pseudo-subclasses from ``subclasses/*.json``, if any."""
     for result in results:
-        files = sorted((result.folder.root / "subclasses").glob("*.json"))
+        runs = [result.folder, *result.folder.other_experiments()]
+        files = sorted(file for run in runs for file in run.root.glob("subclasses/*.json"))
         contents = [read_json_or_none(file) for file in files]
         by_method = {c["method"]: c for c in contents if isinstance(c, dict) and "method" in c}
         for method in result.methods:

@@ -78,6 +78,7 @@ class DryRun:
         releases: (heading, description) pairs on the clients' releases and privacy guarantees.
         students: The name of each student and a description of its training targets.
         warnings: Likely problems with the scenario or its data.
+        others: The experiments of the methods that cannot share the first one's run.
     """
 
     scenario: AnyScenario
@@ -89,6 +90,7 @@ class DryRun:
     releases: tuple[PlanItem, ...]
     students: tuple[PlanItem, ...]
     warnings: tuple[str, ...]
+    others: tuple[DryRun, ...] = ()
 
     @property
     def choices(self) -> tuple[Choice, ...]:
@@ -125,9 +127,22 @@ def format_plan(plan: DryRun, width: int | None = None) -> str:
         *plan.releases,
         *(disclosed if plan.num_disclosed else ()),
         *(("student", f"{name}: {source}") for name, source in plan.students),
+        *(item for other in plan.others for item in _describe_experiment(other, plan)),
         *(("warning", text) for text in plan.warnings),
     ]
     return "\n".join([*_lines(before, width), *_client_tables(plan), *_lines(after, width)])
+
+
+def _describe_experiment(plan: DryRun, first: DryRun) -> Iterator[PlanItem]:
+    """Describe a further experiment by what distinguishes it from the first."""
+    names = ", ".join(name for name, _ in plan.students)
+    algorithm = plan.scenario.plan.algorithm.name
+    kind = "job" if plan.scenario.run.backend == "remote" else "run"
+    cost = "its own releases and privacy cost"
+    yield "experiment", f"{names}: a separate {kind} of the algorithm {algorithm!r}, with {cost}"
+    yield from (("chosen", str(choice)) for choice in plan.choices if choice not in first.choices)
+    yield from (item for item in plan.releases if item not in first.releases)
+    yield from (("student", f"{name}: {source}") for name, source in plan.students)
 
 
 def _lines(items: Sequence[PlanItem], width: int | None) -> list[str]:

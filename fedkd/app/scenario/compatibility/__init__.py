@@ -22,12 +22,12 @@ __all__ = ["RULES", "check_conflicts", "features", "find_conflicts", "keys_rulin
 def find_conflicts(
     scenario: BaseScenario, *, deployed: bool = False, rules: Sequence[Rule] = RULES
 ) -> list[Conflict]:
-    """Return every violation of ``rules``, in their order.
+    """Return every violation of ``rules`` in the first experiment, in their order.
 
     Raises:
         ScenarioError: If a ``[[method]]`` table is invalid.
     """
-    settings = Settings(scenario.model_copy(update=scenario.plan.tables), deployed)
+    settings = Settings(scenario.experiments[0].model_copy(update=scenario.plan.tables), deployed)
     conflicts = {}
     for index, rule in enumerate(rules):
         for use in settings.uses(rule.feature):

@@ -188,7 +188,6 @@ BIAS_WEIGHTS = Feature(
     is_purpose=True,
     works_locally=True,
 )
-MIXED_WEIGHTING = Feature("different weights for different methods", finders.mixed_weighting)
 ORACLE_SPLITTER = Feature(
     "the 'oracle' splitter", keys("method.*.splitter", where=lambda value: value == "oracle")
 )

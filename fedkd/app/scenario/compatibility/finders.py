@@ -223,23 +223,6 @@ def missing_spare_clients(settings: Settings) -> Iterator[Use]:
         yield Use("privacy.spare_clients", privacy.spare_clients)
 
 
-def mixed_weighting(settings: Settings) -> Iterator[Use]:
-    """Find the settings for which the methods would need differently weighted sums."""
-    for index, method in enumerate(settings.methods):
-        if method.weights != settings.methods[0].weights:
-            written = index if "weights" in method.model_fields_set else 0
-            yield Use(f"method.{written}.weights", settings.methods[written].weights)
-    configs = [settings.aggregation.for_method(m.aggregation) for m in settings.methods]
-    values: dict[str, set[Any]] = {
-        "instance_weights": {config.instance_weights for config in configs},
-        "prior_strength": {client_prior_strength(config, settings.privacy) for config in configs},
-        "max_client_weight": {config.max_client_weight for config in configs},
-    }
-    for key, distinct in values.items():
-        if len(distinct) > 1:
-            yield Use(f"aggregation.{key}", sorted(distinct))
-
-
 def local_prior_correction(settings: Settings) -> Iterator[Use]:
     """Find a prior correction that clients apply themselves, before secure aggregation."""
     for method in settings.methods if settings.privacy.secure_aggregation else ():

@@ -46,12 +46,6 @@ _PRIVACY = (
         "Add clients, or lower `privacy.min_clients` and `privacy.max_colluding`.",
     ),
     Rule(
-        f.MIXED_WEIGHTING,
-        f.SECURE_PREDICTIONS,
-        "differently weighted sums can be solved for individual predictions",
-        "Use the same value for all methods.",
-    ),
-    Rule(
         f.LOCAL_PRIOR_CORRECTION,
         f.PROTECTIONS["noisy-labels"],
         "the mechanism does not protect a teacher's mean prediction",

@@ -18,6 +18,7 @@ from fedkd.app.report.terminal.dry_run import (
     describe_client_sampling,
 )
 from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.published import describe_deviations
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces, describe_labels
 from fedkd.app.tasks.classification.limits import Usage
 from fedkd.app.tasks.classification.policies import (
@@ -56,7 +57,6 @@ from fedkd.methods import Method, parse_methods
 from fedkd.methods.knot import KNOT
 from fedkd.models import parse_teachers
 from fedkd.models.teachers.frozen import FrozenTeacher
-from fedkd.pipeline.settings import only_student
 
 SMALL_TRANSFER_SIZE = 1000
 SMALL_CLIENT_SIZE = 100  # a smaller client may get no training samples with another seed
@@ -156,11 +156,7 @@ def dry_run(scenario: Scenario) -> DryRun:
         ),
         students=tuple(
             (m.key, _describe_targets(m, secagg) if has_teachers else forecast.source(stand_in))
-            for m in (
-                methods
-                if has_teachers or forecast.has_votes or scenario.plan.is_custom
-                else only_student(methods)
-            )
+            for m in methods
         ),
         warnings=(
             *federation.warnings,
@@ -171,6 +167,7 @@ def dry_run(scenario: Scenario) -> DryRun:
                 for name, error in resolved.refusals.items()
             ),
             *forecast.warnings,
+            *describe_deviations(scenario.plan),
             *_bag_of_words_advice(scenario, num_original),
             *(_frozen_student_advice(scenario, federation) if has_teachers else ()),
             *(_label_skew_advice(scenario, methods, federation) if has_teachers else ()),

@@ -78,9 +78,6 @@ def _assign(
 
 
 def fold_scenario(scenario: Scenario) -> Scenario:
-    """Drop the baselines, and the methods after the first unless they determine the protocol."""
+    """Drop the baselines, and the methods after the first."""
     run = scenario.run.model_copy(update={"baselines": False})
-    complete = scenario.model_copy(update={"run": run, "baseline": ()})
-    single = complete.model_copy(update={"method": scenario.method[:1]})
-    protocol = replace(single.plan, method=complete.plan.method, choices=complete.plan.choices)
-    return single if protocol == complete.plan else complete
+    return scenario.model_copy(update={"run": run, "baseline": (), "method": scenario.method[:1]})

@@ -15,7 +15,6 @@ from fedkd.federation.algorithm import Member, common_steps, declined_steps
 from fedkd.federation.schedule import Admission, Schedule
 from fedkd.models import parse_model, parse_teacher
 from fedkd.models.architecture import has_same_architecture
-from fedkd.pipeline.rounds import check_shared_labels
 
 
 @dataclass(frozen=True)
@@ -41,11 +40,6 @@ class RoundsForecast:
         split = forecast_split(scenario, federation)
         if plan.shares_budget and not split.num_rounds:
             return cls(plan.has_teachers)
-        shared = (
-            check_shared_labels(plan.methods, has_teachers=plan.has_teachers)
-            if not plan.is_custom
-            else ()
-        )
         schedule = plan.schedule(federation.class_names, federation.transfer.inputs).on_samples
         members = {
             client.name: _member(scenario, schedule, index, client.name, len(client.train))
@@ -60,7 +54,7 @@ class RoundsForecast:
             return cls(opening.asks_teachers, warnings=opening.notices)
         taken = schedule.named({name for member in members.values() for name in member.steps})
         notices = declined_steps(schedule, members) if plan.is_custom else opening.notices
-        return cls(opening.asks_teachers, (*notices, *split.warnings(), *shared), taken, members)
+        return cls(opening.asks_teachers, (*notices, *split.warnings()), taken, members)
 
     @property
     def has_votes(self) -> bool:

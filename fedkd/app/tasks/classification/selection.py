@@ -77,7 +77,7 @@ def _clients_validate(scenario: Scenario) -> bool:
     """Return whether the plan has validation, and the clients have enough samples for it."""
     if not isinstance(scenario.plan.algorithm, AnchoredRounds):
         return False
-    clients = build_federation(scenario, scenario.seeds[0]).clients
+    clients = build_federation(scenario.experiments[0], scenario.seeds[0]).clients
     return can_validate(sum(len(client.train) for client in clients))
 
 
@@ -96,9 +96,10 @@ def evaluate_students(
     if "test" in splits:
         for key, values in metrics.items():
             values.update({f"test/{name}": value for name, value in result.methods[key].items()})
-    for record in result.rounds:
-        if record.get("kept"):  # The clients validate only the first method's students.
-            metrics[scenario.plan.methods[0].key][HELD_OUT_LOSS] = record["held_out_loss"]
+    for key, values in metrics.items():
+        for record in result.experiment(key).rounds:
+            if record.get("kept"):
+                values[HELD_OUT_LOSS] = record["held_out_loss"]
     if "transfer" in splits:
         sizes = {name: client["num_samples"] for name, client in result.clients.items()}
         inputs, teachers = _validation_targets(scenario, seed, folder, sizes)

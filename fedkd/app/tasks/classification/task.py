@@ -24,6 +24,7 @@ from fedkd.app.report.summary import (
 from fedkd.app.report.summary_text import headline, print_results
 from fedkd.app.scenario.compatibility import check_conflicts
 from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.experiments import renumber_methods
 from fedkd.app.tasks.classification.baselines import (
     add_baselines,
     check_baselines,
@@ -61,8 +62,10 @@ class ClassificationTask:
     def check(self, scenario: Scenario, *, deployed: bool = False) -> None:
         """Validate the methods, the models and their combination without loading any data."""
         check_model_specs(scenario.teacher, scenario.student)
-        check_conflicts(scenario, deployed=deployed)
-        check_plugins(scenario)
+        for experiment in scenario.experiments:
+            with renumber_methods(scenario, experiment):
+                check_conflicts(experiment, deployed=deployed)
+                check_plugins(experiment)
         check_baselines(scenario)
         scenario.check_metrics(METRIC_SPECS | RISK_SPECS | DECISION_SPECS | REGRESSION_SPECS)
         if deployed and not scenario.data.labeled:

@@ -1,0 +1,161 @@
+"""Each row of a result is the experiment that its method would be alone."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+import fedkd
+from fedkd.app.deploy.layout import check_one_experiment
+from fedkd.app.deploy.status import JobStatus
+from fedkd.app.deploy.submit import JobClient
+from fedkd.app.experiment.results import find_ledger_dirs
+from fedkd.app.report.results import read_result
+from fedkd.app.report.summary import summarize
+from fedkd.app.scenario.published import describe_deviations
+from fedkd.app.tasks.task_type import make_plan
+from fedkd.errors import DeployError, ScenarioError
+from fedkd.methods.baselines import CrossEntropy
+from tests.errors import raises
+from tests.system.small import PowerCutError, power_cut, run, small
+
+KNOT = {"name": "knot", "display_name": "knot"}
+PLAIN = {"name": "cross-entropy"}
+FEDDF = {"name": "feddf"}
+LELP = {"name": "lelp", "display_name": "lelp", "num_subclasses": 2, "temperature": 2}
+MODEL = {"model": "bow", "hidden_size": 12, "max_steps": 8}
+ROUNDS = {"rounds": {"count": 2}}
+VOTES = {"privacy": {"epsilon": 8}} | ROUNDS
+
+
+def tiny(out, methods, **changes):
+    tables = {"teacher": MODEL, "student": MODEL, "clients": {"count": 2}, "method": methods}
+    return small(out, **tables | changes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("changes", "methods", "algorithms"),
+    [
+        (ROUNDS, [KNOT, FEDDF, PLAIN], ["anchored", "consensus", "anchored"]),
+        ({"public": True}, [LELP, FEDDF, KNOT], ["one-shot"] * 3),
+        (VOTES, [KNOT, LELP, FEDDF], ["votes"] * 3),
+    ],
+)
+def test_row_equals_the_run_of_its_method_alone(tmp_path, changes, methods, algorithms):
+    listed = [read_result(run(tiny(tmp_path, m, **changes))) for m in (methods, methods[::-1])]
+    assert list(listed[0].hashes["student"]) == [method["name"] for method in methods]
+    assert len(set(listed[0].hashes["student"].values())) == len(methods)
+    for method, algorithm in zip(methods, algorithms, strict=True):
+        key = method["name"]
+        alone = read_result(run(tiny(tmp_path, [method], **changes)))
+        weights = (alone.folder.student(key) / "model.safetensors").read_bytes()
+        cost = (alone.num_rounds, *alone.training_bytes)
+        for result in listed:
+            assert (result.folder.student(key) / "model.safetensors").read_bytes() == weights
+            assert result.methods[key]["nll"] == alone.methods[key]["nll"]
+            assert result.experiment(key).algorithm == algorithm
+            assert result.student_cost(key) == pytest.approx(cost, rel=0.02)
+            assert summarize([result]).row(key).epsilon == summarize([alone]).row(key).epsilon
+
+
+@pytest.mark.slow
+def test_method_with_zero_loss_stays_at_its_initialization(tmp_path, monkeypatch):
+    def weights(name, methods, **changes):
+        student = MODEL | {"weight_decay": 0} | changes
+        folder = run(tiny(tmp_path / name, methods, student=student, **ROUNDS))
+        return load_file(folder.student("cross-entropy") / "model.safetensors")
+
+    nothing = PLAIN | {"calibration": "none"}
+    initial = weights("frozen", [nothing], learning_rate=1e-30)
+    monkeypatch.setattr(CrossEntropy, "loss", lambda self, logits, *_: 0 * logits.sum())
+    torch.testing.assert_close(weights("second", [KNOT, nothing]), initial)
+
+
+@pytest.mark.slow
+def test_interrupted_rows_resume_and_each_is_redistilled_from_its_own_rounds(tmp_path):
+    scenario = tiny(tmp_path, [KNOT, PLAIN], **ROUNDS)
+    with pytest.raises(PowerCutError):
+        run(scenario, tap=power_cut(20))
+    result = read_result(run(scenario))
+    assert "entropy-matched/knot" in result.methods
+    assert len(find_ledger_dirs(result.folder.root)) == 2
+    (again,) = fedkd.redistill(scenario.folder(), {"method": [PLAIN, KNOT]}).seeds
+    for key in ("knot", "cross-entropy"):
+        assert read_result(again).methods[key]["nll"] == pytest.approx(result.methods[key]["nll"])
+
+
+@pytest.mark.parametrize(
+    ("name", "changes", "algorithm", "deviations"),
+    [
+        ("ds-fl", {}, "consensus", ["subsets", "queries"]),
+        ("ds-fl", {"public": True, "rounds": {"samples_per_round": 30}}, "consensus", []),
+        ("feddf", {}, "consensus", ["broadcast", "start", "queries"]),
+        ("feddf", {"public": True}, "one-shot", ["protocol", "start"]),
+        ("fedmd", {}, "consensus", ["digest", "subsets", "student", "pretraining", "queries"]),
+        ("fedmd", VOTES, "votes", ["teachers"]),
+        (
+            "ds-fl",
+            {"aggregation": {"instance_weights": "open-set"}},
+            "consensus",
+            ["subsets", "queries", "weights"],
+        ),
+    ],
+)
+def test_published_method_brings_its_protocol(tmp_path, name, changes, algorithm, deviations):
+    plan = tiny(tmp_path, [{"name": name}], **changes).plan
+    assert plan.algorithm.name == algorithm
+    assert [d for n in describe_deviations(plan) for d in n.details["deviations"]] == deviations
+
+
+def test_error_names_the_method_by_its_position_in_the_scenario(tmp_path):
+    scenario = tiny(tmp_path, [KNOT, PLAIN, LELP], rounds={"protocol": "consensus"})
+    with pytest.raises(ScenarioError) as caught:
+        make_plan(scenario)
+    assert {error.key for error in caught.value.flatten()} == {"method.2.name"}
+
+
+def test_each_experiment_is_deployed_as_its_own_job(tmp_path, monkeypatch):
+    scenario = tiny(tmp_path, [KNOT, PLAIN])
+    with raises(DeployError, key="method.1.name", code="several_experiments"):
+        check_one_experiment(scenario)
+
+    def submit(_, experiment):
+        check_one_experiment(experiment)
+        return JobStatus.model_construct(id=experiment.method[0].name)
+
+    monkeypatch.setattr(JobClient, "submit", submit)
+    jobs = JobClient("", tmp_path, tmp_path).submit_experiments(scenario)
+    assert [job.id for job in jobs] == ["knot", "cross-entropy"]
+
+
+@pytest.mark.parametrize(
+    ("changes", "key"),
+    [
+        ({"rounds": {"count": 1, "client_fraction": 0.5}}, "rounds.client_fraction"),
+        ({"rounds": {"protocol": "one-shot", "digest_epochs": 2}}, "rounds.digest_epochs"),
+        ({"rounds": {"protocol": "one-shot", "bounded": True}}, "rounds.bounded"),
+        (
+            {"rounds": {"private_training": "first-round", "revisit_epochs": 2}},
+            "rounds.revisit_epochs",
+        ),
+        ({"release": {"num_bias_inputs": 7}}, "release.num_bias_inputs"),
+        (
+            {"public": True, "aggregation": {"prior_correction": "none", "prior_strength": 0.5}},
+            "aggregation.prior_strength",
+        ),
+        (VOTES | {"method": [KNOT, PLAIN | {"weights": "norm"}]}, "method.1.weights"),
+    ],
+)
+def test_setting_that_no_row_reads_is_refused(tmp_path, changes, key):
+    for command in (fedkd.plan, fedkd.run):
+        with raises(ScenarioError, key=key, code="unused_key"):
+            command(tiny(tmp_path, [KNOT], **changes))
+
+
+def test_setting_that_one_row_reads_is_accepted(tmp_path):
+    methods = [PLAIN, KNOT | {"weights": "bias"}]
+    plan = make_plan(tiny(tmp_path, methods, public=True, release={"num_bias_inputs": 7}))
+    (biased,) = plan.others
+    assert biased.clients[0].sent_bytes > plan.clients[0].sent_bytes
