@@ -61,6 +61,7 @@ def test_run_writes_the_documented_result_keys_and_files(workspace):
         "clients",
         "hashes",
     } <= set(result)
+    assert set(result["baselines"].pop("client-models")) == {"own_accuracy", "accuracy"}
     metrics = {"accuracy", "macro_f1", "semantic_distance", "w1", "nll", "ece"}
     for row in (*result["methods"].values(), *result["baselines"].values()):
         assert metrics <= set(row)
@@ -71,6 +72,7 @@ def test_run_writes_the_documented_result_keys_and_files(workspace):
         "ensemble",
         "student-transfer-labels",
         "centralized",
+        "centralized+site",
     }
     ensemble_accuracy = result["baselines"]["ensemble"]["accuracy"]
     for row in (result["methods"][name] for name in ("knot/mixture/size", "cross-entropy")):

@@ -76,10 +76,10 @@ class TrainedClassifier:
     labels: LabelSpec = field(default_factory=LabelSpec, repr=False)
 
     @classmethod
-    def load(cls, folder: Path) -> TrainedClassifier:
+    def load(cls, folder: Path, cache_dir: Path | None = None) -> TrainedClassifier:
         """Load a student's directory. ``fedkd.load_student`` also finds it in a run."""
         return cls(
-            load_classifier(folder),
+            load_classifier(folder, cache_dir),
             load_class_names(folder),
             InputSpec.load(folder),
             Bins.load(folder),

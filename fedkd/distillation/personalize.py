@@ -4,36 +4,50 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from fedkd._utils.arrays import Int64Array
+from fedkd._utils.files import write_json
 from fedkd.data.samples import Samples
+from fedkd.data.types.base import Inputs
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.distillation.inputs import read_labels
 from fedkd.errors import ArgumentError, Notice
 from fedkd.models import parse_teacher
-from fedkd.models.base import EstimatorModel, TrainableModel
+from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
 from fedkd.models.coverage import save_reference
+from fedkd.models.determinism import single_thread
 from fedkd.models.personalization.blend import Blend
 from fedkd.models.personalization.classifier import PersonalizedClassifier
 from fedkd.models.personalization.own_model import OwnModel, blend_with_own_model
+from fedkd.models.serialization import README_FILE, update_readme
 from fedkd.models.spec import ModelSpec
+from fedkd.models.training.trainer import predict_proba
+
+BLEND_FILE = "personalization.json"
+_WARNING = "It was fitted on one site's private data without any protection. Do not share it."
 
 
 @dataclass(frozen=True, eq=False)
 class PersonalizedStudent(TrainedClassifier):
-    """A student that was adapted to one site. It is as private as that site's data."""
+    """A student that was adapted to one site. It is as private as that site's data.
 
-    model: PersonalizedClassifier
+    Attributes:
+        blend: The site's intercept, and the weight of its own model. ``model`` is that blend, or
+            the site's own architecture after learning from it.
+    """
 
-    @property
-    def blend(self) -> Blend:
-        """The site's intercept, and the weight of its own model."""
-        return self.model.blend
+    blend: Blend = field(default_factory=Blend)
+
+    def describe(self) -> str:
+        """Say in one sentence what the model is."""
+        if isinstance(self.model, PersonalizedClassifier):
+            return self.blend.describe()
+        return "It is the site's own architecture, distilled from the personalized student."
 
     def save(self, folder: str | Path) -> None:
         """Save it for ``fedkd.load_student`` and ``fedkd predict``."""
@@ -43,6 +57,9 @@ class PersonalizedStudent(TrainedClassifier):
             if part is not None:
                 part.save(folder)
         save_reference(folder, self.reference or {})
+        write_json(folder / BLEND_FILE, asdict(self.blend))
+        if (folder / README_FILE).is_file():
+            update_readme(folder, {"Personalization": f"{self.describe()} {_WARNING}"}, {})
 
 
 def personalize(
@@ -65,7 +82,7 @@ def personalize(
         y: Their labels, shape (num_samples,).
         teacher: The site's own model, as a name or the settings of a ``[teacher]`` table. "auto"
             is the default model of the input type, and None fits only the intercept. On a small
-            table, logistic regression replaces it if that does better in cross-validation.
+            table, logistic regression or boosting replaces it if that cross-validates better.
         groups: The ID of each sample's person, shape (num_samples,). Folds keep them together.
         seed: Seed for training the site's own model.
 
@@ -109,17 +126,27 @@ def personalize(
 
 
 def fit_personalized(
-    student: TrainedClassifier, data: Samples, recipe: OwnModel | None
+    student: TrainedClassifier,
+    data: Samples,
+    recipe: OwnModel | None,
+    queries: Inputs | None = None,
 ) -> tuple[PersonalizedStudent, OwnModel | None]:
-    """Personalize a student on validated samples. Also return the own model's selected recipe."""
-    out_of_fold = None
-    if recipe and len(data):
-        recipe, out_of_fold = recipe.select(data)
+    """Personalize a student on validated samples. Also return the own model's selected recipe.
+
+    With ``queries``, the blend is distilled on them into the architecture of ``recipe``.
+    """
+    selected, out_of_fold = recipe.select(data) if recipe and len(data) else (recipe, None)
     blend = blend_with_own_model(student.model, data, out_of_fold)
-    own = recipe.fit(data) if recipe and blend.weight else None
-    values = {field.name: getattr(student, field.name) for field in fields(TrainedClassifier)}
-    values["model"] = PersonalizedClassifier(student.model, own, blend)
-    return PersonalizedStudent(**values), recipe
+    own = selected.fit(data) if selected and blend.weight else None
+    model: Classifier = PersonalizedClassifier(student.model, own, blend)
+    if recipe and queries and blend.intercept:
+        with single_thread():
+            own_probs = None if own is None else predict_proba(own, queries)
+            soft_labels = blend.apply(predict_proba(student.model, queries), own_probs)
+        model = recipe.distill(data, queries, soft_labels)
+    values = {part.name: getattr(student, part.name) for part in fields(TrainedClassifier)}
+    values["model"] = model
+    return PersonalizedStudent(**values, blend=blend), selected
 
 
 def _class_indices(student: TrainedClassifier, y: Any) -> Int64Array:

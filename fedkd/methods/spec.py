@@ -45,4 +45,6 @@ def check_student_names(keys: Sequence[str]) -> None:
         folders.add(folder)
 
 
-BaselineName = Literal["fedavg", "dp-fedavg", "fedprox", "local-only", "centralized"]
+BaselineName = Literal[
+    "fedavg", "dp-fedavg", "fedprox", "local-only", "centralized", "client-models"
+]

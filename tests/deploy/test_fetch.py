@@ -7,9 +7,12 @@ import shutil
 import pytest
 
 import fedkd
+from fedkd.app.deploy.approval.data_version import refresh_data
 from fedkd.app.deploy.approval.decisions import reject_job
 from fedkd.app.deploy.students import fetch, listing
-from fedkd.errors import DeployError, ModelError, ReleaseError
+from fedkd.app.deploy.students.client_model import save_client_model
+from fedkd.app.tasks.classification.personalize import find_client, personalize_client
+from fedkd.errors import DataError, DeployError, ModelError, ReleaseError
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.safe_load import weights_hash
 from fedkd.models.serialization import read_weights, write_weights
@@ -70,6 +73,22 @@ def test_student_arrives_whole_and_for_free_even_after_a_policy_change(client, r
     assert ours.pos_label == "ill"
     for select in (lambda s: s.with_rule("balanced"), lambda s: s.with_rule(threshold=0.3)):
         assert (select(ours).predict(rows) == select(theirs).predict(rows)).all()
+
+
+def test_client_saves_its_own_model_for_free_until_its_data_is_refreshed(client, run):
+    (student,) = download(client, run)
+    ledger = (client / "state/ledger.jsonl").read_bytes()
+    save_client_model(client, student)
+    assert (client / "state/ledger.jsonl").read_bytes() == ledger
+    assert (client / "model").stat().st_mode & 0o077 == 0
+    expected, _ = personalize_client(find_client(client, None, None), client / "again")
+    rows = patients(200, 50)
+    probs = fedkd.load_student(client / "model").predict_proba(rows)
+    assert probs == pytest.approx(expected.predict_proba(rows), abs=1e-5)
+    assert probs != pytest.approx(fedkd.load_student(student).predict_proba(rows), abs=1e-5)
+    refresh_data(client)
+    with raises(DataError, code="data_refreshed"):
+        find_client(client, None, None)
 
 
 def test_server_cannot_swap_a_received_or_evaluated_student(finished, client, run):

@@ -103,6 +103,10 @@ def test_fit_mixes_modules_estimators_and_built_in_models():
         np.testing.assert_allclose(student.predict_proba(X), probs, atol=1e-6)
     with raises(DataError, value=(2, 5)):
         result.student.predict(X[0])
+    models = list(result.client_models.values())
+    assert all(model.score(X, Y) > 0.9 for model in models)
+    assert isinstance(models[1].module_, HeadFirst)
+    assert isinstance(models[2].estimator_, LogisticRegression)
 
 
 def test_module_gets_encoded_rows_without_public_data():

@@ -298,3 +298,25 @@ def test_review_tells_only_the_operator_and_never_blocks_approval(tmp_path, monk
     assert "unprotected_findings" in codes(lines)
     monkeypatch.setattr(review, "check_coverage", lambda *_, **__: 1 / 0)
     assert "coverage_failed" in codes(approve_job(client, job.id))
+
+
+def test_sites_that_merely_differ_get_one_note():
+    sites = hospitals(6)
+    for index, frame in enumerate(sites.values()):
+        frame["weight"] *= 1.7**index
+    sites["s0"]["cost"] = 0.0  # as for half of the patients elsewhere
+    (note,) = check(sites)
+    assert note.code == "sites_differ"
+    assert {column for _, _, column in found([note])} == {"weight", "cost"}
+
+
+def test_subgroup_and_one_rare_value_in_a_small_batch_raise_no_alarm():
+    public = patients(2000)
+    reference = rows(public).summarize()
+    batch = patients(25, seed=1).assign(cost=0.0)
+    batch.loc[0, ["ward", "weight"]] = "burns", 190.0
+    assert check_coverage(reference, {}, others={"new": rows(batch)}) == []
+    batch.loc[:9, "ward"] = "burns"
+    batch.loc[0, "height"] = 1.8
+    notices = check_coverage(reference, {}, others={"new": rows(batch)})
+    assert {column for _, _, column in found(notices)} == {"ward", "height"}

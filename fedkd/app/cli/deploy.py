@@ -229,12 +229,15 @@ def resume(
 def fetch(
     folder: Client, job: Annotated[str, typer.Argument(help="ID of a completed job.")] = "latest"
 ) -> None:
-    """Download and check a job's student, and point DIR/student at it."""
+    """Download and check a job's student as DIR/student, and personalize it as DIR/model."""
     os.environ.setdefault("HF_HUB_OFFLINE", "1")  # A job must not trigger downloads.
+    from fedkd.app.deploy.students.client_model import save_client_model
     from fedkd.app.deploy.students.fetch import fetch_students
 
-    for student in fetch_students(folder, job):
+    students = fetch_students(folder, job)
+    for student in students:
         typer.echo(student)
+    save_client_model(folder, students[0])
 
 
 @app.command("new-budget")

@@ -33,5 +33,5 @@ def personalize(
     print_site(sites)
     if sites.is_continuous and files.test_target is None:
         print_notes("Errors are measured against the value of each sample's bin.")
-    print_notes(f"{result.blend.describe()} Nothing was released.")
+    print_notes(f"{result.describe()} Nothing was released.")
     typer.echo(f"student  {target}")

@@ -209,6 +209,7 @@ def _receive_job(folder: Path, data: bytes) -> None:
 
 
 def _receive_students(folder: Path, job: str) -> None:
-    from fedkd.app.deploy.students.fetch import receive_students  # noqa: PLC0415  # imports PyTorch
+    from fedkd.app.deploy.students import client_model, fetch  # noqa: PLC0415  # imports PyTorch
 
-    receive_students(folder, job)
+    if students := fetch.receive_students(folder, job):
+        client_model.save_client_model(folder, students[0])

@@ -16,6 +16,7 @@ from fedkd.errors import DeployError
 from fedkd.federation.client_settings import ClientSettings, Port, ServiceSettings
 
 # Increase it when machines with the old and the new code can no longer work together.
+STUDENT_LINK = "student"  # to the newest one that a client has received
 DELIVERED_FILE = "delivered"  # in a client's directory of a job, once it has the students
 PROTOCOL_VERSION = 6
 PROTOCOL_HEADER = "fedkd-protocol"

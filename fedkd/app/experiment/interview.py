@@ -44,6 +44,7 @@ from fedkd.errors import DataError, Notice, closest
 
 Tables = Mapping[str, Columns]  # the columns of each file, by its name
 _NUM_PROBES = 200  # cells per file and column
+NAMES_THE_SITE = "one value per file, so it only names the site"
 
 
 def to_column(choice: str | None) -> str | None:
@@ -144,7 +145,7 @@ def _choose_features(
         elif matches(name, TABLE_NAMES["weight"]):
             left_out[name] = "sample weights are not supported, so all rows count equally"
         elif _identifies_files(name, tables):
-            left_out[name] = "one value per file, so it only names the site"
+            left_out[name] = NAMES_THE_SITE
         elif _is_constant(name, tables):
             left_out[name] = "the same value in every row"
         elif formats := _conflicting_date_formats(name, tables):

@@ -15,12 +15,13 @@ from fedkd._utils.cache.keys import code_hash
 from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_arrays, read_json, read_json_or_none
 from fedkd.app.experiment.integrity import report_corruption
+from fedkd.app.experiment.settings import read_scenario_values
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import check_positive_class, read_result
 from fedkd.app.report.sections.leakage import describe_leakage, describe_scope
 from fedkd.app.report.seed_warnings import merge_warnings, with_codes
 from fedkd.app.report.sites import sites_frame, summarize_sites
-from fedkd.app.report.sites_text import site_headline, site_warnings
+from fedkd.app.report.sites_text import site_findings, site_headline, site_warnings
 from fedkd.app.tasks.task_type import TaskType, task_from_results, task_from_student
 from fedkd.errors import ModelError, Notice, closest
 from fedkd.federation.run_directory import FOLDS_DIR, RunDirectory, completed_seeds, started_seeds
@@ -29,6 +30,8 @@ from fedkd.models.student import Student
 
 if TYPE_CHECKING:
     import pandas as pd
+
+    from fedkd.app.tasks.classification.client_models import ClientModels
 
 MAX_WARNINGS = 20
 
@@ -44,7 +47,9 @@ class RunResults:
         reused_seeds: Seeds whose students come from an earlier run of the same configuration.
         fit_warnings: The warnings in terms of the arguments of ``fit``, if it started the run.
         student: The student of the first method and seed. ``load_student`` loads the others.
-        client_models: With an ``[algorithm]``, each client's own model in the first seed, by name.
+        client_models: The model that each client gets back in the first seed, by name: the student,
+            personalized on the client's data and in its teacher's architecture. Each is trained
+            when you first look it up, and is as private as that data.
     """
 
     folder: Path
@@ -66,14 +71,30 @@ class RunResults:
         return read_arrays(file) if file.is_file() else {}
 
     @cached_property
-    def client_models(self) -> dict[str, Student]:
-        """The clients' own models by name, if a custom ``[algorithm]`` trained any."""
-        folders = self.seeds[0].client_models().items()
-        return {name: task_from_student(path).load_student(path) for name, path in folders}
+    def client_models(self) -> ClientModels:
+        """The model that each client gets back, by name."""
+        from fedkd.app.tasks.classification import client_models  # noqa: PLC0415  # slow import
+
+        seed = self.seeds[0]
+        is_classifier = "topics" not in read_scenario_values(seed.scenario)
+        return client_models.ClientModels(
+            seed, has_student=is_classifier and seed.students.is_dir()
+        )
+
+    @property
+    def client_metrics(self) -> pd.DataFrame:
+        """A DataFrame with one row for each of ``client_models``.
+
+        ``own_accuracy`` is on that client's test data, and ``accuracy`` on that of all clients.
+        """
+        import pandas as pd  # noqa: PLC0415  # slow to import
+
+        scores = self.client_models.score()
+        return pd.DataFrame.from_dict(scores, orient="index").rename_axis("client")
 
     def load_models(self) -> None:
         """Load the models now, before a variable that a module factory reads can change."""
-        _ = self.client_models
+        self.client_models.load_saved()
         if (self.seeds[0].root / "student").is_dir():
             _ = self.student
 
@@ -114,8 +135,8 @@ class RunResults:
         """A DataFrame with each site's gain over its own model, and the 95% interval of that gain.
 
         ``own``, ``student`` and ``personalized`` are the models' values of ``metric`` on the site's
-        held-out samples. ``gain``, from ``gain_low`` to ``gain_high``, is that of the personalized
-        student, and ``student_gain``, as in the report, that of ``student``. Positive is better.
+        held-out samples. ``gain``, from ``gain_low`` to ``gain_high``, is that of
+        ``client_models``, and ``student_gain`` that of ``student``. Positive is better.
         ``note`` says why a gain is NaN. There are no rows if the run did not compare sites.
         """
         results = [read_result(seed) for seed in self.seeds]
@@ -133,6 +154,7 @@ class RunResults:
         if sites:
             gains = sites_frame(sites).filter(regex="metric|student_gain|note")
             lines += [gains.to_string(float_format="{:+.4f}".format), "", *site_headline(sites)]
+            lines += site_findings(sites)
         lines += describe_leakage(results)
         lines += filter(None, [describe_scope(results)])
         lines += (f"Warning: {warning}" for warning in self.warnings)

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from fedkd.app.experiment import interview
+from fedkd.app.experiment.interview import NAMES_THE_SITE
 from fedkd.app.experiment.profile import (
     ColumnRoles,
     infer_label_order,
@@ -259,6 +260,8 @@ def _describe_choices(
         text = f"{roles.label!r} is continuous: `predict` gives a bin, `predict_expected` a number."
         notices.append(Notice(text, "binned_label"))
     for reason in dict.fromkeys(left_out.values()):
+        if reason == NAMES_THE_SITE:  # Nothing is lost: each client's model has its intercepts.
+            continue
         names = [repr(name) for name in left_out if left_out[name] == reason]
         notices.append(Notice(f"Left out {format_truncated(names)}: {reason}.", "unused_columns"))
     return notices

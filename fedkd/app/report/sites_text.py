@@ -83,7 +83,7 @@ def site_warnings(results: Sequence[SeedResult]) -> list[Notice]:
     if losing:
         text = (
             f"The student is clearly worse than the site’s own model at {join_words(losing)}. "
-            "There, personalize it or keep the own model."
+            "There, use the client’s personalized model."
         )
         notices.append(Notice(text, code="sites_need_personalization", sites=losing))
     return notices
@@ -93,7 +93,8 @@ def site_findings(sites: SiteSummary) -> tuple[str, ...]:
     """Say what the verdict and the warnings leave out, such as what personalization would do."""
     notices = list(_describe_slope(sites, STUDENT))
     if sites.mean.gains:
-        text = f"Once personalized, the student is {_count_verdicts(sites, PERSONALIZED)}."
+        verdicts = _count_verdicts(sites, PERSONALIZED)
+        text = f"The clients’ personalized models (`result.client_models`) are {verdicts}."
         notices.append(Notice(text, code="personalized_gain"))
     names = [row.name for row in sites.rows if row.weight is None]
     if names:
@@ -122,11 +123,13 @@ def _describe_counts(
     if not errors:
         return
     site, error = next(iter(errors.items()))
-    remedy = "Personalize it before using" if model == STUDENT else "Do not rely on"
+    remedy = "Do not rely on its probabilities there."
+    if model == STUDENT:
+        remedy = "There, use the client’s personalized model."
     text = (
         f"The {_NOUNS[model]} is miscalibrated at {join_words(errors)}. At {site}, it predicts "
         f"{error['expected']:.1%} for class “{class_names[error['label']]}”, where "
-        f"{error['observed']:.1%} is observed. {remedy} its probabilities there."
+        f"{error['observed']:.1%} is observed. {remedy}"
     )
     yield Notice(text, code="site_calibration", model=model, sites=list(errors))
 

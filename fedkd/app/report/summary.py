@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -33,6 +33,8 @@ METRIC_SPECS = {
     "accuracy_gap": Metric("Accuracy gap", False, "acc gap", "accuracy"),
     "macro_f1_gap": Metric("Macro-F1 gap", False, "F1 gap", "macro-F1"),
 }
+OWN_ACCURACY = "own_accuracy"
+OWN_SPECS = {OWN_ACCURACY: Metric("Accuracy on own test data", True, "own acc", "own accuracy")}
 RISK_SPECS = {  # A summary has those that apply to its number of classes.
     "auroc": Metric("AUROC", True, "AUROC", "AUROC"),
     "average_precision": Metric("Average precision", True, "AP", "average precision"),
@@ -57,6 +59,8 @@ AGREEMENT_SPECS = {  # for runs without a test set
 AGREEMENT_CAVEAT = "Agreement is not accuracy: without test labels, shared errors go unnoticed."
 MAJORITY_BASELINE = "majority-class"
 CENTRALIZED_BASELINE = "centralized"
+SITE_EFFECT_BASELINE = "centralized+site"
+CLIENT_MODELS = "client-models"
 MEAN_BASELINE = "predict-mean"
 
 
@@ -188,7 +192,7 @@ def summarize(results: Sequence[SeedResult]) -> Summary:
         for name, metric in (RISK_SPECS | DECISION_SPECS).items()
         if any(scores.get(name) is not None for scores in students)
     }
-    return summarize_metrics(results, METRIC_SPECS | risk, baseline, "accuracy")
+    return summarize_metrics(results, METRIC_SPECS | risk | OWN_SPECS, baseline, "accuracy")
 
 
 def summarize_metrics(
@@ -202,8 +206,9 @@ def summarize_metrics(
         baseline: Name of the method from which the paired differences are taken.
         primary: Key of the metric that ranks the methods, unless the scenario lists its own.
     """
-    methods = _group_by_name([result.methods for result in results])
-    baselines = _group_by_name(align_teachers(results))
+    methods = _group_by_name([_with_own_accuracy(result.methods) for result in results])
+    scored = [replace(result, baselines=_with_own_accuracy(result.baselines)) for result in results]
+    baselines = _group_by_name(align_teachers(scored))
     baseline_metrics = _aggregate(methods.get(baseline) or [{}] * len(results), titles)
     requested = (name for name in results[0].table_metrics if name in titles)
     table_metrics = tuple(name for name in requested if baseline_metrics[name].interval)
@@ -241,6 +246,20 @@ def summarize_metrics(
         stand_in=results[0].stand_in,
         table_metrics=table_metrics,
     )
+
+
+def _with_own_accuracy(rows: Mapping[str, Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
+    """Add a teacher's accuracy at its own client, and a shared model's mean over all clients."""
+    completed: dict[str, Mapping[str, Any]] = {}
+    for name, row in rows.items():
+        is_shared = not name.startswith(TEACHER_PREFIX)
+        values = [
+            scores["accuracy"]
+            for client, scores in (row.get("clients") or {}).items()
+            if scores.get("accuracy") is not None and (is_shared or name == TEACHER_PREFIX + client)
+        ]
+        completed[name] = {OWN_ACCURACY: fmean(values), **row} if values else row
+    return completed
 
 
 def align_teachers(results: Sequence[SeedResult]) -> list[Mapping[str, Mapping[str, Any]]]:

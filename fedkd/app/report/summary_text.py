@@ -26,9 +26,12 @@ from fedkd.app.report.sites_text import print_sites, site_headline
 from fedkd.app.report.summary import (
     AGREEMENT_CAVEAT,
     CENTRALIZED_BASELINE,
+    CLIENT_MODELS,
     MAJORITY_BASELINE,
     MAX_TEACHERS,
     MEAN_BASELINE,
+    OWN_ACCURACY,
+    SITE_EFFECT_BASELINE,
     Summary,
     SummaryRow,
     summarize,
@@ -48,6 +51,7 @@ _REFERENCES = (
     "fedavg",
     "fedprox",
     CENTRALIZED_BASELINE,
+    SITE_EFFECT_BASELINE,
     MEAN_BASELINE,
 )
 
@@ -241,8 +245,27 @@ def print_results(config_folder: Path) -> None:
     else:
         print_table(overview_header(summary), overview_rows(results, summary))
         notes += _caveats(summary)
+    notes += _describe_own_accuracy(summary)
     notes += describe_kept_rounds(results)
     print_notes("", *notes, *describe_leakage(results), *describe_outliers(results))
+
+
+def _describe_own_accuracy(summary: Summary) -> Iterator[Notice]:
+    """State the two usual metrics of personalized federated learning."""
+    rows = {
+        "alone": local_baseline(summary),
+        "with the student": summary.students[0],
+        "with its personalized model": summary.row(CLIENT_MODELS),
+    }
+    parts = []
+    for title, row in rows.items():
+        if row and OWN_ACCURACY in row.metrics:
+            own, pooled = map(row.mean, (OWN_ACCURACY, "accuracy"))
+            if own is not None and pooled is not None:
+                parts.append(f"{format_number(own)} / {format_number(pooled)} {title}")
+    if parts:
+        text = f"A client’s mean accuracy on its own / all test data is {join_words(parts)}."
+        yield Notice(text, code="own_accuracy")
 
 
 def print_metrics(summary: Summary) -> None:

@@ -22,7 +22,8 @@ class BaselineConfig(BaseConfig):
 
     name: BaselineName = Field(
         description="Weight averaging, each client alone, or pooled data (always included). Only "
-        "'dp-fedavg' has DP, with the ε and unit of [privacy]."
+        "'dp-fedavg' has DP, with the ε and unit of [privacy]. 'client-models' scores each "
+        "client's personalized model, as natural sites do by default."
     )
     num_rounds: PositiveInt = Field(50, description="Number of rounds, each with all clients.")
     local_epochs: PositiveInt = Field(1, description="Epochs of local SGD per round.")

@@ -524,20 +524,24 @@ def _choose_baselines(draft: _Draft[ClassificationTables]) -> None:
     clients = tables.clients
     is_natural = clients.partition.by in NATURAL_PARTITIONS
     has_sites = is_natural and 1 < clients.count <= MAX_COMPARED_SITES
-    draft.compares_sites = run.has_baselines and has_sites
+    is_requested = any(baseline.name == "client-models" for baseline in tables.baseline)
+    draft.compares_sites = run.has_baselines and (has_sites or is_requested)
     if run.baselines is not None or run.backend == "remote" or not tables.data.has_test_set:
         return
     reason = "they would train a deep model again; `run.baselines = true` adds them"
     if is_deep(tables.student) and not tables.baseline:
         draft.trains_baselines = False
         draft.choices.append(Choice("supervised baselines", "are skipped", reason))
-    if has_sites and any(map(is_deep, _teacher_tables(tables.teacher).values())):
+    has_deep_teacher = any(map(is_deep, _teacher_tables(tables.teacher).values()))
+    if has_sites and has_deep_teacher and not is_requested:
         draft.compares_sites = False
         draft.choices.append(Choice("the sites' own models", "are skipped", reason))
 
 
 def _can_run_folds(tables: ClassificationTables) -> bool:
     """Whether the federation can be trained again, and tested on its present training samples."""
+    if tables.clients.partition.by not in NATURAL_PARTITIONS:
+        return False
     is_simulated = tables.run.backend != "remote" and tables.data.has_test_set
     is_affordable = tables.run.baselines or not is_deep(tables.student)
     alters_training_labels = tables.clients.label_shifts or tables.labels.override

@@ -10,13 +10,21 @@ import math
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from difflib import SequenceMatcher
+from itertools import combinations
 from statistics import median
 
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd._utils.columns import Coded, row_blocks
-from fedkd.data.coverage.columns import IQR_PER_STD, MAX_CODES, MIN_ROWS, ColumnSummary, value_name
+from fedkd.data.coverage.columns import (
+    IQR_PER_STD,
+    MAX_CODES,
+    MIN_ROWS,
+    ColumnSummary,
+    is_typical_code,
+    value_name,
+)
 
 MIN_UNIT_RATIO = 1.8  # below pounds per kilogram, with room for different populations
 MAX_SPREAD_ERROR = 1.6  # factor by which a rescaled spread may differ
@@ -26,6 +34,8 @@ MIN_EXPECTED = 5  # rows of an absent value; chance explains that with probabili
 MAX_SPELLED_CATEGORIES = 30
 MIN_SIMILARITY = 0.85
 MIN_SWAP_Z_SCORE = 4
+MIN_SCALE_GAP = 2 / 3  # of the range of the sites' typical values, on a logarithmic axis
+MAX_SHARE_GAP = 0.5  # between the frequencies of a value at two similar sites
 MAX_FEATURES = 200  # for correlations
 
 
@@ -47,6 +57,41 @@ def has_other_unit(one: ColumnSummary, other: ColumnSummary) -> bool:
         return True
     distance = (large_middle - middle) / (max(spread, large_spread) / IQR_PER_STD)
     return (ratio >= MIN_UNIT_RATIO and distance >= MIN_OFFSET_STDS) or _is_fahrenheit(small, large)
+
+
+def has_two_scales(columns: Sequence[ColumnSummary]) -> bool:
+    """Return whether typical values form two clusters, as units do, and not a continuum."""
+    typical = np.sort(np.log([column.magnitudes[3] for column in columns if column.magnitudes]))
+    return bool(np.diff(typical).max() >= MIN_SCALE_GAP * np.ptp(typical))
+
+
+def has_same_shape(one: ColumnSummary, other: ColumnSummary) -> bool:
+    """Return whether two numeric columns have a similar spread relative to their size."""
+    first, second = (math.log(c.magnitudes[4] / c.magnitudes[2]) for c in (one, other))
+    return _is_near(first, second)
+
+
+def is_placeholder(own: ColumnSummary, peers: Sequence[ColumnSummary]) -> bool:
+    """Return whether a column holds only a code such as 0 or -999, which is unusual elsewhere."""
+    if own.distinct != 1 or not own.is_numeric:
+        return False
+    value = own.quantiles[0]
+    is_usual = [peer.quantiles[1] <= value <= peer.quantiles[5] for peer in peers if peer.quantiles]
+    return (value == 0 or is_typical_code(value)) and 2 * sum(is_usual) <= len(is_usual)
+
+
+def vary_widely(columns: Sequence[ColumnSummary]) -> bool:
+    """Return whether two sites both use some value, but at very different frequencies."""
+    return any(
+        abs(one.share(value) - other.share(value)) > MAX_SHARE_GAP
+        for one, other in combinations([c for c in columns if c.present >= MIN_ROWS], 2)
+        for value in one.counts.keys() & other.counts.keys()
+    )
+
+
+def is_misspelled(own: ColumnSummary, peers: Sequence[ColumnSummary]) -> bool:
+    """Return whether the values of :func:`find_recoding` resemble those that they replace."""
+    return not own.is_numeric and bool(_match_spellings(*find_recoding(own, peers)))
 
 
 def _is_near(value: float, expected: float) -> bool:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from itertools import filterfalse
 from statistics import median
 
 import numpy as np
+from scipy.special import bdtrc
 
 from fedkd._utils.arrays import AnyArray
 from fedkd.data.coverage import sites
@@ -29,6 +30,7 @@ BySite = Mapping[str, ColumnSummary]
 MAX_PEERS = 15  # the largest other sites, which keeps the time linear in their number
 MIN_CONSTANT_ROWS = 20
 MIN_FRACTION = 0.02  # of the rows, for values that the transfer set lacks
+FALSE_ALARM_RATE = 0.001  # per column, of finding more such values than that
 _LABEL_KEY = "\0label"  # cannot clash with an input column
 # A schema also selects the columns, so one written only to declare a code would drop the others.
 _MARK_MISSING = "empty those cells or, if you already have a schema, add it to `missingValues`"
@@ -101,9 +103,14 @@ UNDECLARED = Problem(
     "Outside the ranges or categories of the schema",
     "The student has not learned such values, so check these rows.",
 )
+SITES_DIFFER = Problem(
+    "sites_differ",
+    "The sites' populations differ",
+    "That is normal, as long as these columns are recorded alike everywhere.",
+)
 _OF_SITES = (OTHER_UNIT, OTHER_SPELLING, SWAPPED, CONSTANT, SENTINEL, MOSTLY_MISSING)
 _OF_TRANSFER_SET = (IGNORED, UNKNOWN, TOO_MANY, OUT_OF_RANGE, UNSEEN_MISSING)
-_PROBLEMS_IN_ORDER = (SWAPPED_LABELS, *_OF_SITES, *_OF_TRANSFER_SET)
+_PROBLEMS_IN_ORDER = (SWAPPED_LABELS, *_OF_SITES, *_OF_TRANSFER_SET, SITES_DIFFER)
 
 
 def summarize_table(columns: Columns) -> Summary:
@@ -215,12 +222,23 @@ def _compare_sites(name: str, by_site: BySite) -> Iterator[Finding]:
         found = _compare(name, site, own, peers, "elsewhere") or _find_constant(
             name, site, own, peers
         )
-        if found:
+        if found and _is_population(found, own, peers):
+            yield replace(found, problem=SITES_DIFFER)
+        elif found:
             yield found
         elif variants := sites.find_variants(own):
             count = sum(own.counts[value] for value in variants)
             evidence = f"{sites.quote([*variants])} beside {sites.quote([*variants.values()])}"
             yield Finding(OTHER_SPELLING, site, count, own.total, name, evidence)
+
+
+def _is_population(found: Finding, own: ColumnSummary, peers: Sequence[ColumnSummary]) -> bool:
+    """Whether another population explains a difference better than another way of recording."""
+    if found.problem == OTHER_UNIT:
+        return not sites.has_two_scales([own, *peers])
+    if found.problem == CONSTANT:
+        return not sites.is_placeholder(own, peers)
+    return not sites.is_misspelled(own, peers) and sites.vary_widely(peers)
 
 
 def _compare(
@@ -261,9 +279,15 @@ def _compare_public(
 ) -> Iterator[Finding]:
     """Find the values of a column that the transfer set does not cover."""
 
+    # A transfer set of n samples misses what is rarer than a few in n by chance alone.
+    rate = max(MIN_FRACTION, min(0.5, 5 / public.total))
+
     def is_many(count: int) -> bool:
-        # A transfer set of n samples misses what is rarer than a few in n by chance alone.
-        return count > max(MIN_FRACTION, min(0.5, 5 / public.total)) * own.total
+        return count > rate * own.total
+
+    def is_beyond_chance(count: int) -> bool:  # In a small batch, one rare value exceeds the rate.
+        p_value = float(bdtrc(count - 1, own.total, rate))
+        return 2 * count >= own.total or p_value < FALSE_ALARM_RATE
 
     if public.distinct <= 1:
         unseen = own.present - sum(own.counts.get(value, 0) for value in public.counts)
@@ -276,7 +300,7 @@ def _compare_public(
     # A transfer set may be much broader than a site, so a typical value inside it is no evidence.
     is_inside = own.is_numeric and public.distinct > MAX_CODES and _is_inside(own, public)
     found = None if is_inside else _compare(name, site, own, [public], f"in {REFERENCE}")
-    if not found and public.distinct > MAX_CODES:
+    if not found and public.distinct > MAX_CODES and sites.is_placeholder(own, [public]):
         found = _find_constant(name, site, own, [public])
     if found:
         yield found
@@ -285,7 +309,7 @@ def _compare_public(
         if is_many(unknown.total()) and public.distinct > len(public.counts):
             evidence = f"{public.distinct:,} categories, and the limit is {len(public.counts):,}"
             yield Finding(TOO_MANY, site, unknown.total(), own.total, name, evidence)
-        elif is_many(unknown.total()):
+        elif is_beyond_chance(unknown.total()):
             examples = sites.quote([value for value, _ in unknown.most_common(5)])
             yield Finding(UNKNOWN, site, unknown.total(), own.total, name, examples)
     elif public.is_numeric:
@@ -299,7 +323,10 @@ def _compare_public(
         # One absurd value matters, while a long tail is ordinary.
         is_absurd = (outside < low - 100 * margin) | (outside > high + 100 * margin)
         has_absurd = is_absurd.any() and public.quantiles[2] < public.quantiles[4]
-        if is_many(len(outside)) or has_absurd:
+        is_remote = (outside < low - 4 * margin) | (outside > high + 4 * margin)
+        if is_positive and public.distinct > MAX_CODES:
+            is_remote |= outside < low / 2
+        if is_beyond_chance(len(outside)) or is_many(is_remote.sum()) or has_absurd:
             extreme = outside[np.abs(outside - low).argmax()]
             evidence = f"{_round(extreme)}, not {_round(low)} to {_round(high)}"
             yield Finding(OUT_OF_RANGE, site, len(outside), own.total, name, evidence)
@@ -322,7 +349,9 @@ def _find_stray_codes(
 def _is_inside(own: ColumnSummary, public: ColumnSummary) -> bool:
     if not (own.magnitudes and public.magnitudes):
         return False
-    return public.magnitudes[1] <= own.magnitudes[3] <= public.magnitudes[5]
+    # A subgroup may lie in a tail, but unlike a converted column it has a shape of its own.
+    low, high = (1, 5) if sites.has_same_shape(own, public) else (0, 6)
+    return public.magnitudes[low] <= own.magnitudes[3] <= public.magnitudes[high]
 
 
 def _find_swapped_sites(
@@ -356,7 +385,9 @@ def _find_swapped_sites(
         ours = fixed.get(site) or sites.correlate(table, features)
         for index in sites.find_swaps(ours, others, shares):
             name, value = features[index]
-            yield _swap_finding(name, value, site, summaries[name][site], shares[index])
+            found = _swap_finding(name, value, site, summaries[name][site], shares[index])
+            is_usual = shares[index] and sites.vary_widely([summaries[name][p] for p in peers])
+            yield replace(found, problem=SITES_DIFFER) if is_usual else found
 
 
 def _class_names(labels: AnyArray) -> AnyArray:

@@ -193,6 +193,8 @@ def report_findings(findings: Iterable[Finding], origin: str, *, repaired: bool)
         code = f"schema_{finding.kind}"
         outcome, remedy = _VIOLATIONS.get(finding.kind, ("", ""))
         if finding.kind == "other_category":
+            if finding.count < MIN_COUNT:  # Even merged, they would be too few to learn from.
+                continue
             outcome = _CATEGORY_LIMIT
         if finding.is_violation and not repaired:
             hint = f"Correct them, {remedy} in the schema, or set `data.on_bad_cells = 'repair'`."

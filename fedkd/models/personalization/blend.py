@@ -16,7 +16,6 @@ import scipy
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
 from fedkd.errors import ArgumentError
 from fedkd.metrics.checks import check_predictions
-from fedkd.metrics.risk import squared_errors
 
 MIN_SAMPLES = 20
 NUM_FOLDS = 5
@@ -80,7 +79,7 @@ def fit_blend(
     *,
     min_weight: float = 0.0,
 ) -> Blend:
-    """Fit a site's intercept, and select the weight of its own model by the Brier score.
+    """Fit a site's intercept, and select the weight of its own model by the log loss.
 
     Args:
         student: The student's probabilities on the site's data, shape (num_samples, num_classes).
@@ -125,7 +124,8 @@ def fit_intercept(probs: FloatArray, y_true: Int64Array) -> tuple[float, ...]:
 
     def loss(intercept: Float64Array) -> tuple[float, Float64Array]:
         shifted = logits + intercept
-        normalizer = scipy.special.logsumexp(shifted, axis=1, keepdims=True)
+        peak = shifted.max(axis=1, keepdims=True)  # SciPy's `logsumexp` is slow on small arrays.
+        normalizer = peak + np.log(np.exp(shifted - peak).sum(axis=1, keepdims=True))
         penalty = intercept / INTERCEPT_STDDEV**2
         value = normalizer.sum() - counts @ intercept + penalty @ intercept / 2
         return value, np.exp(shifted - normalizer).sum(axis=0) - counts + penalty
@@ -166,7 +166,7 @@ def _select_weight(
         rows = has_prediction & (folds == fold)
         for index, weight in enumerate(WEIGHTS):
             probs = Blend(intercept, weight).apply(student[rows], own[rows])
-            errors[index] += squared_errors(probs, y_true[rows]).sum()
+            errors[index] -= _log(probs[np.arange(len(probs)), y_true[rows]]).sum()
     return max(WEIGHTS[int(errors.argmin())], min_weight)
 
 

@@ -14,13 +14,12 @@ from fedkd._utils.arrays import Int64Array
 from fedkd.models.base import Classifier
 from fedkd.models.inputs import VectorInputs
 from fedkd.models.personalization.blend import Blend
-from fedkd.models.serialization import read_metadata, save_classifier, update_readme
+from fedkd.models.serialization import read_metadata, save_classifier
 from fedkd.models.training.trainer import predict_proba
 
 KIND = "personalized"
 _STUDENT_DIR = "student"
 _OWN_DIR = "own"
-_WARNING = "It was fitted on one site's private data without any protection. Do not share it."
 
 
 @dataclass(frozen=True)
@@ -58,7 +57,6 @@ class PersonalizedClassifier:
         if self.own is not None:
             self.own.save(folder / _OWN_DIR, class_names)
         save_classifier(self, folder, class_names, KIND, None, **asdict(self.blend))
-        update_readme(folder, {"Personalization": f"{self.blend.describe()} {_WARNING}"}, {})
 
     @classmethod
     def load(cls, folder: Path, load_part: Callable[[Path], Classifier]) -> PersonalizedClassifier:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
 from fedkd.data.samples import Samples
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.embedded import Embedded
 from fedkd.data.types.table import TableRows
 from fedkd.metrics.risk import squared_errors
 from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
@@ -24,6 +27,14 @@ MAX_RIVAL_SAMPLES = 10_000  # A network overfits less with more, and scikit-lear
 # Values of `C`, from scikit-learn's default to nearly the base rate. With few events, the default
 # overfits so much that even a constant student would seem to be a gain.
 INVERSE_PENALTIES = (1.0, 0.1, 0.01, 0.001)
+# A few shallow trees find the thresholds and interactions that a small site's network misses.
+BOOSTING = {
+    "max_iter": 15,
+    "learning_rate": 0.2,
+    "max_depth": 3,
+    "min_samples_leaf": 5,
+    "l2_regularization": 1.0,
+}
 
 
 @dataclass(frozen=True)
@@ -48,17 +59,20 @@ class OwnModel:
         is_cheap = self.config.cpu_only or isinstance(self.config, ShallowModel | EstimatorModel)
         return ENOUGH_PREDICTIONS if is_cheap else MIN_SAMPLES
 
-    def candidates(self, data: Samples) -> list[OwnModel]:
-        """Return this recipe and, for a small table, logistic regressions, which often beat it."""
+    def families(self, data: Samples) -> list[list[OwnModel]]:
+        """Return this recipe and, for a small table, the regressions and trees that often beat it.
+
+        Each family is ordered from the weakest penalty to the strongest.
+        """
         if not isinstance(data.inputs, TableRows) or len(data) > MAX_RIVAL_SAMPLES:
-            return [self]
+            return [[self]]
         from fedkd.models.tabular.estimator import SklearnModel  # noqa: PLC0415 (slow import)
 
-        rivals = (
-            SklearnModel(estimator="LogisticRegression", params={"C": value, "max_iter": 1000})
-            for value in INVERSE_PENALTIES
-        )
-        return [self, *(replace(self, config=rival) for rival in rivals)]
+        def rival(estimator: str, **params: Any) -> OwnModel:
+            return replace(self, config=SklearnModel(estimator=estimator, params=params))
+
+        linear = [rival("LogisticRegression", C=c, max_iter=1000) for c in INVERSE_PENALTIES]
+        return [[self], linear, [rival("HistGradientBoostingClassifier", **BOOSTING)]]
 
     def select(self, data: Samples) -> tuple[OwnModel, Float64Array]:
         """Return the candidate with the best Brier score, and its :meth:`predict_out_of_fold`.
@@ -66,12 +80,19 @@ class OwnModel:
         A weak own model would overstate what the site gains by joining.
         """
         folds = assign_folds(data.label, data.group)
-        candidates = self.candidates(data)
-        probs = [candidate.predict_out_of_fold(data, folds) for candidate in candidates]
-        errors = np.array([squared_errors(p, data.label) for p in probs])
+        tried = []
+        for family in self.families(data):
+            last_error = np.inf
+            for candidate in family:
+                probs = candidate.predict_out_of_fold(data, folds)
+                tried.append((candidate, probs))
+                error = np.nansum(squared_errors(probs, data.label))
+                if error >= last_error:  # A stronger penalty would be worse still.
+                    break
+                last_error = error
+        errors = np.array([squared_errors(probs, data.label) for _, probs in tried])
         is_predicted = np.isfinite(errors).all(axis=0)
-        best = int(errors[:, is_predicted].sum(axis=1).argmin())
-        return candidates[best], probs[best]
+        return tried[int(errors[:, is_predicted].sum(axis=1).argmin())]
 
     def fit(self, data: Samples) -> Classifier:
         """Train on labeled samples, which also determine the preprocessing."""
@@ -92,6 +113,37 @@ class OwnModel:
                 loss = trainer.hard_label_loss(data.label)
                 settings = config.for_client(len(data), self.num_classes)
                 trainer.fit(model, data.inputs, loss, settings, seed=self.seed, groups=data.group)
+        return model
+
+    @single_thread()
+    def distill(self, data: Samples, queries: Inputs, soft_labels: FloatArray) -> Classifier:
+        """Train on the site's labels, and on another model's predictions for public samples.
+
+        Args:
+            data: The site's training samples.
+            queries: Samples of the transfer set.
+            soft_labels: Their targets, shape (num_queries, num_classes).
+        """
+        config = self.config
+        targets = np.vstack([soft_labels, np.eye(self.num_classes)[data.label]])
+        is_embedded = isinstance(queries, Embedded)
+        samples: Any = data.inputs if is_embedded else queries.concat([data.inputs])
+        settings = config.as_student()
+        if isinstance(config, EstimatorModel) and not (settings and config.can_anchor):
+            labels = targets.argmax(axis=1)  # Soft labels would need sample weights.
+            return config.fit(samples, labels, self.num_classes, public=queries, seed=self.seed)
+        assert settings is not None
+        model = settings.build(
+            self.num_classes,
+            seed=self.seed,
+            public_inputs=queries,
+            fit_inputs=samples,
+            cache_dir=self.cache_dir,
+        )
+        if is_embedded:
+            samples = queries.concat([Embedded(model.featurize(data.inputs).values)])
+        loss = trainer.TargetLoss(trainer.soft_label_loss(targets.astype(np.float32)), targets)
+        trainer.fit(model, samples, loss, settings, seed=self.seed)
         return model
 
     def predict_out_of_fold(self, data: Samples, folds: Int64Array) -> Float64Array:

@@ -18,7 +18,7 @@ from fedkd.app.deploy.approval.decisions import approved_job, approved_jobs
 from fedkd.app.deploy.approval.plan import parse_job
 from fedkd.app.deploy.connection import connect
 from fedkd.app.deploy.probe import diagnose, raise_for_refusal
-from fedkd.app.deploy.settings import DELIVERED_FILE, MEMBER_PATH, STATE_DIR
+from fedkd.app.deploy.settings import DELIVERED_FILE, MEMBER_PATH, STATE_DIR, STUDENT_LINK
 from fedkd.app.deploy.students.listing import LATEST, ListedFile, Listing
 from fedkd.app.deploy.students.validation import ApprovedJob, check_student
 from fedkd.app.scenario.config import Scenario
@@ -27,13 +27,11 @@ from fedkd.models import parse_model
 from fedkd.models.safe_load import MAX_STUDENT_BYTES, weights_hash
 
 STUDENTS_DIR = "students"
-STUDENT_LINK = "student"
 
 
-def receive_students(folder: Path, job: str) -> None:
+def receive_students(folder: Path, job: str) -> list[Path]:
     """Fetch a job's students for the client's service, but only if the job is approved."""
-    if job in approved_jobs(folder):
-        fetch_students(folder, job)
+    return fetch_students(folder, job) if job in approved_jobs(folder) else []
 
 
 def fetch_students(folder: Path, job: str = LATEST, *, link: bool = True) -> list[Path]:
@@ -61,7 +59,7 @@ def fetch_students(folder: Path, job: str = LATEST, *, link: bool = True) -> lis
             _check_size(folder, listing, approved, settings.max_disk_mb * 10**6)
             students = [_store(http, folder, listing, run, approved) for run in listing.students]
             if link:
-                _relink(folder / STUDENT_LINK, students[0])
+                relink(folder / STUDENT_LINK, students[0])
             if approved:
                 write_text(folder / STATE_DIR / listing.job / DELIVERED_FILE, "")
     except httpx.TransportError as error:
@@ -144,7 +142,7 @@ def _download(http: httpx.Client, url: str, files: Mapping[str, ListedFile], tar
             raise ReleaseError("$value does not match its hash.", key="sha256", value=name)
 
 
-def _relink(link: Path, target: Path) -> None:
+def relink(link: Path, target: Path) -> None:
     """Replace a link atomically, since an application may be loading the student."""
     staging = link.with_name(f".{link.name}.new")
     staging.unlink(missing_ok=True)

@@ -18,13 +18,29 @@ from fedkd._utils.columns import Coded
 from fedkd._utils.files import read_arrays, read_json, read_json_or_none, write_arrays, write_json
 from fedkd.app.engines.tasks import Task, run_tasks
 from fedkd.app.report.results import read_result
-from fedkd.app.report.summary import CENTRALIZED_BASELINE, MEAN_BASELINE
+from fedkd.app.report.summary import (
+    CENTRALIZED_BASELINE,
+    CLIENT_MODELS,
+    MEAN_BASELINE,
+    OWN_ACCURACY,
+    SITE_EFFECT_BASELINE,
+)
 from fedkd.app.scenario.baselines import BaselineConfig
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.dp_fedavg import DP_FEDAVG, AveragingPrivacy, DPFedAvgTrainer
 from fedkd.app.tasks.classification.fedavg import FedAvgTrainer
-from fedkd.app.tasks.classification.sites import compare_sites, predict_sites, predictions_file
-from fedkd.app.tasks.classification.supervised import SupervisedTrainer, has_linear_rival
+from fedkd.app.tasks.classification.sites import (
+    compare_sites,
+    predict_sites,
+    predictions_file,
+    score_client_models,
+)
+from fedkd.app.tasks.classification.supervised import (
+    SupervisedTrainer,
+    add_site_effect,
+    has_linear_rival,
+)
+from fedkd.data.clients_config import NATURAL_PARTITIONS
 from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.types.storage import load_dataset
 from fedkd.data.types.table import TableRows
@@ -81,6 +97,8 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     shared, local = _train_baselines(scenario, seed, folder) if is_wanted else ([], [])
     files = {key: folder.baselines / f"{key}.npz" for key in (*shared, *local)}
     baselines = {key: read_arrays(files[key])["test"].astype(np.float64) for key in shared}
+    if shared and "by_site" in (pooled := read_arrays(files[CENTRALIZED_BASELINE])):
+        baselines[SITE_EFFECT_BASELINE] = pooled["by_site"].astype(np.float64)
     predictions = read_arrays(folder.predictions_file)
     for key, probs in baselines.items():
         predictions[f"probs/{key}"] = probs.astype(np.float16)
@@ -104,7 +122,7 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
                 read_arrays(files[key])["test"].astype(np.float64),
                 y_true,
                 owner,
-                (),
+                [f"local-{index}" for index in range(scenario.clients.count)],
                 cost=cost,
                 coordinates=coordinates,
                 target=target,
@@ -113,7 +131,11 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
             for key in local
         ]
         names = [name for name in rows[0] if all(isinstance(row[name], float) for row in rows)]
-        scores[LOCAL_BASELINE] = {name: fmean(row[name] for row in rows) for name in names}
+        means = {name: fmean(row[name] for row in rows) for name in names}
+        own = [row["clients"].get(key) for key, row in zip(local, rows, strict=True)]
+        if any(own):
+            means[OWN_ACCURACY] = fmean(part["accuracy"] for part in own if part)
+        scores[LOCAL_BASELINE] = means
     for key, probs in baselines.items():
         metrics = score_by_client(
             probs,
@@ -132,6 +154,8 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     if scenario.plan.compares_sites:
         predict_sites(scenario, result, predictions_file(folder))
         sites = compare_sites(result, [predictions_file(folder)])
+        if sites and not folder.client_models():  # Else the algorithm has returned other models.
+            scores[CLIENT_MODELS] = score_client_models(folder)
     replace(result, baselines=scores, per_class=per_class, sites=sites).write()
     write_json(folder.baselines / _FINISHED_FILE, {"sites": scenario.plan.compares_sites})
 
@@ -168,10 +192,20 @@ def _train_baselines(
         ids = () if groups is None else groups[: len(labels)].astype(str).tolist()
         labeled = Samples.of(transfer[: len(labels)], labels, ids)
         datasets = {TRANSFER_BASELINE: labeled, **datasets}
+    has_sites = scenario.clients.partition.by in NATURAL_PARTITIONS and scenario.clients.count > 1
     tasks = (
         Task(
             train_baseline,
-            (scenario.student, seed, folder, key, data, averaging.get(key), privacy.get(key)),
+            (
+                scenario.student,
+                seed,
+                folder,
+                key,
+                data,
+                averaging.get(key),
+                privacy.get(key),
+                has_sites and key == CENTRALIZED_BASELINE,
+            ),
             name=f"seed {seed}, {key}",
             model=scenario.student.settings,
             reads=[folder.manifest, folder.public, folder.test_labels],
@@ -248,6 +282,7 @@ def train_baseline(  # noqa: PLR0917 (called as a task)
     data: Samples,
     averaging: BaselineConfig | None = None,
     privacy: AveragingPrivacy | None = None,
+    site_effect: bool = False,
 ) -> None:
     """Train a supervised student and save its test predictions to ``baselines/<key>.npz``.
 
@@ -259,6 +294,7 @@ def train_baseline(  # noqa: PLR0917 (called as a task)
         data: Labeled training samples. For weight averaging, ``data.domain`` names their clients.
         averaging: Settings of weight averaging, or None to train on all of ``data`` at once.
         privacy: The guarantee of weight averaging, if it has one.
+        site_effect: Whether to also save the predictions with each site's intercepts.
     """
     num_classes = len(folder.read_manifest().class_names)
     init_seed = student_seed(seed)
@@ -278,14 +314,19 @@ def train_baseline(  # noqa: PLR0917 (called as a task)
             probs = trainer.predict_proba(student, test)
             write_json(folder.baselines / f"{key}.json", {"is_linear": is_linear})
         elif averaging is None:
-            probs = trainer.predict_proba(supervised.fit(model, data), test)
+            student = supervised.fit(model, data)
+            probs = trainer.predict_proba(student, test)
         else:
             arguments = supervised.build(model, data), model, data, init_seed
             fedavg = DPFedAvgTrainer(*arguments, privacy) if privacy else FedAvgTrainer(*arguments)
             probs, history = fedavg.fit(averaging, test, read_arrays(folder.test_labels)["test"])
             write_json(folder.baselines / f"{key}.json", history)
-        write_arrays(folder.root / output, {"test": probs})
+        arrays = {"test": probs}
+        if site_effect:
+            owner = read_arrays(folder.test_labels)["client"].astype(np.int64)
+            arrays["by_site"] = add_site_effect(student, data, probs, owner)
+        write_arrays(folder.root / output, arrays)
 
-    settings = (model, seed, num_classes, averaging, privacy, is_selected)
+    settings = (model, seed, num_classes, averaging, privacy, is_selected, site_effect)
     inputs = [*settings, data, folder.public, folder.test_labels]
     folder.cache.run("baselines", inputs, folder.root, [output, f"baselines/{key}.json"], train)

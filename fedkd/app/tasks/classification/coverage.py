@@ -4,14 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from fedkd._utils.text import tokenize
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.coverage.findings import REFERENCE
 from fedkd.data.coverage.tables import UNDECLARED
 from fedkd.data.federation import Federation
 from fedkd.data.types import concat_inputs
 from fedkd.errors import Notice
+from fedkd.generators.texts import MIN_WORD_PEOPLE
 from fedkd.models import ModelConfig
 from fedkd.models.coverage import TextUse, check_coverage
+from fedkd.models.training.rare_features import common_terms
+
+MAX_RARE_WORDS = 0.05  # of all words in the texts
+MAX_COUNTED_TEXTS = 5000
 
 
 def check_federation(
@@ -43,9 +49,35 @@ def check_federation(
         others=others,
         texts=() if data.is_sampled else _text_uses(data, teachers, own_student, public.as_text()),
     )
+    has_pseudo_texts = data.is_sampled and student.model == "bow"
+    if own_student and has_pseudo_texts and not scenario.plan.privacy.uses_dp:
+        notices += _check_rare_words(data)
     if data.has_drafted_schema:  # Some test rows exceed the training sets' ranges by chance.
         return [notice for notice in notices if notice.code != UNDECLARED.code]
     return notices
+
+
+def _check_rare_words(data: Federation) -> Iterator[Notice]:
+    """Say how much text the clients' word counts leave out, if it is much."""
+    num_texts = num_words = num_rare = 0
+    for client in sorted(data.clients, key=lambda client: -len(client.train)):
+        num_texts += len(client.train)
+        if num_texts > MAX_COUNTED_TEXTS:  # Large clients lose little, and are slow to count.
+            break
+        texts = list(map(tokenize, client.train.text))
+        common = common_terms(texts, MIN_WORD_PEOPLE, client.train.group)
+        num_words += sum(map(len, texts))
+        num_rare += sum(word not in common for text in texts for word in text)
+    if num_rare > MAX_RARE_WORDS * num_words:
+        fraction = num_rare / num_words
+        rule = f"For privacy, a bag of words drops words that under {MIN_WORD_PEOPLE} people use"
+        remedy = "A sentence encoder (`model = 'encoder'`) as teacher and student reads all words."
+        yield Notice(
+            f"{rule} at a client. That removes about {fraction:.0%} of the text. {remedy}",
+            code="rare_words",
+            shareable=f"{rule} at a client. {remedy}",
+            fraction=fraction,
+        )
 
 
 def _text_uses(

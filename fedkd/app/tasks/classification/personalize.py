@@ -10,17 +10,15 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from fedkd._utils.arrays import Float64Array
-from fedkd._utils.files import check_writable, read_json_or_none
+from fedkd._utils.files import check_writable
 from fedkd._utils.registry import load_plugins
-from fedkd.app.deploy.settings import STATE_DIR
+from fedkd.app.deploy.settings import STATE_DIR, STUDENT_LINK
 from fedkd.app.tasks.classification.sites import Site, read_test_targets, score_site
 from fedkd.distillation.classifier import TrainedClassifier
-from fedkd.distillation.personalize import PersonalizedStudent, fit_personalized
+from fedkd.distillation.personalize import BLEND_FILE, PersonalizedStudent, fit_personalized
 from fedkd.errors import DataError, ModelError, rescope_error_key
 from fedkd.federation.protocol.client_config import CLIENT_CONFIG_FILE, read_client_config
 from fedkd.federation.run_directory import completed_seeds
-from fedkd.models.personalization.classifier import KIND
-from fedkd.models.serialization import METADATA_FILE
 
 
 @dataclass(frozen=True)
@@ -63,17 +61,43 @@ def find_client(folder: Path, name: str | None, student: Path | None) -> ClientF
         student = student or seed.root / "student"
         target = read_test_targets(seed).get(index)
         return ClientFiles(seed.client(index), student, Path.cwd(), seed.cache.root, target)
-    marker = CLIENT_CONFIG_FILE if student else "student"
-    found = sorted((folder / STATE_DIR).glob(f"*/*/{marker}"), key=lambda p: p.stat().st_mtime_ns)
-    if not found:
+    return _find_deployed_client(folder, student)
+
+
+def job_dir(folder: Path, student: Path) -> Path:
+    """Return a deployed client's directory for the run behind ``students/JOB-SEED``."""
+    job, _, seed = student.name.rpartition("-")
+    return folder / STATE_DIR / job / seed
+
+
+def _find_deployed_client(folder: Path, student: Path | None) -> ClientFiles:
+    """Prefer the data of the student's own job, and else the newest that the client still has."""
+
+    def newest_first(name: str) -> list[Path]:
+        return sorted((folder / STATE_DIR).glob(f"*/*/{name}"), key=lambda p: -p.stat().st_mtime_ns)
+
+    received = filter(Path.is_dir, [(folder / STUDENT_LINK).resolve(), *newest_first("student")])
+    student = student or next(received, None)
+    jobs = [file.parent for file in newest_first(CLIENT_CONFIG_FILE)]
+    if student is None or not jobs:
         raise DataError(
             "The client in $value has not taken part in a job that sent it a student.",
             value=str(folder),
             code="no_student",
-            hint="Download a completed job's student with `fedkd deploy fetch`, or approve a job "
-            "and pass its student with --student.",
+            hint="Approve a job, and download a completed job's student with `fedkd deploy fetch` "
+            "or pass one with --student.",
         )
-    return ClientFiles(found[-1].parent, student or found[-1], folder, folder / STATE_DIR / "cache")
+    own_jobs = (student.parent, job_dir(folder, student))
+    for job in sorted(jobs, key=lambda job: job not in own_jobs):
+        data = job / "private.jsonl"
+        if data.is_file() or not data.is_symlink():  # A refresh deletes what the link points to.
+            return ClientFiles(job, student, folder, folder / STATE_DIR / "cache")
+    raise DataError(
+        "The data in $value was refreshed after the client's last job.",
+        value=str(folder),
+        code="data_refreshed",
+        hint="Approve a new job first, or call `fedkd.personalize(student, X, y)` in Python.",
+    )
 
 
 def personalize_client(
@@ -91,28 +115,36 @@ def personalize_client(
     """
     target = target.absolute()
     check_writable(target, is_dir=True)
-    is_earlier = (read_json_or_none(target / METADATA_FILE) or {}).get("kind") == KIND
+    is_earlier = (target / BLEND_FILE).is_file()
     if target.exists() and any(target.iterdir()) and not is_earlier:
         message = "The output directory $value is not empty. Choose another one."
         raise DataError(message, key="TARGET", value=str(target))
     config = read_client_config(files.data)
-    with chdir(files.base), rescope_error_key("model", "teacher"), TemporaryDirectory() as staging:
+    target.parent.mkdir(parents=True, exist_ok=True)
+    with (
+        chdir(files.base),
+        rescope_error_key("model", "teacher"),
+        TemporaryDirectory(prefix=".", dir=target.parent) as staging,
+    ):
         load_plugins(config.plugins)
         student = TrainedClassifier.load(files.student)
         if config.label_set or student.class_names != tuple(config.class_names):
             message = "The student's classes are $value, but this client's data has other ones."
             raise ModelError(message, key="student", value=list(student.class_names))
         site = Site.read(files.data, student.spec, files.cache).with_test_target(files.test_target)
-        result, recipe = fit_personalized(student, site.train, site.own_model)
+        result, recipe = fit_personalized(student, site.train, site.own_model, site.queries)
         own = None
         if recipe is None:
             own = site.predict_pretrained()
         elif len(site.test):
-            own = site.predict(result.model.own or recipe.fit(site.train), site.test)
+            own = site.predict(recipe.fit(site.train), site.test.inputs)
         positive = student.rule.positive
-        probs = site.predict(student.model, site.test)
-        entry = score_site([site.outcomes(probs, own, result.blend)], positive, student.bins)
-        result.save(staging)
+        shared, personalized = (site.predict(m.model, site.test.inputs) for m in (student, result))
+        outcomes = site.outcomes(shared, own, personalized, result.blend)
+        entry = score_site([outcomes], positive, student.bins)
+        saved = Path(staging) / target.name
+        saved.mkdir(mode=0o700)
+        result.save(saved)
         shutil.rmtree(target, ignore_errors=True)
-        shutil.copytree(staging, target)  # with the directory's mode, which is owner-only
+        saved.rename(target)
     return result, {"positive": positive, "clients": {config.name: entry}}

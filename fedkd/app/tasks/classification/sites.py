@@ -6,14 +6,16 @@ directories, as it does for the baselines. In a deployment, each operator runs i
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray, Float64Array, FloatArray
+from fedkd._utils.arrays import AnyArray, Float64Array, FloatArray, Int64Array
 from fedkd._utils.files import read_arrays, write_arrays
 from fedkd._utils.seeds import teacher_seed
 from fedkd.app.engines.tasks import Task, run_tasks
@@ -21,13 +23,17 @@ from fedkd.app.report.results import SeedResult
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.bins import Bins
 from fedkd.data.samples import Samples
+from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import rescope_error_key
 from fedkd.federation.protocol.client_config import ClientConfig, read_client_config
-from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.protocol.sampling import Template
+from fedkd.federation.run_directory import GENERATOR_FILE, RunDirectory
+from fedkd.generators import load_generator
 from fedkd.metrics.sites import OWN, PERSONALIZED, STUDENT, compare_on_site
-from fedkd.models import Classifier, parse_teacher
+from fedkd.models import Classifier, parse_model, parse_teacher
+from fedkd.models.architecture import has_same_architecture
 from fedkd.models.base import EstimatorModel, TrainableModel
 from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import single_thread
@@ -41,17 +47,29 @@ from fedkd.models.teachers.base import (
 )
 from fedkd.models.training.trainer import predict_proba
 
+MAX_QUERIES = 3000  # on which a site's own architecture learns from the student
+MAX_POOLED_PREDICTIONS = 40_000  # by all sites' models together, on the pooled test set
+
 Outcomes = dict[str, AnyArray]  # a site's predictions by model, and the truth, on one test set
 
 
 @dataclass(frozen=True)
 class Site:
-    """A client's settings and labeled data, and the directory that caches its features."""
+    """What a client personalizes with.
+
+    Attributes:
+        config: Its settings.
+        train: Its training samples.
+        test: Its test samples.
+        cache_dir: The directory that caches their features.
+        queries: Part of the transfer set, if its teacher has another architecture than the student.
+    """
 
     config: ClientConfig
     train: Samples
     test: Samples
     cache_dir: Path | None = None
+    queries: Inputs | None = None
 
     @classmethod
     def read(cls, folder: Path, spec: InputSpec, cache_dir: Path | None = None) -> Site:
@@ -64,7 +82,8 @@ class Site:
             return replace(samples, inputs=spec.conform(samples.inputs, name))
 
         config = read_client_config(folder)
-        return cls(config, read_samples("private"), read_samples("test"), cache_dir)
+        queries = _read_queries(folder, config) if _has_own_architecture(config) else None
+        return cls(config, read_samples("private"), read_samples("test"), cache_dir, queries)
 
     def with_test_target(self, target: Float64Array | None) -> Site:
         """Add the unbinned target of the test set, shape (num_samples,), which its file lacks."""
@@ -78,12 +97,13 @@ class Site:
             return None
         return OwnModel(model, len(self.config.class_names), self._seed, self.cache_dir)
 
-    def predict(self, model: Classifier, samples: Samples) -> Float64Array:
+    @staticmethod
+    def predict(model: Classifier, inputs: Inputs) -> Float64Array:
         """Return a model's probabilities, shape (num_samples, num_classes)."""
-        if not len(samples):
+        if not len(inputs):
             return np.empty((0, model.num_classes))
         with single_thread():
-            return predict_proba(model, samples.inputs)
+            return predict_proba(model, inputs)
 
     def predict_pretrained(self) -> Float64Array | None:
         """Return a pretrained teacher's test probabilities, if it predicts them all on site."""
@@ -100,18 +120,21 @@ class Site:
             probs, mapped_mass = query_teacher(teacher, self.test.inputs, context)
         return probs if (mapped_mass > 0).all() else None
 
-    def outcomes(self, student: FloatArray, own: FloatArray | None, blend: Blend) -> Outcomes:
+    def outcomes(
+        self, student: FloatArray, own: FloatArray | None, personalized: FloatArray, blend: Blend
+    ) -> Outcomes:
         """Return what :func:`score_site` needs to know about the test set.
 
         Args:
             student: The student's test probabilities, shape (num_samples, num_classes).
             own: Those of the site's own model, if it has one, of the same shape.
+            personalized: Those of the model that the site gets back, of the same shape.
             blend: The site's personalization.
         """
         test = self.test
         arrays = {
             STUDENT: student,
-            PERSONALIZED: blend.apply(student, own),
+            PERSONALIZED: personalized,
             OWN: own,
             "label": test.label,
             "target": test.target,
@@ -123,6 +146,30 @@ class Site:
     @property
     def _seed(self) -> int:
         return teacher_seed(self.config.seed, self.config.name)
+
+
+def _has_own_architecture(config: ClientConfig) -> bool:
+    """Whether the client trains a teacher that could not take over the student's weights."""
+    teacher = parse_teacher(config.teacher, "teacher")
+    if config.algorithm is None or not isinstance(teacher, TrainableModel | EstimatorModel):
+        return False
+    student = parse_model(config.algorithm.student, "student")
+    return not has_same_architecture(teacher.as_student() or teacher, student)
+
+
+def _read_queries(folder: Path, config: ClientConfig) -> Inputs | None:
+    """Return a sample of the client's transfer set, if it has one that its teacher can read."""
+    public_dir = folder / config.public_dir
+    sampling = config.sampling
+    if sampling is None:
+        queries = load_dataset(public_dir / "transfer.jsonl")["inputs"]
+    elif (folder / GENERATOR_FILE).is_file() and sampling.encoder is None:
+        generator = load_generator((folder / GENERATOR_FILE).read_bytes())
+        template = Template.read(public_dir, with_pool=True)
+        queries, _ = template.draw(generator, min(sampling.num_samples, MAX_QUERIES), config.seed)
+    else:
+        return None
+    return queries[np.random.default_rng(config.seed).permutation(len(queries))[:MAX_QUERIES]]
 
 
 def score_site(folds: Sequence[Outcomes], positive: int, bins: Bins | None) -> dict[str, Any]:
@@ -165,6 +212,17 @@ def compare_sites(result: SeedResult, files: Sequence[Path]) -> dict[str, Any]:
     return {"method": method, "positive": result.positive, "clients": clients} if clients else {}
 
 
+def score_client_models(folder: RunDirectory) -> dict[str, float]:
+    """Return the clients' mean accuracy on their own and all test data, after `predict_sites`."""
+    arrays = read_arrays(predictions_file(folder))
+    scores = {}
+    for metric, name in {"own_accuracy": "test_hits", "accuracy": "pooled_hits"}.items():
+        parts = [hits for key, hits in arrays.items() if key.endswith(name) and len(hits)]
+        if parts:
+            scores[metric] = fmean(hits.mean() for hits in parts)
+    return scores
+
+
 def predictions_file(folder: RunDirectory, fold: int = 0) -> Path:
     """Return the file with all sites' outcomes on one fold. Fold 0 is the run's test set."""
     return folder.baselines / f"sites-fold-{fold}.npz"
@@ -181,10 +239,13 @@ def predict_sites(scenario: Scenario, result: SeedResult, output: Path) -> None:
     folders = map(folder.client, range(scenario.clients.count))
     sites = {index: Site.read(client, spec) for index, client in enumerate(folders)}
     sites = {index: site for index, site in sites.items() if site.config.label_set is None}
+    labels = read_arrays(folder.test_labels)["test"].astype(np.int64)
+    pooled = Samples.of(folder.public_inputs("test"), labels)
+    rows = _pooled_rows(len(pooled), list(sites))
     own_tasks = (
         Task(
             predict_own_model,
-            (site, folder, _own_file(index)),
+            (site, pooled.inputs[rows[index]], folder, _own_file(index)),
             name=f"seed {result.seed}, own model of {site.config.name}",
             role="teacher",
             model=site.config.teacher.settings,
@@ -200,7 +261,7 @@ def predict_sites(scenario: Scenario, result: SeedResult, output: Path) -> None:
     scored = [site.with_test_target(targets.get(index)) for index, site in sites.items()]
     task = Task(
         _personalize_all,
-        (scored, files, folder, student),
+        (list(zip(scored, rows.values(), files, strict=True)), pooled, folder, student),
         name=f"seed {result.seed}, personalization",
         model=scenario.student.settings,
         reads=[student, *files],
@@ -212,6 +273,12 @@ def predict_sites(scenario: Scenario, result: SeedResult, output: Path) -> None:
     write_arrays(output, arrays)
 
 
+def _pooled_rows(num_samples: int, clients: Sequence[int]) -> dict[int, Int64Array]:
+    """Give each client all pooled test samples, or else an even slice to keep the cost linear."""
+    step = max(1, math.ceil(len(clients) * num_samples / MAX_POOLED_PREDICTIONS))
+    return {index: np.arange(index % step, num_samples, step) for index in clients}
+
+
 def read_test_targets(folder: RunDirectory) -> dict[int, Float64Array]:
     """Return a simulation's unbinned test targets by client index, each of shape (num_samples,)."""
     truth = read_arrays(folder.test_labels) if folder.test_labels.is_file() else {}
@@ -221,37 +288,62 @@ def read_test_targets(folder: RunDirectory) -> dict[int, Float64Array]:
     return {int(index): target[truth["client"] == index] for index in np.unique(truth["client"])}
 
 
-def predict_own_model(site: Site, folder: RunDirectory, output: str) -> None:
-    """Save the ``test`` and ``out_of_fold`` probabilities of a site's own model, if it has them."""
+def predict_own_model(site: Site, pooled: Inputs, folder: RunDirectory, output: str) -> None:
+    """Save the probabilities of a site's own model that its blend needs, if it has them."""
     site = replace(site, cache_dir=folder.cache.root)
     recipe = site.own_model
     if recipe is None:
         test = site.predict_pretrained()
         write_arrays(folder.root / output, {} if test is None else {"test": test})
         return
+    datasets = {"test": site.test.inputs}
+    datasets |= {"queries": site.queries} if site.queries else {"pooled": pooled}
 
     @rescope_error_key("model", "teacher")
     def train() -> None:
         selected, out_of_fold = recipe.select(site.train)
-        test = site.predict(selected.fit(site.train), site.test)
-        arrays = {"test": test, "out_of_fold": out_of_fold}
-        write_arrays(folder.root / output, arrays)
+        model = selected.fit(site.train)
+        arrays = {name: site.predict(model, inputs) for name, inputs in datasets.items()}
+        write_arrays(folder.root / output, arrays | {"out_of_fold": out_of_fold})
 
     settings = (recipe.config, recipe.num_classes, recipe.seed, site.config.code_version)
-    folder.cache.run("baselines", [settings, site.train, site.test], folder.root, [output], train)
+    folder.cache.run("baselines", [settings, site.train, datasets], folder.root, [output], train)
 
 
 def _personalize_all(
-    sites: list[Site], files: list[Path], folder: RunDirectory, student_dir: Path
+    sites: list[tuple[Site, Int64Array, Path]],
+    pooled: Samples,
+    folder: RunDirectory,
+    student_dir: Path,
 ) -> list[Outcomes]:
+    """Personalize each site, given its rows of ``pooled`` and its own model's predictions."""
     student = load_classifier(student_dir, folder.cache.root)
+    probs = Site.predict(student, pooled.inputs)
     outcomes = []
-    for site, file in zip(sites, files, strict=True):
-        own: dict[str, AnyArray] = read_arrays(file)
-        blend = blend_with_own_model(student, site.train, own.get("out_of_fold"))
-        probs = site.predict(student, site.test)
-        outcomes.append(site.outcomes(probs, own.get("test"), blend))
+    for site, rows, file in sites:
+        local = replace(site, cache_dir=folder.cache.root)
+        own = read_arrays(file)
+        outcomes.append(_personalize(local, student, own, pooled.select(rows), probs[rows]))
     return outcomes
+
+
+@rescope_error_key("model", "teacher")
+def _personalize(
+    site: Site, student: Classifier, own: Outcomes, pooled: Samples, pooled_probs: Float64Array
+) -> Outcomes:
+    """Test the model of ``fit_personalized``, given the cached predictions of the site's own."""
+    blend = blend_with_own_model(student, site.train, own.get("out_of_fold"))
+    tests = {"test": site.test, "pooled": pooled}
+    shared = {"test": site.predict(student, site.test.inputs), "pooled": pooled_probs}
+    recipe = site.own_model
+    if recipe and site.queries and blend.intercept:
+        soft_labels = blend.apply(site.predict(student, site.queries), own["queries"])
+        model = recipe.distill(site.train, site.queries, soft_labels)
+        probs = {name: site.predict(model, test.inputs) for name, test in tests.items()}
+    else:
+        probs = {name: blend.apply(shared[name], own.get(name)) for name in tests}
+    hits = {f"{name}_hits": probs[name].argmax(axis=1) == tests[name].label for name in tests}
+    return site.outcomes(shared["test"], own.get("test"), probs["test"], blend) | hits
 
 
 def _own_file(index: int) -> str:

@@ -5,11 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.table import TableRows
 from fedkd.metrics.risk import squared_errors
 from fedkd.models import Classifier, TrainableModel, parse_model
+from fedkd.models.personalization.blend import fit_blend
 from fedkd.models.personalization.own_model import INVERSE_PENALTIES, MAX_RIVAL_SAMPLES
 from fedkd.models.spec import ModelSpec
 from fedkd.models.training import trainer
@@ -28,6 +32,29 @@ def linear_rivals(num_samples: int) -> list[TrainableModel]:
     values = INVERSE_PENALTIES if num_samples <= MAX_RIVAL_SAMPLES else INVERSE_PENALTIES[:1]
     specs = (ModelSpec(**LINEAR_MODEL.settings, params={"C": value}) for value in values)
     return [parse_model(spec, "student") for spec in specs]
+
+
+def add_site_effect(
+    model: Classifier, data: Samples, probs: Float64Array, owner: Int64Array
+) -> Float64Array:
+    """Add each site's intercepts to the test predictions of a pooled model.
+
+    Args:
+        model: The pooled model.
+        data: Its training samples, whose ``domain`` is the index of their site.
+        probs: Its test probabilities, shape (num_samples, num_classes).
+        owner: The site of each test sample, shape (num_samples,).
+
+    Returns:
+        Probabilities of the same shape.
+    """
+    fitted = trainer.predict_proba(model, data.inputs)
+    sites = np.array(data.domain, np.int64)
+    adjusted = probs.copy()
+    for site in np.unique(owner):
+        blend = fit_blend(fitted[sites == site], data.label[sites == site])
+        adjusted[owner == site] = blend.apply(probs[owner == site])
+    return adjusted
 
 
 @dataclass(frozen=True)

@@ -17,10 +17,9 @@ from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.app.report.summary import TEACHER_PREFIX, Summary, summarize_metrics, write_summary
 from fedkd.app.report.terminal.table import print_notes, print_table
 from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.classification.client_models import ClientModels
 from fedkd.app.tasks.classification.task import ClassificationTask
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.models.classifier import load_classifier
-from fedkd.models.training.trainer import predict_logits
 
 METRICS = {
     "own_accuracy": Metric("Accuracy on own test data", short_name="own acc"),
@@ -40,7 +39,9 @@ class TaskWithoutStudent(ClassificationTask):
     def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
         """Score the clients' models. Like a baseline, this is outside the protocol."""
         result = read_result(folder)
-        clients = _score_clients(folder) if scenario.data.has_test_set else {}
+        clients = (
+            ClientModels(folder, has_student=False).score() if scenario.data.has_test_set else {}
+        )
         columns = {name: [c[name] for c in clients.values() if name in c] for name in METRICS}
         means = {name: fmean(values) for name, values in columns.items() if values}
         row = {**means, "clients": clients}
@@ -89,20 +90,6 @@ class TaskWithoutStudent(ClassificationTask):
             arrays=[(name, a.shape) for name, a in read_arrays(results[0].folder.arrays).items()],
         )
         return write_page(folder, page)
-
-
-def _score_clients(folder: RunDirectory) -> dict[str, dict[str, float]]:
-    names = list(folder.read_manifest().clients)
-    truth = read_arrays(folder.test_labels)
-    inputs = folder.public_inputs("test")
-    scores = {}
-    for name, path in folder.client_models().items():
-        logits = predict_logits(load_classifier(path, folder.cache.root), inputs)
-        is_correct = logits.argmax(axis=1) == truth["test"]
-        own = is_correct[truth["client"] == names.index(name)]
-        parts = {"own_accuracy": own, "accuracy": is_correct}
-        scores[name] = {metric: float(part.mean()) for metric, part in parts.items() if len(part)}
-    return scores
 
 
 def _summarize(results: Sequence[SeedResult]) -> Summary:

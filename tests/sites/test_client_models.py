@@ -1,0 +1,110 @@
+"""The models that clients get back, and the two accuracies that a simulation reports."""
+
+import numpy as np
+import pandas as pd
+import pytest
+from sklearn.tree import DecisionTreeClassifier
+
+import fedkd
+from fedkd._utils.files import hash_directory
+from fedkd.data.samples import Samples
+from fedkd.data.types.storage import load_dataset
+from fedkd.data.types.table import TableRows
+from fedkd.models.personalization.own_model import OwnModel
+from fedkd.models.tabular.estimator import SklearnModel
+from fedkd.models.training.trainer import predict_proba
+
+pytestmark = pytest.mark.usefixtures("blank_charts")
+MLP = {"model": "mlp", "hidden_sizes": [], "max_steps": 25, "learning_rate": 0.1}
+TREE = {"model": "sklearn", "estimator": "DecisionTreeClassifier", "params": {"max_depth": 2}}
+THRESHOLDS = {"low": -0.8, "high": 0.8}
+
+
+def site(threshold, size=300, seed=0):
+    frame = pd.DataFrame(np.random.default_rng(seed).normal(size=(size, 2)), columns=["x", "z"])
+    return frame.assign(label=(frame.x > threshold) * 1)
+
+
+def accuracies(result, models):
+    """Return the accuracy of each client's model on its own test file, and on all of them."""
+    tests = [load_dataset(result.seeds[0].client(i) / "test.jsonl") for i in range(len(models))]
+    scores = []
+    for index, model in enumerate(models):
+        hits = [predict_proba(model.model, t["inputs"]).argmax(1) == t["label"] for t in tests]
+        scores.append([hits[index].mean(), np.concatenate(hits).mean()])
+    return np.array(scores)
+
+
+@pytest.mark.slow
+def test_each_site_gets_a_better_model_in_its_own_architecture(tmp_path):
+    sites = {"low": site(-0.8), "high": site(0.8, seed=1), "tiny": site(0, 18, seed=2)}
+    overrides = {
+        "teacher": MLP | {"override": [TREE | {"clients": ["high"]}]},
+        "student": MLP,
+        "data.transfer.max_samples": 300,
+        "run.output_dir": str(tmp_path),
+    }
+    result = fedkd.fit(sites, "label", overrides=overrides)
+    before = hash_directory(result.seeds[0].root, "clients")
+    with pytest.warns(RuntimeWarning) as caught:
+        models = dict(result.client_models)
+    assert [w.message.args[0].details["sites"] for w in caught] == [["tiny"]]
+    assert hash_directory(result.seeds[0].root, "clients") == before, "nothing is released"
+    for name, threshold in THRESHOLDS.items():
+        new = site(threshold, seed=9)
+        assert models[name].score(new, new.label) > 0.93 > result.student.score(new, new.label)
+    np.testing.assert_allclose(models["tiny"](new), result.student(new), atol=1e-6)
+    models["high"].save(tmp_path / "high")
+    assert isinstance(fedkd.load_student(tmp_path / "high").estimator_, DecisionTreeClassifier)
+
+    expected = accuracies(result, list(models.values()))
+    metrics = result.metrics[["own_accuracy", "accuracy"]]
+    np.testing.assert_allclose(result.client_metrics, expected)
+    np.testing.assert_allclose(metrics.loc["client-models"], expected.mean(axis=0))
+    assert metrics.accuracy["centralized+site"] > metrics.accuracy["centralized"] + 0.1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("baselines", [[], [{"name": "client-models"}, {"name": "local-only"}]])
+def test_artificial_partition_reports_own_and_pooled_accuracy(baselines, tmp_path):
+    site(0, 400).to_csv(file := tmp_path / "all.csv", index=False)
+    settings = {
+        "data": {"source": str(file), "input_type": "table", "transfer": {"max_samples": 200}},
+        "clients": {"count": 2, "partition": {"by": "dirichlet", "alpha": 2.0}},
+        "teacher": MLP,
+        "student": MLP,
+        "method": "cross-entropy",
+        "baseline": baselines,
+        "run.output_dir": str(tmp_path),
+    }
+    result = fedkd.run(settings)
+    metrics = result.metrics[["own_accuracy", "accuracy"]]
+    shared = accuracies(result, [result.student] * 2)
+    np.testing.assert_allclose(metrics.loc["cross-entropy"], shared.mean(axis=0))
+    expected = accuracies(result, list(result.client_models.values()))
+    np.testing.assert_allclose(result.client_metrics, expected)
+    assert "centralized+site" not in metrics.index and metrics.notna().all(axis=None)
+    assert ("client-models" in metrics.index) == bool(baselines)
+
+
+@pytest.mark.parametrize("estimator", ["LogisticRegression", "KNeighborsClassifier"])
+def test_own_architecture_learns_a_class_that_only_the_student_knows(estimator):
+    label = np.arange(300) % 3
+    noise = np.random.default_rng(0).normal(0, 0.1, (300, 3))
+    rows = TableRows.from_python(np.eye(3)[label] + noise, "x")
+    private = Samples.of(rows, label).select(np.flatnonzero(label == 0))
+    public = np.flatnonzero(label > 0)
+    recipe = OwnModel(SklearnModel(estimator=estimator), 3)
+    model = recipe.distill(private, rows[public], np.eye(3)[label[public]])
+    assert (predict_proba(model, rows).argmax(axis=1) == label).all()
+
+
+@pytest.mark.parametrize(("period", "fractions"), [(200, [0.25]), (2, [])])
+def test_check_says_how_much_text_a_bag_of_words_withholds(period, fractions, tmp_path):
+    texts = [f"a {'good' if i % 2 else 'bad'} film w{i % period}" for i in range(200)]
+    frame = pd.DataFrame({"text": texts, "label": np.arange(200) % 2})
+    if not fractions:  # Distinct texts of common words.
+        frame["text"] += [" very" * (i // 14) + " long" * (i % 14) for i in range(200)]
+    frame.to_csv(file := tmp_path / "texts.csv", index=False)
+    plan = fedkd.plan({"data.source": str(file), "clients.count": 2, "method": "cross-entropy"})
+    assert [w.details["fraction"] for w in plan.warnings if w.code == "rare_words"] == fractions
