@@ -25,6 +25,9 @@ class Planned:
     warnings: tuple = ()
     fit_warnings: tuple = ()
 
+    def with_warnings(self, warnings):
+        return Planned(self.plan, self.warnings, warnings)
+
     def details(self, code):
         return [w.details for w in self.fit_warnings if getattr(w, "code", "") == code]
 
