@@ -49,6 +49,7 @@ nav:
       - Extending fedkd: extending.md
   - Deployment:
       - Setup: deploy.md
+      - Jobs and members: deploy-by-hand.md
       - Approval and audit: approval.md
       - Students and retraining: retraining.md
       - Operations: operations.md

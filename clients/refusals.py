@@ -53,7 +53,7 @@ def check_refusals(client: Client, step: str = "") -> None:
                 f"This {subject} is paused after $value failed requests.",
                 code="too_many_refusals",
                 value=count,
-                hint=f"Its operator should read {ERROR_LOG_FILE} and run `fedkd deploy check`.",
+                hint=f"Its operator should read {ERROR_LOG_FILE} and run `fedkd check`.",
             )
 
 

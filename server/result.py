@@ -10,6 +10,8 @@ from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_json_or_none, slugify
 from fedkd.app.report.results import SeedResult
 from fedkd.app.report.seed_warnings import revise_choices, warning_code
+from fedkd.data.samples import format_truncated
+from fedkd.errors import Notice
 from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.run_directory import RunDirectory
 
@@ -29,6 +31,8 @@ def write_result(result: SeedResult, context: AnyContext) -> None:
     used = sorted({(s["stage"], d) for s in read_stamps(folder.root) for d in s.get("devices", ())})
     num_original = manifest.num_transfer - manifest.num_augmented
     split = BudgetSplit.read(folder.budget_split)
+    if context.is_deployed and not folder.origin.is_file():
+        _warn_of_missing_clients(folder, context.clients)
     warnings = [*result.warnings, *folder.warnings()]
     planned = revise_choices(context.plan.choices, warnings)
     choices = [*planned, *([split.describe()] if split.reason else [])]
@@ -55,6 +59,15 @@ def write_result(result: SeedResult, context: AnyContext) -> None:
         warnings=[*manifest.warnings, *warnings],
         warning_codes={**manifest.warning_codes, **{w: warning_code(w) for w in warnings}},
     ).write()
+
+
+def _warn_of_missing_clients(folder: RunDirectory, clients: tuple[str, ...]) -> None:
+    senders = {entry["client"] for entry in folder.records("ledger") if entry["arrays"]}
+    missing = [name for name in clients if name not in senders]
+    if senders and missing:
+        count = f"{len(clients) - len(missing)} of {len(clients)} clients"
+        text = f"Only {count} took part. Nothing came from {format_truncated(missing)}."
+        folder.warn(Notice(text, code="missing_clients", clients=missing))
 
 
 def bytes_by_round(folder: RunDirectory, num_rounds: int) -> list[int]:

@@ -275,6 +275,7 @@ class GridFederation:
         """Limit the members to their common steps, without any that would leave none to take."""
         idle = [client for client, member in members.items() if not member.steps]
         if not 0 < len(idle) < len(members):
+            self._report_lost_steps(members)
             return common_steps(members)
         sums = unmasked_sums(self._context.folder).values()
         summed = {client for s in sums if not s.get("noisy") for client in s["clients"]}
@@ -284,6 +285,19 @@ class GridFederation:
         text = f"{format_truncated(idle)} declined every step, so {outcome} in secure aggregation."
         self.report(Notice(text, code="declined_steps", clients=idle))
         return common_steps({c: m for c, m in members.items() if must_stay or m.steps})
+
+    def _report_lost_steps(self, members: Mapping[str, Member]) -> None:
+        """Name the clients because of which the others cannot take a step in a secure sum."""
+        offered = {step for member in members.values() for step in member.steps}
+        offered &= set(self._schedule.on_samples.kinds)
+        clients = [name for name, member in members.items() if offered - set(member.steps)]
+        if clients and not self.algorithm.is_custom:  # Its declined steps are already reported.
+            lost = sorted(set().union(*(offered - set(members[name].steps) for name in clients)))
+            text = (
+                f"{format_truncated(clients)} declined {format_truncated(lost)}. Secure sums need "
+                "every client, so none takes these steps."
+            )
+            self.report(Notice(text, code="declined_steps", clients=clients))
 
     def _folder(self, step: Step) -> Path:
         return self._journal / str(step.round) / "steps" / step.name

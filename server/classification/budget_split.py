@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from fedkd.errors import Notice
 from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.public_facts import choose_split
 
@@ -29,13 +30,17 @@ def divide_budget(context: RunContext, sizes: Mapping[str, int]) -> BudgetSplit:
     needed = set(plan.schedule(class_names, context.transfer.inputs).kinds)
     described = context.dispatcher.descriptions
     steps = {name: str(described.get(name, {}).get("steps", "")).split() for name in sizes}
+    declining = [name for name in sizes if not needed.issubset(steps[name])]
     split = choose_split(
         plan,
         len(class_names),
         list(sizes.values()),
         planned_noise(context, sizes),
-        declining=[name for name in sizes if not needed.issubset(steps[name])],
+        declining=declining,
     )
+    if declining:
+        text = f"There are no rounds, because {split.reason}."
+        folder.warn(Notice(text, code="rounds_declined", clients=declining))
     for notice in split.warnings():
         folder.warn(notice)
     split.write(folder.budget_split)

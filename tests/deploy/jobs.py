@@ -12,6 +12,7 @@ from clients.app import app
 from fedkd.app.deploy.approval.decisions import approve_job, receive_job, review_job
 from fedkd.app.deploy.layout import create_job
 from fedkd.app.engines.inline import InlineGrid
+from fedkd.app.scenario.bound import lacks_bound_choice
 from fedkd.app.scenario.load import read_scenario
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.run_directory import RunDirectory
@@ -32,9 +33,16 @@ def deployed_client_app(folder: Path, names: Sequence[str]) -> ClientApp:
     return DeployedClientApp()
 
 
+def read_job(file: Path, overrides: Sequence[str] = ()):
+    """Read a scenario, and bound its rounds unless it says otherwise."""
+    if lacks_bound_choice(read_scenario(file, overrides)):
+        overrides = [*overrides, "rounds.bounded=true"]
+    return read_scenario(file, overrides)
+
+
 def submit(root: Path, *overrides: str) -> Job:
     """Create a job from the scenario in the server's directory."""
-    return create_job(root / "server", read_scenario(root / "server/scenario.toml", overrides))
+    return create_job(root / "server", read_job(root / "server/scenario.toml", overrides))
 
 
 def approve(client: Path, job: Job | None = None) -> list[str]:

@@ -1,4 +1,4 @@
-"""``fedkd deploy check`` finds the mistakes for which a client would refuse every job."""
+"""``fedkd check`` finds the mistakes for which a client would refuse every job."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ from tests.deploy import hospitals
 from tests.deploy.coordinator import FIXED_NOISE, ROUNDS, forge
 from tests.deploy.federation import allow, set_policy
 from tests.deploy.jobs import approve, details, submit
-from tests.deploy.reviews import WORDS, configure, deploy_reviews, reviews, write_csv
+from tests.deploy.reviews import DP_SGD, WORDS, configure, deploy_reviews, reviews, write_csv
 from tests.errors import raises
 
 AUTOMATIC = "approval.automatic = true\n"
@@ -225,3 +225,13 @@ def test_batches_of_an_approved_transformer_count_toward_the_memory_limit(client
     assert receive_job(client, forge(job, student=student | {"batch_size": 64}).to_bytes())
     with raises(PolicyError, key=MEMORY):
         JobPlan(client, forge(job, student=student | {key: 10**6}))
+
+
+@pytest.mark.parametrize(("policy", "allowed"), [("", 1), (DP_SGD, 2)])
+def test_each_seed_counts_as_a_job_for_automatic_approval(tmp_path, policy, allowed):
+    root = tmp_path / "seeds"
+    client = deploy_reviews(root, f"{policy}[approval]\nautomatic = true\nmax_automatic_jobs = 2")
+    assert not receive_job(client, submit(root, f"seeds={[*range(allowed + 1)]}").to_bytes())
+    assert receive_job(client, submit(root, f"seeds={[*range(allowed)]}").to_bytes())
+    if allowed == 2:
+        assert not receive_job(client, submit(root).to_bytes())

@@ -13,9 +13,9 @@ from fedkd import RoundMetrics
 from fedkd._utils.disk import disk_full_error
 from fedkd._utils.files import write_text
 from fedkd.app.deploy import scheduler, submit
-from fedkd.app.deploy.node import APPROVED, PENDING, Heartbeat
+from fedkd.app.deploy.node import APPROVED, PENDING, REJECTED, Heartbeat
 from fedkd.app.deploy.status import JobStatus
-from fedkd.errors import DataError, DeployError, QuorumError
+from fedkd.errors import DataError, DeployError, Notice, QuorumError
 from fedkd.federation.progress import RoundReporter
 from fedkd.federation.run_directory import RunDirectory
 from tests.errors import raises
@@ -74,12 +74,46 @@ def step(queue, clients):
     return [job.state for job in queue.jobs.values()]
 
 
-@pytest.mark.parametrize("absent", [None, Heartbeat(), Heartbeat(busy=True, jobs=READY.jobs), FULL])
-def test_job_waits_for_all_clients_until_the_timeout_and_then_for_a_quorum(queue, absent):
+UNDECIDED = Heartbeat(jobs={FIRST: PENDING})
+ABSENT = [None, Heartbeat(), Heartbeat(busy=True, jobs=READY.jobs), FULL, UNDECIDED]
+
+
+@pytest.mark.parametrize("absent", ABSENT)
+def test_job_waits_for_weeks_until_the_coordinator_starts_it_with_a_quorum(queue, sleep, absent):
+    sleep(30 * 86400)
     assert step(queue, {"a": READY, "b": absent}) == ["waiting", "waiting"]
-    queue.find(FIRST).timeout = 0
+    queue.resume(queue.find(FIRST), ALL, start=True)
     assert step(queue, {"a": absent, "b": absent}) == ["waiting", "waiting"]
     assert step(queue, {"a": READY, "b": absent}) == ["running", "waiting"]
+    assert queue.find(FIRST).shortfall
+
+
+@pytest.mark.parametrize("absent", ABSENT)
+def test_interrupted_job_waits_for_its_participants_until_the_timeout(queue, run, sleep, absent):
+    queue.step(ALL)
+    assert not queue.update(queue.find(FIRST), "waiting").shortfall
+    assert step(queue, {"a": READY, "b": absent})[0] == "waiting"
+    sleep(601)
+    assert step(queue, {"a": READY, "b": absent})[0] == "running"
+
+
+@pytest.mark.parametrize(("quorum", "state"), [(1, "running"), (2, "waiting")])
+def test_rejection_is_a_decision_that_outlasts_the_connection(queue, run, quorum, state):
+    queue.find(FIRST).quorum = quorum
+    assert step(queue, {"a": UNDECIDED, "b": Heartbeat(jobs={FIRST: REJECTED})})[0] == "waiting"
+    queue = scheduler.Scheduler(queue.folder, lambda: None)
+    assert step(queue, {"a": READY, "b": None})[0] == state
+    assert step(queue, ALL)[0] == "running"
+
+
+def test_completed_job_lists_lost_rounds_before_its_results(queue, task, run):
+    run.warn(Notice("converged", code="early_stopping"))
+    run.warn(Notice("cut short", code="rounds_interrupted"))
+    task.done.return_value = True
+    queue.step(ALL)
+    queue.step(ALL)
+    _, first, results = str(queue.find(FIRST)).splitlines()
+    assert "cut short" in first and "work/0" in results
 
 
 def test_job_is_shown_as_unapproved_only_once_the_client_says_so(queue):

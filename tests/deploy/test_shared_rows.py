@@ -15,10 +15,11 @@ import fedkd
 from fedkd.app.cli.app import app
 from fedkd.app.deploy.scheduler import prepare_job
 from fedkd.app.deploy.submit import JobClient
-from fedkd.app.scenario.load import dump_scenario, read_scenario
+from fedkd.app.scenario.load import dump_scenario
 from fedkd.errors import ScenarioError
 from fedkd.federation.protocol.job import Job
 from tests.deploy.federation import enroll
+from tests.deploy.jobs import read_job
 from tests.deploy.reviews import reviews
 from tests.errors import raises
 from tests.inputs.pictures import write_folder
@@ -50,7 +51,7 @@ def init(options: str) -> Path:
 def submit(file: Path, *overrides: str) -> tuple[dict[str, int], int]:
     """Return the rows that a job says it sends, and the number of canaries in its bytes."""
     server = Path("server").resolve()
-    status = prepare_job(server, dump_scenario(read_scenario(file, overrides)))
+    status = prepare_job(server, dump_scenario(read_job(file, overrides).experiments[0]))
     content = (server / status.runs[0]).with_name("job.json").read_bytes()
     public = Job.from_bytes(content).public[0]
     assert not public.test
@@ -106,7 +107,7 @@ def test_table_has_no_categories_of_the_rows_that_stay(transfer, count):
 )
 def test_job_names_what_reveals_the_rows_that_stay(options, overrides, keys):
     rows("canary")[["size", "label"]].assign(ward=[*"vwxyz"] * 20).to_csv("table.csv", index=False)
-    scenario = read_scenario(init(f"{options} --label label"), overrides)
+    scenario = read_job(init(f"{options} --label label"), overrides).experiments[0]
     status = prepare_job(Path("server").resolve(), dump_scenario(scenario))
     assert (status.shared, status.indirect) == ({}, keys)
 
@@ -131,6 +132,8 @@ def test_submit_names_the_rows_but_prints_only_the_id_to_stdout(monkeypatch):
     server = Path("server").resolve()
     monkeypatch.setattr(JobClient, "submit", lambda _, job: prepare_job(server, dump_scenario(job)))
     file = init("a.csv b.csv --label label --text text --public-samples 60")
-    result = CliRunner().invoke(app, f"deploy submit server {file}", catch_exceptions=False)
+    result = CliRunner().invoke(
+        app, f"deploy submit server {file} --set rounds.protocol=one-shot", catch_exceptions=False
+    )
     assert re.fullmatch(r"[0-9a-f]{16}\n", result.stdout)
     assert "60" in result.stderr and "data.source" in result.stderr

@@ -16,7 +16,6 @@ from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.app.report.page import render_report
 from fedkd.app.report.results import read_result
 from fedkd.app.report.summary import summarize
-from fedkd.app.scenario.load import read_scenario
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.table import TableRows
@@ -27,7 +26,7 @@ from fedkd.generators import TableGenerator, schema_generator
 from tests.deploy.coordinator import ask
 from tests.deploy.federation import set_policy
 from tests.deploy.hospitals import NAMES, deploy
-from tests.deploy.jobs import approve, run_job, submit
+from tests.deploy.jobs import approve, read_job, run_job, submit
 from tests.errors import assert_refused, raises
 from tests.patients import PATIENT_SCHEMA, patients
 from tests.runtime.requests import STEP
@@ -55,7 +54,7 @@ def review_codes(client, job):
 def test_job_has_no_rows_and_a_hospital_may_keep_its_statistics(tmp_path):
     root = deploy(tmp_path)
     set_policy(root / "clients/d")
-    remote = read_scenario(root / "server/scenario.toml", ["run.backend='remote'"])
+    remote = read_job(root / "server/scenario.toml", ["run.backend='remote'"])
     assert make_plan(remote).num_transfer == 400
     job = submit(root)
     assert not (job.public[0].transfer or job.public[0].test)
@@ -155,7 +154,7 @@ def test_review_lists_only_the_evaluations_that_the_client_serves(tmp_path, has_
 @pytest.mark.parametrize(("settings", "expected"), [([], 0), (["privacy.epsilon=1"], 4)])
 def test_check_counts_the_clients_that_withhold_test_metrics(tmp_path, settings, expected):
     file = deploy(tmp_path) / "server/scenario.toml"
-    plan = make_plan(read_scenario(file, ["run.backend='remote'", *settings]))
+    plan = make_plan(read_job(file, ["run.backend='remote'", *settings]))
     (notice,) = (t for _, t in plan.releases if getattr(t, "code", "") == "client_evaluation")
     assert notice.details["num_withheld"] == expected
 

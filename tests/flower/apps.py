@@ -41,7 +41,7 @@ COMMON = {
     "run.backoff": 0,
 }
 MODELS = {"student": MODEL, "teacher": MODEL}
-SYNTHETIC = COMMON | MODELS | {"rounds.count": 2}
+SYNTHETIC = COMMON | MODELS | {"rounds.count": 2, "rounds.bounded": True}
 SYNTHETIC["data"] = {"schema": SCHEMA, "transfer": {"from": "synthetic", "max_samples": 200}}
 PUBLIC = COMMON | MODELS | {"data": {"source": ROWS, "labeled": False, "input_type": "table"}}
 ONE_SHOT = PUBLIC | {"rounds.protocol": "one-shot"}

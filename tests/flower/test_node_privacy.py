@@ -107,9 +107,12 @@ def test_noise_does_not_follow_from_the_seed(uses_dp, tmp_path):
 @pytest.mark.parametrize(
     ("own", "changes"),
     [
-        (PRIVATE, {"privacy": None}),
+        (PRIVATE, {"privacy": None, "rounds.bounded": True}),
         (PRIVATE, {"privacy.epsilon": 4.0}),
-        (SYNTHETIC | {"privacy.secure_aggregation": True}, {"privacy.secure_aggregation": False}),
+        (
+            SYNTHETIC | {"privacy.secure_aggregation": True, "rounds.bounded": False},
+            {"privacy.secure_aggregation": False},
+        ),
         (SYNTHETIC, {"rounds.count": 6}),
         (SYNTHETIC, {"seeds": [1]}),
         (SYNTHETIC, {"student.hidden_sizes": [64]}),

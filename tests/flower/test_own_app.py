@@ -66,7 +66,7 @@ def test_rounds_without_public_data_and_their_reuse(tmp_path):
 
 
 def test_trained_model_estimator_and_network_share_the_rounds(tmp_path):
-    app = App(tmp_path, PUBLIC | {"rounds.count": 2})
+    app = App(tmp_path, PUBLIC | {"rounds.count": 2, "rounds.bounded": True})
     fitted = LogisticRegression().fit(SITES[0][["a", "b"]], SITES[0].label)
     app.change(0, data=None, teacher=fitted, policy=ONE_ROUND)
     app.change(1, teacher=LogisticRegression())
@@ -91,7 +91,10 @@ def test_module_gets_the_students_weights(data, tmp_path):
     module = nn.Sequential(nn.Linear(2, 16), nn.BatchNorm1d(16), nn.ReLU(), nn.Linear(16, 2))
     untrained = deepcopy(module.state_dict())
     student = {"model": module, "max_steps": 40, "learning_rate": 0.05}
-    app = App(tmp_path, COMMON | {"data": data, "student": student, "rounds.count": 2})
+    app = App(
+        tmp_path,
+        COMMON | {"data": data, "student": student, "rounds.count": 2, "rounds.bounded": True},
+    )
     result = app.run()
     assert accuracy(result.student) > 0.9 and not failed_clients(result)
     assert len(held_out_losses(result.seeds[0])) > 1
@@ -141,7 +144,12 @@ class WordCounts(nn.Linear):
 def test_module_reads_texts(tmp_path):
     data = {"source": reviews(9)[["text"]], "labeled": False}
     student = {"model": WordCounts(2, 2), "max_steps": 40, "learning_rate": 0.2}
-    scenario = COMMON | {"data": data, "student": student, "rounds.count": 2}
+    scenario = COMMON | {
+        "data": data,
+        "student": student,
+        "rounds.count": 2,
+        "rounds.bounded": True,
+    }
     result = App(tmp_path, scenario, map(reviews, range(3))).run()
     assert result.student.predict(["dull", "kind"]).tolist() == CLASSES
     assert not failed_clients(result)

@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 
+from fedkd.app.experiment.prepare import prepare_run
 from fedkd.app.report.results import read_result
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import PolicyError
@@ -15,6 +16,8 @@ from tests.classification import scenarios
 from tests.deploy import hospitals
 from tests.deploy.federation import set_policy
 from tests.deploy.jobs import approve, details, review, run_job, submit
+from tests.deploy.reviews import deploy_reviews
+from tests.deploy.topic_deployment import make_topic_deployment, topic_scenario
 from tests.errors import events, raises
 from tests.system.anchored import CLIENTS, SECURE, skewed
 from tests.system.small import run
@@ -160,3 +163,25 @@ def test_client_that_allows_only_predictions_takes_part_and_sends_nothing_else(t
     run_job(root, submit(root, "rounds.count=2"))
     entries = [e for e in read_ledger(client / "state/ledger.jsonl") if e["row_range"]]
     assert {(e["kind"], *e["arrays"]) for e in entries} == {("probabilities", "probs")}
+
+
+@pytest.mark.parametrize("kind", ["table", "text", "private text", "topics"])
+def test_approval_counts_the_bytes_of_statistics_and_topics(tmp_path, kind):
+    settings = ["privacy.statistics_only=true", "clients.evaluate_student=false"]
+    if kind == "table":
+        root = hospitals.deploy(tmp_path)
+    elif kind == "topics":
+        scenario = topic_scenario(tmp_path / "runs")
+        root = make_topic_deployment(tmp_path, scenario, prepare_run(scenario, 0))
+        settings = []
+    else:
+        deploy_reviews(root := tmp_path / "d")
+        settings.append("data={transfer={from='synthetic', max_samples=100}}")
+        settings += ["privacy.epsilon=3"] if kind == "private text" else []
+    job = submit(root, *settings)
+    client = root / "clients" / job.clients[0]
+    set_policy(client, f"{CONSENT}max_bytes = {30_000 if kind == 'topics' else 2500}")
+    with raises(PolicyError, key="max_bytes"):
+        approve(client, job)
+    set_policy(client, f"{CONSENT}max_bytes = 50_000_000")
+    approve(client, job)

@@ -122,7 +122,7 @@ class FiveClients:
                 "teacher": {"model": "bow", "override": override},
                 "student": {"model": "bow"},
                 "method": [{"name": "cross-entropy"}],
-                "rounds": {"bounded": True},  # as in a deployment
+                "rounds": {"bounded": True},  # A job must state it.
                 "run": {"output_dir": str(self.folder / backend), "backend": backend},
             }
         )

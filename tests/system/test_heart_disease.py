@@ -50,9 +50,8 @@ def generate_patients(size: int, rate: float, seed: int) -> pd.DataFrame:
 def shrink(arguments: list[str]) -> list[str]:
     """Train one method on few synthetic rows, without the baselines."""
     changes = []
-    if arguments[0] == "run" or arguments[:2] == ["deploy", "submit"]:
-        changes += ['method=[{name="cross-entropy"}]', "data.transfer.max_samples=1000"]
     if arguments[0] == "run":
+        changes += ['method=[{name="cross-entropy"}]', "data.transfer.max_samples=1000"]
         changes += ["run.baselines=false"]
     return [*arguments, *(f"--set={change}" for change in changes)]
 
@@ -90,7 +89,7 @@ def test_tutorial_deploys_a_private_job_and_no_patient_reaches_the_server(tmp_pa
     assert [client.name for client in bundled.clients] == list(HOSPITALS)
     assert bundled.num_disclosed == 0
 
-    (deployed,) = tmp_path.glob("server/work/runs/heart/*/0")
+    (deployed,) = tmp_path.glob("server/work/runs/private/*/0")
     new = generate_patients(1000, 0.5, seed=99)
     for run in ("runs/heart", "runs/private", deployed / "student", "cleveland/personalized"):
         risks = fedkd.load_student(run).predict_proba(new)[:, 1]
@@ -102,7 +101,7 @@ def test_tutorial_deploys_a_private_job_and_no_patient_reaches_the_server(tmp_pa
         assert 0.99 < max(entry["epsilon_spent"] or 0 for entry in ledger) <= 1
     server_run = RunDirectory(deployed)
     kinds = {entry["kind"] for entry in server_run.records("ledger") if entry["arrays"]}
-    assert kinds == {"table_statistics"}
+    assert kinds == {"table_statistics", "votes"}  # as in the simulation
     assert not server_run.public_inputs("test")
     on_server = b"".join(file.read_bytes() for file in Path("server").rglob("*") if file.is_file())
     rows = pd.concat(pd.read_csv(file, dtype=str) for file in dataset.iterdir())

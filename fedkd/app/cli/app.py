@@ -27,6 +27,7 @@ from fedkd.app.cli.cache import cache
 from fedkd.app.cli.calibrate import calibrate
 from fedkd.app.cli.catalog import datasets, scenarios
 from fedkd.app.cli.deploy import app as deploy_app
+from fedkd.app.cli.deploy import check_directory
 from fedkd.app.cli.export import export
 from fedkd.app.cli.groups import MainCommands
 from fedkd.app.cli.init import init
@@ -170,7 +171,11 @@ def redistill(
 
 @app.command()
 def check(file: ScenarioFile, overrides: Overrides = None) -> None:
-    """Validate a scenario and print its execution plan without running it."""
+    """Validate a scenario and print its plan, or validate a server's or client's directory."""
+    is_deployment = any((file / name).exists() for name in ("server.toml", "client.toml", "state"))
+    if is_deployment and not overrides:
+        check_directory(file)
+        return
     from fedkd.app.scenario.load import add_error_locations, load_scenario
 
     scenario = load_scenario(file, overrides or [])

@@ -36,7 +36,7 @@ def review(
         typer.echo("No job is waiting.")
     for job_id in jobs:
         lines = review_job(folder, job_id, attack=attack)
-        _print(lines)
+        print_review(lines)
         arguments = shlex.join([str(folder), job_id])
         if isinstance(lines[-1], Notice) and lines[-1].code == "refused":
             typer.echo(f"Next: resolve this, or run `fedkd deploy reject {arguments}`.\n")
@@ -49,7 +49,7 @@ def approve(folder: Folder, job: JobId, by: By = "", reason: Reason = "") -> Non
     """Let this client serve a job until its policy or data version changes."""
     from fedkd.app.deploy.approval.decisions import approve_job
 
-    _print([*approve_job(folder, job, by=by, reason=reason), f"Approved job {job}."])
+    print_review([*approve_job(folder, job, by=by, reason=reason), f"Approved job {job}."])
 
 
 @app.command()
@@ -70,7 +70,8 @@ def refresh(folder: Folder) -> None:
     typer.echo("Without DP, it could reveal the changed records together with an earlier job.")
 
 
-def _print(lines: Iterable[str]) -> None:
+def print_review(lines: Iterable[str]) -> None:
+    """Print wrapped lines without control characters."""
     from fedkd._utils.text import sanitize
 
     for line in lines:  # The coordinator chose some of this text.

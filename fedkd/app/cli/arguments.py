@@ -39,3 +39,12 @@ RunPath = Annotated[Path, typer.Argument(metavar="RUN", help="Run directory.")]
 StudentPath = Annotated[Path, typer.Argument(metavar="RUN", help="Run or student directory.")]
 MethodName = Annotated[str | None, typer.Option(help="Distillation method. Defaults to the first.")]
 Quiet = Annotated[bool, typer.Option(help="Hide progress and print only the results.")]
+
+
+def ask(question: str) -> str:
+    """Return the lowercase answer to a question without a default, or "" if there is no input."""
+    try:
+        return str(typer.prompt(question)).strip().lower()
+    except typer.Abort:
+        typer.echo()
+        return ""

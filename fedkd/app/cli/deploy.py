@@ -10,18 +10,17 @@ from typing import Annotated
 import typer
 
 from fedkd.app import deploy
-from fedkd.app.cli import approval
+from fedkd.app.cli import approval, enrollment
 from fedkd.app.cli.arguments import Overrides, ScenarioFile
 from fedkd.app.cli.groups import DeployCommands
 
 app = typer.Typer(cls=DeployCommands, help="Create, start and stop a multi-machine deployment.")
 app.add_typer(approval.app)
+app.add_typer(enrollment.app)
 Folder = Annotated[Path, typer.Argument(metavar="DIR", help="Server or client directory.")]
 NewFolder = Annotated[Path, typer.Argument(metavar="DIR", help="Directory to create.")]
 Server = Annotated[Path, typer.Argument(metavar="DIR", help="Server directory.")]
 Client = Annotated[Path, typer.Argument(metavar="DIR", help="Client directory.")]
-Name = Annotated[str, typer.Argument(help="Name of the client.")]
-Fingerprint = Annotated[str, typer.Option(help="Its fingerprint, from a second channel.")]
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 _NOT_RUNNING = 3
 _OWNER_ONLY = 0o077
@@ -48,108 +47,24 @@ def demo(
     typer.echo(f"report   {report}")
 
 
-@app.command()
-def init(
-    folder: NewFolder,
-    server: Annotated[str, typer.Option(help="Host name or IP address of the server.")],
-    port: Annotated[int, typer.Option(help="Server port.")] = 8443,
-) -> None:
-    """Create a server directory with its certificate and an empty roster."""
-    deploy.enrollment.init_server(folder, server, port)
-    typer.echo(f"Created {folder}. Move {folder / 'authority'} to offline storage.")
-    typer.echo(f"Next: fedkd deploy invite {folder} NAME")
+def check_directory(folder: Path) -> None:
+    """Validate a server's settings, or a client's with its policy and data. Show the roster."""
+    from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 
-
-@app.command()
-def invite(
-    folder: Server,
-    name: Name,
-    days: Annotated[float, typer.Option(min=0, max=365, help="Days until it expires.")] = 7,
-) -> None:
-    """Write a client's invitation and print its fingerprint."""
-    file = deploy.enrollment.invite(folder, name, days)
-    typer.echo(f"Send {file} to {name}. Over a second channel, send this fingerprint:", err=True)
-    typer.echo(deploy.enrollment.Invitation.read(file).fingerprint)
-
-
-@app.command()
-def join(
-    folder: NewFolder,
-    invitation: Annotated[Path, typer.Argument(help="Invitation from the coordinator.")],
-    fingerprint: Fingerprint,
-    *,
-    data: Annotated[Path | None, typer.Option(help="Private data file.")] = None,
-    topics: Annotated[bool, typer.Option(help="Write settings for a topic model.")] = False,
-) -> None:
-    """Create a client directory with a new private key, settings and service files."""
-    file = deploy.enrollment.join(folder, invitation, fingerprint, data, topics=topics)
-    typer.echo(f"Send {file} to the coordinator. Then edit client.toml and policy.toml.")
-
-
-@app.command()
-def admit(
-    folder: Server,
-    application: Annotated[Path, typer.Argument(help="The client's application.json.")],
-    num_samples: Annotated[int, typer.Option(min=1, help="Agreed size, which caps its weight.")],
-) -> None:
-    """Add a client or its new key to the roster, or change its agreed size."""
-    typer.echo(deploy.enrollment.admit(folder, application, num_samples))
-    typer.echo(f"Send {folder / 'roster.json'} to all clients for `fedkd deploy trust`.")
-
-
-@app.command()
-def remove(folder: Server, name: Name) -> None:
-    """Retire a client's key and cancel the open jobs that include the client."""
-    typer.echo(deploy.enrollment.remove(folder, name))
-    typer.echo(f"Send {folder / 'roster.json'} to all clients for `fedkd deploy trust`.")
-
-
-@app.command()
-def roster(path: Annotated[Path, typer.Argument(help="Roster file or its directory.")]) -> None:
-    """List the clients of a roster. The last line is its fingerprint."""
-    from fedkd.federation.protocol.roster import read_roster
-
-    typer.echo(read_roster(path))
-
-
-@app.command()
-def trust(
-    folder: Client,
-    roster: Annotated[Path, typer.Argument(help="The coordinator's roster.json.")],
-    fingerprint: Fingerprint,
-) -> None:
-    """Install a roster after comparing its fingerprint with the other clients."""
-    typer.echo(deploy.enrollment.trust(folder, roster, fingerprint))
-
-
-@app.command("rotate-key")
-def rotate_key(
-    folder: Client,
-    invitation: Annotated[
-        str, typer.Option(help="Fingerprint of a new invitation, if the key is lost or retired.")
-    ] = "",
-) -> None:
-    """Create a client's next key. It takes effect once the client trusts a roster with it."""
-    typer.echo(f"Send {deploy.enrollment.rotate_key(folder, invitation)} to the coordinator.")
-
-
-@app.command()
-def check(folder: Folder) -> None:
-    """Validate the settings, and on a client also its policy and data files."""
+    set_private_umask()
     for warning in deploy.certificates.check_expiry(folder):
         typer.echo(warning)
     if deploy.settings.is_server(folder):
         deploy.settings.read_server_settings(folder)
-        roster(folder)
     else:
         from fedkd.app.deploy.approval.decisions import check_client
 
         typer.echo("\n".join(check_client(folder)))
+    if (folder / ROSTER_FILE).is_file():
+        typer.echo(read_roster(folder))
 
 
-@app.command()
-def serve(folder: Folder) -> None:
-    """Run the server or client in the foreground: in a shell, under systemd or in a container."""
+def _serve(folder: Path) -> None:
     folder = folder.resolve()
     server = deploy.settings.is_server(folder)
     with deploy.daemon.service_process(folder):
@@ -160,8 +75,17 @@ def serve(folder: Folder) -> None:
 
 
 @app.command()
-def up(folder: Folder) -> None:
-    """Run `serve` in the background and wait until it is ready."""
+def up(
+    folder: Folder,
+    *,
+    foreground: Annotated[
+        bool, typer.Option("--foreground", help="Stay in this process, as systemd and Docker need.")
+    ] = False,
+) -> None:
+    """Start the server or client in the background, and wait until it is ready."""
+    if foreground:
+        _serve(folder)
+        return
     deploy.settings.is_server(folder)
     state = "Started" if deploy.daemon.up(folder) else "Already running"
     typer.echo(f"{state}. The log is {folder / deploy.daemon.LOG_FILE}.")
@@ -179,14 +103,25 @@ def status(folder: Folder, *, as_json: AsJson = False) -> None:
 
 
 @app.command()
-def submit(folder: Server, file: ScenarioFile, *, overrides: Overrides = None) -> None:
+def submit(
+    folder: Server,
+    file: ScenarioFile,
+    *,
+    overrides: Overrides = None,
+    then_wait: Annotated[bool, typer.Option("--wait", help="Follow it as `wait` does.")] = False,
+) -> None:
     """Queue a job and print its ID. Each method that needs its own rounds gets its own job."""
     from fedkd.app.scenario.load import read_scenario
 
     queue = deploy.submit.JobClient.from_directory(folder)
+    queued = []
     for job in queue.submit_experiments(read_scenario(file, overrides or ())):
         typer.echo(job.disclosure, err=True)  # Scripts capture the ID.
         typer.echo(job.id)
+        queued.append(job.id)
+    if then_wait:
+        for job_id in queued:
+            wait(folder, job_id)
 
 
 @app.command()
@@ -216,13 +151,18 @@ def resume(
     folder: Server,
     job: Annotated[str, typer.Argument(help="Job ID.")],
     *,
+    start: Annotated[
+        bool, typer.Option("--start", help="Go ahead without the undecided or absent clients.")
+    ] = False,
     finish: Annotated[
         bool,
         typer.Option("--finish", help="Do not wait for a quorum. Keep the best student so far."),
     ] = False,
 ) -> None:
     """Continue a failed, canceled or waiting job. No client is charged again."""
-    typer.echo(deploy.submit.JobClient.from_directory(folder).resume(job, finish=finish))
+    typer.echo(
+        deploy.submit.JobClient.from_directory(folder).resume(job, finish=finish, start=start)
+    )
 
 
 @app.command()
@@ -249,12 +189,6 @@ def new_budget(
     from fedkd.app.deploy.approval.decisions import start_new_budget
 
     typer.echo(start_new_budget(folder, reason))
-
-
-@app.command()
-def renew(folder: Annotated[Path, typer.Argument(metavar="DIR", help="CA directory.")]) -> None:
-    """Renew the server certificate, and the CA certificate if it would expire first."""
-    typer.echo("\n".join(deploy.certificates.renew_certificates(folder)))
 
 
 @app.command()

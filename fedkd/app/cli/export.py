@@ -8,8 +8,8 @@ from typing import Annotated
 
 import typer
 
-from fedkd.app.cli.arguments import MethodName, StudentPath
-from fedkd.errors import DataError, ScenarioError
+from fedkd.app.cli.arguments import MethodName, Overrides, StudentPath, ask
+from fedkd.errors import ArgumentError, DataError, ScenarioError
 
 
 class ExportFormat(StrEnum):
@@ -28,17 +28,31 @@ def export(
     to: Annotated[str | None, typer.Option(help="Plot the metrics as svg or pdf.")] = None,
     onnx: Annotated[bool, typer.Option("--onnx", help="Export the student to ONNX.")] = False,
     method: MethodName = None,
+    job: Annotated[
+        bool, typer.Option("--job", help="Export a job for `fedkd deploy`, by default to job/.")
+    ] = False,
+    bounded: Annotated[
+        bool | None,
+        typer.Option("--bounded/--unbounded", help="The job's `rounds.bounded`. Default: ask."),
+    ] = None,
+    overrides: Overrides = None,
 ) -> None:
-    """Export metrics as a plot, or export a student to ONNX."""
+    """Export a run's metrics as a plot, its student to ONNX, or its settings as a job."""
+    if job and (onnx or to or method):
+        raise ScenarioError("$key cannot be combined with --onnx, --to or --method.", key="--job")
+    if not job and (overrides or bounded is not None):
+        raise ScenarioError("--set, --bounded and --unbounded need $key.", key="--job")
     if onnx and to is not None:
         raise ScenarioError("$key cannot be combined with --onnx.", key="--to", value=str(to))
     if to is not None:
         typer.echo(_export_metrics(folder, file, _parse_format(to)))
+    elif job:
+        _export_job(folder, file or Path("job"), bounded, overrides or [])
     elif onnx:
         typer.echo(_export_student(folder, file, method))
     else:
         hint = f"Available formats: {', '.join(ExportFormat)}."
-        raise ScenarioError("Either $key FORMAT or --onnx is required.", key="--to", hint=hint)
+        raise ScenarioError("Pass $key FORMAT, --onnx or --job.", key="--to", hint=hint)
 
 
 def _parse_format(name: str) -> ExportFormat:
@@ -52,6 +66,28 @@ def _parse_format(name: str) -> ExportFormat:
             hint="For a table, read the run's summary.json, or call "
             "`fedkd.run(SCENARIO).seed_metrics.to_csv(FILE)`, which reuses a finished run.",
         ) from None
+
+
+def _export_job(folder: Path, target: Path, bounded: bool | None, overrides: list[str]) -> None:
+    from fedkd.app.experiment.job_export import SETTINGS_FILE, export_job
+    from fedkd.federation.run_directory import completed_seeds
+
+    run = completed_seeds(folder)[0]
+    typer.echo(f"run      {run.root}")  # the newest, if there are several
+    try:
+        notices = export_job(run, target, bounded=bounded, overrides=overrides)
+    except ArgumentError as error:
+        if error.key != "bounded":
+            raise
+        error.hint = None
+        answer = ask(f"{error}\nBound the rounds? (yes or no)")
+        if answer not in ("y", "yes", "n", "no"):
+            raise ArgumentError("Pass $key or --unbounded.", key="--bounded") from None
+        notices = export_job(run, target, bounded=answer[0] == "y", overrides=overrides)
+    typer.echo("\n".join(notices))
+    names = " ".join(run.read_manifest().clients)
+    options = f"--server HOST --job {target / SETTINGS_FILE}"
+    typer.echo(f"Next: fedkd deploy invite server {names} {options}")
 
 
 def _export_student(folder: Path, file: Path | None, method: str | None) -> str:

@@ -23,6 +23,7 @@ class _GroupedCommands(TyperGroup):
     """A command group that lists its commands under the titles and in the order of ``PANELS``."""
 
     PANELS: ClassVar[dict[str, tuple[str, ...]]]
+    FORMER: ClassVar[dict[str, str]]
 
     def __init__(self, **settings: Any) -> None:
         super().__init__(**settings)
@@ -34,10 +35,17 @@ class _GroupedCommands(TyperGroup):
                 ordered[name] = command
         self.commands = {**ordered, **self.commands}
 
+    def resolve_command(self, ctx: Any, args: list[str]) -> tuple[str | None, Any, list[str]]:
+        """Find a command, or explain the alternatives to a former one."""
+        if args[0] in self.FORMER and not ctx.resilient_parsing:
+            ctx.fail(self.FORMER[args[0]])
+        return super().resolve_command(ctx, args)
+
 
 class MainCommands(_GroupedCommands):
     """The commands of ``fedkd``, by task."""
 
+    FORMER = _FORMER_COMMANDS
     PANELS: ClassVar = {
         "Set up an experiment": ("init", "check", "schema", "scenarios", "datasets"),
         "Train": ("run", "sweep", "redistill", "cache"),
@@ -47,21 +55,23 @@ class MainCommands(_GroupedCommands):
         "Run across organizations": ("deploy",),
     }
 
-    def resolve_command(self, ctx: Any, args: list[str]) -> tuple[str | None, Any, list[str]]:
-        """Find a command, or explain the alternatives to a former one."""
-        if args[0] in _FORMER_COMMANDS and not ctx.resilient_parsing:
-            ctx.fail(_FORMER_COMMANDS[args[0]])
-        return super().resolve_command(ctx, args)
-
 
 class DeployCommands(_GroupedCommands):
     """The commands of ``fedkd deploy``, by who runs them."""
 
+    FORMER: ClassVar = {
+        "init": "`fedkd deploy invite DIR NAME... --server HOST[:PORT]` now creates the server.",
+        "check": "`fedkd deploy check DIR` is now `fedkd check DIR`.",
+        "serve": "`fedkd deploy serve DIR` is now `fedkd deploy up --foreground DIR`.",
+        "roster": "`fedkd deploy trust DIR FILE` now shows a new roster before installing it, and "
+        "`fedkd check DIR` shows the installed one.",
+        "rotate-key": "`fedkd deploy rotate-key DIR` is now `fedkd deploy renew DIR`.",
+    }
     PANELS: ClassVar = {
         "Try it on one machine": ("demo",),
-        "Coordinator: server and clients": ("init", "invite", "admit", "remove", "renew"),
+        "Coordinator: server and clients": ("invite", "admit", "remove"),
         "Coordinator: jobs": ("submit", "jobs", "wait", "cancel", "resume"),
-        "Client: keys and data": ("join", "trust", "rotate-key", "refresh", "new-budget"),
+        "Client: keys and data": ("join", "trust", "refresh", "new-budget"),
         "Client: jobs": ("review", "approve", "reject", "fetch"),
-        "Any machine": ("check", "up", "serve", "status", "down", "roster"),
+        "Any machine": ("up", "status", "down", "renew"),
     }

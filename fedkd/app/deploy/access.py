@@ -99,7 +99,7 @@ class AccessControl:
             raise DeployError(
                 "A stock Flower SuperNode cannot join a fedkd server.",
                 code="stock_supernode",
-                hint="Run `fedkd deploy serve` on the client. To keep your SuperNodes, use "
+                hint="Run `fedkd deploy up` on the client. To keep your SuperNodes, use "
                 "`fedkd.flower` with a stock SuperLink (see docs/own-code.md).",
             )
         check_protocol(headers[PROTOCOL_HEADER])

@@ -109,7 +109,7 @@ def read_certificate(file: Path) -> x509.Certificate:
         return x509.load_pem_x509_certificate(file.read_bytes())
     except (OSError, ValueError) as error:
         message = "Cannot read a PEM certificate from $value."
-        hint = "Restore the file created by `fedkd deploy init`."
+        hint = "Restore the file created by `fedkd deploy invite --server`."
         raise DeployError(message, key="certificate", value=str(file), hint=hint) from error
 
 
@@ -199,7 +199,7 @@ def _read_authority_key(file: Path) -> ec.EllipticCurvePrivateKey:
         key = None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         message = "Cannot read the CA's private key from $value."
-        hint = "Pass the `authority` directory created by `fedkd deploy init`."
+        hint = "Pass the `authority` directory created by `fedkd deploy invite --server`."
         raise DeployError(message, key="key", value=str(file), hint=hint)
     return key
 

@@ -27,7 +27,7 @@ STATUS_FILE = "status.json"
 LOG_TIME_FORMAT = "%Y-%m-%dT%H:%M:%S%z"
 MAX_LOG_BYTES = 10_000_000
 NUM_OLD_LOGS = 5
-SERVE_COMMAND = (sys.executable, "-P", "-m", "fedkd", "deploy", "serve")
+SERVE_COMMAND = (sys.executable, "-P", "-m", "fedkd", "deploy", "up", "--foreground")
 
 
 @contextmanager

@@ -18,6 +18,7 @@ from fedkd.app.deploy.layout import check_deployable
 from fedkd.app.deploy.settings import CLIENT_FILE, read_client_settings
 from fedkd.app.deploy.submit import JobClient
 from fedkd.app.experiment.prepare import prepare_run
+from fedkd.app.scenario.bound import lacks_bound_choice
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.load import read_scenario
 from fedkd.app.tasks.task_type import get_task
@@ -128,7 +129,10 @@ def run_demo(
     """
     overrides = [] if file else [DEMO_PRIVACY]
     output = f"run.output_dir={root / 'data'}"
-    scenario = read_scenario(file or Path("quickstart"), [*overrides, output])
+    file = file or Path("quickstart")
+    scenario = read_scenario(file, [*overrides, output])
+    if lacks_bound_choice(scenario):  # All clients are this machine's, as in a simulation.
+        scenario = read_scenario(file, [*overrides, output, "rounds.bounded=false"])
     server = root / "server"
     scenario = scenario.experiments[0].model_copy(update={"seeds": scenario.seeds[:1]})
     if isinstance(scenario, Scenario):

@@ -11,10 +11,11 @@ import re
 import secrets
 import shutil
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import Any
 
 import tomli_w
 from jinja2 import Environment, PackageLoader, StrictUndefined
@@ -28,12 +29,14 @@ from fedkd.app.deploy.settings import (
     PROTOCOL_VERSION,
     SERVER_FILE,
     TOKEN_FILE,
+    ServerSettings,
     check_protocol,
     join_address,
     read_client_settings,
     read_server_settings,
     split_address,
 )
+from fedkd.config import PositiveInt
 from fedkd.errors import DeployError, closest
 from fedkd.federation.client_settings import CLIENT_NAME_PATTERN, ClientName
 from fedkd.federation.protocol.roster import (
@@ -57,7 +60,12 @@ _NEW_KEY_FILE = "new-node.key"
 
 
 class Invitation(Document):
-    """A single-use offer to join the server at ``HOST:PORT``, with its CA certificate."""
+    """A single-use offer to join the server at ``HOST:PORT``, with its CA certificate.
+
+    Attributes:
+        job: The first job, if any, as it will be submitted.
+        data_schema: That job's schema file, if it also says how to read the labels.
+    """
 
     protocol: int
     name: ClientName
@@ -65,6 +73,8 @@ class Invitation(Document):
     ca: str
     expires: AwareDatetime
     nonce: str
+    job: dict[str, Any] | None = None
+    data_schema: dict[str, Any] | None = None
 
     def check(self) -> None:
         """Raise :class:`DeployError` if the invitation cannot be used."""
@@ -82,18 +92,21 @@ class Application(Document):
 
     Attributes:
         invitation: Fingerprint of the invitation. Empty if the client's current key vouches for it.
+        num_samples: The size that the client declares, if it joined for a job.
         signatures: Signatures by the new key and, without an invitation, by the current one.
     """
 
     name: ClientName
     key: PublicKey
     invitation: str
+    num_samples: PositiveInt | None = None
     signatures: tuple[str, ...] = ()
 
     @property
     def payload(self) -> bytes:
         """The signed fields."""
-        return f"fedkd application\n{self.name}\n{self.key}\n{self.invitation}".encode()
+        fields = (self.name, self.key, self.invitation, str(self.num_samples))
+        return "\n".join(["fedkd application", *fields]).encode()
 
     def is_signed_by(self, key: str) -> bool:
         """Return whether the owner of a public key signed the application."""
@@ -108,7 +121,7 @@ def init_server(folder: Path, host: str, port: int) -> None:
     """
     if not re.fullmatch(r"[A-Za-z0-9._-]+|[0-9A-Fa-f]*:[0-9A-Fa-f]*:[0-9A-Fa-f:.]*", host):
         message = "$key must be a host name or an IP address, but got $value."
-        raise DeployError(message, key="--server", value=host, hint="Set the port with --port.")
+        raise DeployError(message, key="--server", value=host, hint="Write HOST or HOST:PORT.")
     if not 0 < port < 65536:
         raise DeployError("$key must be from 1 to 65535, but got $value.", key="--port", value=port)
     with _new_directory(folder, [SERVER_FILE], name="server", host=host, port=port) as new:
@@ -121,16 +134,46 @@ def init_server(folder: Path, host: str, port: int) -> None:
         Roster().write(new / ROSTER_FILE)
 
 
-def invite(folder: Path, name: str, days: float = 7) -> Path:
+def ensure_server(folder: Path, address: str) -> bool:
+    """Create the server at ``HOST[:PORT]`` unless it exists, and return whether it is new."""
+    if address.count(":") == 1 or address.startswith("["):
+        host, port = split_address(address)
+    else:
+        host, port = address, ServerSettings(host=address).port
+    if (folder / SERVER_FILE).is_file():
+        settings = read_server_settings(folder)
+        if (settings.host, settings.port) == (host, port):
+            return False
+    init_server(folder, host, port)
+    return True
+
+
+def check_name(name: str) -> None:
+    """Raise :class:`DeployError` if a client cannot have this name."""
+    if not re.fullmatch(CLIENT_NAME_PATTERN, name):
+        hint = "Use at most 100 letters, digits and the characters -_.+, as in clinic-1."
+        raise DeployError("Invalid client name $value.", key="NAME", value=name, hint=hint)
+
+
+def expected_clients(folder: Path, names: Collection[str], count: int) -> tuple[str, ...]:
+    """Return the members and ``names``, and if they are fewer than ``count``, earlier invitees."""
+    members = read_roster(folder).active if (folder / ROSTER_FILE).is_file() else {}
+    clients = {*members, *names}
+    if len(clients) < count:
+        clients.update(file.stem for file in folder.glob("invitations/*.json"))
+    return tuple(sorted(clients))
+
+
+def invite(folder: Path, name: str, days: float = 7, **terms: Any) -> Path:
     """Write an invitation, which replaces any earlier one for this name, and return its path.
+
+    ``terms`` are its ``job`` and ``data_schema``, if it has them.
 
     Raises:
         DeployError: If the client name is invalid.
     """
     settings = read_server_settings(folder)
-    if not re.fullmatch(CLIENT_NAME_PATTERN, name):
-        hint = "Use at most 100 letters, digits and the characters -_.+, as in clinic-1."
-        raise DeployError("Invalid client name $value.", key="NAME", value=name, hint=hint)
+    check_name(name)
     invitation = Invitation(
         protocol=PROTOCOL_VERSION,
         name=name,
@@ -138,6 +181,7 @@ def invite(folder: Path, name: str, days: float = 7) -> Path:
         ca=(folder / "ca.crt").read_text("ascii"),
         expires=datetime.now(UTC) + timedelta(days=days),
         nonce=secrets.token_hex(16),
+        **terms,
     )
     file = _invitation_file(folder, name)
     invitation.write(file)
@@ -145,7 +189,13 @@ def invite(folder: Path, name: str, days: float = 7) -> Path:
 
 
 def join(
-    folder: Path, file: Path, fingerprint: str, data: Path | None = None, *, topics: bool = False
+    folder: Path,
+    file: Path,
+    fingerprint: str,
+    data: Path | None = None,
+    *,
+    topics: bool = False,
+    set_up: Callable[[Path, Invitation], int | None] | None = None,
 ) -> Path:
     """Create a client directory from an invitation, and return the application to send back.
 
@@ -155,7 +205,16 @@ def join(
         fingerprint: The invitation's fingerprint, received over a second channel.
         data: The client's private data file, to be entered in ``client.toml``.
         topics: Whether to write the settings for a topic model instead of a classifier.
+        set_up: Completes the new directory for the invitation's job, and returns the client's size.
     """
+    if (folder / CLIENT_FILE).is_file():
+        raise DeployError(
+            "$value is already a client. An invitation never changes its policy or budget.",
+            key="DIR",
+            value=str(folder),
+            hint="Decide on further jobs with `fedkd deploy review`. If it is not admitted, apply "
+            "again with `fedkd deploy renew DIR --invitation FINGERPRINT`.",
+        )
     invitation = Invitation.read(file, fingerprint)
     invitation.check()
     with _new_directory(
@@ -169,7 +228,8 @@ def join(
     ) as new:
         write_text(new / "ca.crt", invitation.ca)
         certificates.read_certificate(new / "ca.crt")
-        _apply(new / NODE_KEY_FILE, invitation.name, invitation.fingerprint)
+        size = set_up(new, invitation) if set_up else None
+        _apply(new / NODE_KEY_FILE, invitation.name, invitation.fingerprint, size)
     return folder / APPLICATION_FILE
 
 
@@ -181,10 +241,11 @@ def rotate_key(folder: Path, invitation: str = "") -> Path:
     return _apply(folder / _NEW_KEY_FILE, read_client_settings(folder).name, invitation)
 
 
-def admit(folder: Path, file: Path, num_samples: int) -> Roster:
+def admit(folder: Path, file: Path, num_samples: int | None = None) -> Roster:
     """Add an application's key to the roster and retire the client's previous key.
 
-    Admitting a client's current key again only changes its agreed size.
+    Admitting a client's current key again only changes its agreed size. That defaults to its
+    present one, or else to the size in the application.
 
     Raises:
         DeployError: If neither a valid invitation nor the client's current key backs the
@@ -195,6 +256,11 @@ def admit(folder: Path, file: Path, num_samples: int) -> Roster:
     key = application.key
     with _edit_roster(folder) as members:
         current = next((m for m in members if m.name == name and not m.retired), None)
+        num_samples = num_samples or (current or application).num_samples
+        if num_samples is None:
+            message = "The application of $value declares no size."
+            hint = "Pass the size that you agreed on with --num-samples."
+            raise DeployError(message, key="--num-samples", value=name, hint=hint)
         member = Member(name=name, key=key, num_samples=num_samples, admitted=datetime.now(UTC))
         if current and current.key == key:
             resized = current.model_copy(update={"num_samples": num_samples})
@@ -204,7 +270,7 @@ def admit(folder: Path, file: Path, num_samples: int) -> Roster:
             others = {m.name.lower() for m in members if m.name != name}
             if name.lower() in others or any(m.key == key for m in members):
                 message = "The key or name of $value has been used before."
-                hint = "Use `fedkd deploy rotate-key`. Names must differ in more than case."
+                hint = "Use `fedkd deploy renew`. Names must differ in more than case."
                 raise DeployError(message, code="member_exists", value=name, hint=hint)
             members[:] = [*_retire(members, name), member]
             _invitation_file(folder, name).unlink(missing_ok=True)
@@ -249,10 +315,12 @@ def trust(folder: Path, file: Path, fingerprint: str) -> Roster:
     return roster
 
 
-def _apply(key: Path, name: str, invitation: str) -> Path:
+def _apply(key: Path, name: str, invitation: str, size: int | None = None) -> Path:
     if not key.exists():  # The coordinator may already have admitted a pending key.
         certificates.make_node_key(key, name)
-    application = Application(name=name, key=public_key(key), invitation=invitation)
+    application = Application(
+        name=name, key=public_key(key), invitation=invitation, num_samples=size
+    )
     signers = [key] if invitation else [key, key.with_name(NODE_KEY_FILE)]
     signatures = tuple(sign(signer, application.payload) for signer in signers)
     application.model_copy(update={"signatures": signatures}).write(key.with_name(APPLICATION_FILE))

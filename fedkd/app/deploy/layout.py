@@ -15,11 +15,15 @@ import numpy as np
 
 from fedkd._utils.files import write_json, write_text
 from fedkd.app.deploy.settings import STATE_DIR, WORK_DIR
+from fedkd.app.deploy.status import describe_disclosure
 from fedkd.app.experiment.prepare import write_scenario, write_server_files
+from fedkd.app.scenario.bound import check_bound_choice
 from fedkd.app.scenario.config import AnyScenario, TopicScenario
 from fedkd.app.scenario.load import dump_scenario
+from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.app.tasks.deployment import ServerSetup
 from fedkd.app.tasks.task_type import get_task
+from fedkd.data.schema import DataSchema
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import DataError, DeployError
 from fedkd.federation.protocol.client_config import check_transfer_size
@@ -51,8 +55,8 @@ def check_deployable(scenario: AnyScenario, clients: Sequence[str]) -> None:
     get_task(scenario).check(scenario, deployed=True)
     check_one_experiment(scenario)
     if scenario.clients.count != len(clients):
-        message = f"$key is $value, but the roster has {len(clients)} clients."
-        hint = "Update it."
+        message = f"$key is $value, but the federation has {len(clients)} clients."
+        hint = f"Invite and admit all of them, or pass `--set clients.count={len(clients)}`."
         raise DataError(message, key="clients.count", value=scenario.clients.count, hint=hint)
     scenario.check_clients(clients)
 
@@ -80,16 +84,40 @@ def create_job(folder: Path, scenario: AnyScenario) -> Job:
     """
     roster = read_roster(folder)
     folder = folder.resolve()
-    clients = tuple(roster.active)
+    job, setups = draft_job(folder, scenario, tuple(roster.active), datetime.now(UTC).isoformat())
+    write_job(folder, job, setups, roster)
+    return job
+
+
+def draft_job(
+    folder: Path, scenario: AnyScenario, clients: tuple[str, ...], submitted: str = ""
+) -> tuple[Job, dict[int, ServerSetup[Any]]]:
+    """Return a server's job for these clients, and its data by seed, without writing anything."""
     scenario = as_remote(scenario)
     check_deployable(scenario, clients)
     with contextlib.chdir(folder):
         setups = load_setups(scenario)
         public = {seed: setup.public_data() for seed, setup in setups.items()}
-    submitted = datetime.now(UTC).isoformat()
     job = Job(submitted=submitted, scenario=job_settings(scenario), clients=clients, public=public)
-    write_job(folder, job, setups, roster)
-    return job
+    return job, setups
+
+
+def invitation_terms(
+    folder: Path, scenario: AnyScenario, clients: tuple[str, ...]
+) -> tuple[dict[str, Any], str]:
+    """Return the fields with which invitations carry a job, and a description of what they hold."""
+    folder = folder.resolve() if folder.is_dir() else Path.cwd()
+    check_settings_are_used(scenario)
+    job, _ = draft_job(folder, scenario, clients)
+    terms = {"job": job.model_dump(mode="json")}
+    data = scenario.plan.data
+    with contextlib.chdir(folder):
+        schema = DataSchema.read(data.schema_) if data.schema_ else DataSchema()
+    if data.label_column in schema.names:
+        used = (*(data.input_columns or schema.names), data.label_column)
+        terms["data_schema"] = schema.select(n for n in schema.names if n in used).to_dict()
+    shared = count_shared_samples(job, scenario)
+    return terms, describe_disclosure(shared, find_indirect_disclosures(job, scenario))
 
 
 def as_remote(scenario: AnyScenario) -> AnyScenario:
@@ -99,11 +127,12 @@ def as_remote(scenario: AnyScenario) -> AnyScenario:
 
 
 def load_setups(scenario: AnyScenario) -> dict[int, ServerSetup[Any]]:
-    """Load each seed's public data. Raise :class:`DataError` if clients would refuse its size."""
+    """Load each seed's public data. Raise :class:`FedkdError` if no job can be made of it."""
     setups = {seed: get_task(scenario).server_setup(scenario, seed) for seed in scenario.seeds}
     if scenario.plan.queries_transfer_set:
         for setup in setups.values():
             check_transfer_size(len(setup.public.transfer) - setup.public.num_augmented)
+    check_bound_choice(scenario)
     return setups
 
 

@@ -12,11 +12,12 @@ from flwr.app import Message
 from pydantic import BaseModel, Field
 
 from fedkd._utils.disk import DISK_FULL, is_disk_error
-from fedkd._utils.files import read_json_or_none, read_text_or_none, write_json
+from fedkd._utils.files import read_json_or_none, read_jsonl, read_text_or_none, write_json
 from fedkd._utils.logs import printable
 from fedkd.app.deploy.connection import connect
 from fedkd.app.deploy.probe import diagnose, raise_for_refusal
 from fedkd.app.deploy.settings import (
+    DECISIONS_FILE,
     DELIVERED_FILE,
     MEMBER_PATH,
     OPEN_JOBS_FILE,
@@ -41,12 +42,13 @@ HEARTBEAT_SECONDS = 2.0
 MAX_OPEN_JOBS = 100
 APPROVED = "approved"
 PENDING = "not approved"
+REJECTED = "rejected"
 # The standing policy is applied to open jobs again whenever one of these files changes.
 _APPROVAL_INPUTS = ("policy.toml", "client.toml", ROSTER_FILE, f"{STATE_DIR}/data-version.json")
 
 
 class Heartbeat(BaseModel):
-    """The status sent to the server. A job is ``APPROVED``, ``PENDING`` or has a refusal text.
+    """The status sent to the server. A job has the operator's decision, or a refusal text.
 
     It never has the free space, which would tell the server the size of the client's files.
     """
@@ -63,6 +65,15 @@ class HeartbeatReply(BaseModel):
     roster: str = ""
     jobs: list[JobId] = Field([], max_length=MAX_OPEN_JOBS)
     completed: list[JobId] = Field([], max_length=MAX_OPEN_JOBS)
+
+
+def read_decision(folder: Path, job: str) -> str:
+    """Return ``APPROVED``, ``REJECTED`` or ``PENDING``. Only the operator can reject a job."""
+    state = folder / STATE_DIR
+    if is_approved(state, job):
+        return APPROVED
+    latest = {entry["job"]: entry["approved"] for entry in read_jsonl(state / DECISIONS_FILE)}
+    return PENDING if latest.get(job, True) else REJECTED
 
 
 class ClientService:
@@ -126,8 +137,8 @@ class ClientService:
         known = self._state.jobs if inputs == self._inputs else {}
         jobs = {job: known.get(job) or self._download(job) for job in self._server.jobs}
         for job, text in jobs.items():
-            if text in (APPROVED, PENDING):
-                jobs[job] = APPROVED if is_approved(self.folder / STATE_DIR, job) else PENDING
+            if text in (APPROVED, PENDING, REJECTED):
+                jobs[job] = read_decision(self.folder, job)
             if jobs[job] != self._state.jobs.get(job):
                 logger.info("job %s: %s", job, jobs[job])
         if self.monitor.status.ready and read_json_or_none(self.folder / OPEN_JOBS_FILE) != [*jobs]:

@@ -32,7 +32,7 @@ def diagnose(address: str, error: BaseException) -> DeployError:
         if error.verify_code in _OUTSIDE_VALIDITY:
             code, hint = "certificate_expired", "Check the clock, or run `fedkd deploy renew`."
         elif error.verify_code in _WRONG_HOST:
-            code, hint = "wrong_host", "Use the host given to `fedkd deploy init --server`."
+            code, hint = "wrong_host", "Use the host given to `fedkd deploy invite --server`."
     elif type(error) is ssl.SSLError:
         code, hint = "no_tls", "It does not use TLS. Check the port in server.toml."
     elif isinstance(error, socket.gaierror):

@@ -19,7 +19,7 @@ from flwr.app import Context, RecordDict
 from fedkd._utils.disk import DISK_FULL, disk_full_error, is_disk_error
 from fedkd._utils.files import read_json, write_json, write_text
 from fedkd._utils.logs import printable
-from fedkd.app.deploy.node import APPROVED, Heartbeat
+from fedkd.app.deploy.node import APPROVED, PENDING, REJECTED, Heartbeat
 from fedkd.app.deploy.settings import (
     MAX_OUTAGE_HOURS,
     PROTOCOL_VERSION,
@@ -30,6 +30,7 @@ from fedkd.app.deploy.settings import (
 from fedkd.app.deploy.status import JobState, JobStatus
 from fedkd.app.deploy.worker import ForkedCall
 from fedkd.app.engines.apps import server_app
+from fedkd.app.report.shortfall import describe_shortfall
 from fedkd.app.scenario.load import parse_scenario, resolve_plugins
 from fedkd.app.scenario.paths import resolve_paths
 from fedkd.errors import BudgetError, DeployError, FedkdError, PolicyError, QuorumError, closest
@@ -114,7 +115,7 @@ class Scheduler:
         return self._saved.get(job.id) == job.model_dump_json()
 
     def resume(
-        self, job: JobStatus, members: Collection[str], *, finish: bool = False
+        self, job: JobStatus, members: Collection[str], *, finish: bool = False, start: bool = False
     ) -> JobStatus:
         """Queue a failed or canceled job again, or end the pause of a waiting one.
 
@@ -122,6 +123,7 @@ class Scheduler:
             job: The job, which keeps all replies that it has stored.
             members: The names in the roster. The job goes on without clients that have left it.
             finish: Whether to stop waiting for a quorum, and keep the best student so far.
+            start: Whether to go ahead with any quorum, without undecided or absent clients.
 
         Raises:
             DeployError: If the job is running or complete, or its directory was deleted.
@@ -140,6 +142,7 @@ class Scheduler:
         job.failures = 0
         job.error = ""
         job.finish = finish
+        job.start = start
         return self.update(job, "waiting")
 
     def step(self, clients: Heartbeats, *, can_write: bool = True) -> None:
@@ -150,6 +153,7 @@ class Scheduler:
             can_write: Whether the server's disk has space. No job starts without it.
         """
         for job in list(self.jobs.values()):
+            _note_rejections(job, clients)
             if not job.is_open:
                 self._save(job)
             elif removed := sorted(set(job.clients) - set(clients)):
@@ -180,23 +184,29 @@ class Scheduler:
 
     def _start_if_ready(self, job: JobStatus, clients: Heartbeats) -> None:
         states = {name: _readiness(job.id, clients[name]) for name in job.clients}
+        states |= dict.fromkeys(set(job.rejected) & set(states), REJECTED)
         ready = [name for name, state in states.items() if state == APPROVED]
         waited = _now() - max(job.stopped or job.submitted, self._started)
         # A job that has run before does not wait again for the clients that it started without.
-        has_all = set(ready) >= set(job.participants or states).intersection(states)
-        has_quorum = len(ready) >= job.quorum and (has_all or waited.total_seconds() > job.timeout)
+        awaited = set(job.participants or states).intersection(states) - {*ready, *job.rejected}
+        # The timeout is for faults. People take days, so it does not apply to the first start.
+        is_overdue = bool(job.participants) and waited.total_seconds() > job.timeout
+        has_quorum = len(ready) >= job.quorum and (not awaited or job.start or is_overdue)
         is_outage = sum(state in (APPROVED, _BUSY) for state in states.values()) < job.quorum
         is_abandoned = bool(job.participants) and is_outage and waited > self._max_outage
         finish = job.finish or is_abandoned
         if (has_quorum or finish) and _now() >= _retry_time(job):
             job.participants = sorted({*job.participants, *ready})
+            job.shortfall = _describe_missing(job)
+            job.start = False
             job.finish = finish
             quorum = 0 if finish else job.quorum
             self._running = job, ForkedCall("server", run_job, self.folder, job.runs, quorum)
             self.update(job, "running")
         else:
             reasons = (f"{name}: {state}" for name, state in states.items() if name not in ready)
-            self.update(job, "waiting", _describe_wait(job, "; ".join(reasons)))
+            lines = ["; ".join(reasons), *_describe_options(job, len(ready))]
+            self.update(job, "waiting", _describe_wait(job, "\n".join(lines)))
 
     def _watch(self, job: JobStatus, task: ForkedCall[None], clients: Heartbeats) -> None:
         is_done = task.done()  # before reading, or the last round could be missed
@@ -221,6 +231,7 @@ class Scheduler:
                 self.update(job, "failed", job.error)
         else:
             job.error = ""
+            job.shortfall = describe_shortfall({run.root.name: run.warnings() for run in runs})
             self.update(job, "completed")
 
     def _can_retry(self, job: JobStatus, error: FedkdError, clients: Heartbeats) -> bool:
@@ -275,6 +286,37 @@ def _describe_wait(job: JobStatus, missing_clients: str) -> str:
         "See `fedkd deploy resume --help`, or cancel it."
     )
     return "\n".join(filter(None, (job.error, retry, missing_clients)))
+
+
+def _note_rejections(job: JobStatus, clients: Heartbeats) -> None:
+    """Remember who has rejected a job, so that it does not wait for them once they are offline."""
+    rejected = set(job.rejected)
+    for name, heartbeat in clients.items():
+        decision = heartbeat.jobs.get(job.id) if heartbeat else None
+        if decision == REJECTED and name in job.clients:
+            rejected.add(name)
+        elif decision in (APPROVED, PENDING):
+            rejected.discard(name)
+    job.rejected = sorted(rejected)
+
+
+def _describe_options(job: JobStatus, num_ready: int) -> Iterator[str]:
+    """Say what the coordinator can do about a job that has never started."""
+    if job.participants:
+        return
+    if num_ready >= job.quorum:
+        yield f"To start without them, run `fedkd deploy resume DIR {job.id} --start`."
+    elif job.start or job.rejected:
+        yield (
+            f"It needs {job.quorum} clients, and has {num_ready}. To run with fewer, cancel it and "
+            "submit it with a lower `clients.quorum`."
+        )
+
+
+def _describe_missing(job: JobStatus) -> list[str]:
+    """Name the clients without which a job has started."""
+    missing = [name for name in job.clients if name not in job.participants]
+    return [f"The job started without {', '.join(missing)}."] if missing else []
 
 
 def _describe_absent(job: JobStatus, clients: Heartbeats) -> Iterator[str]:

@@ -167,10 +167,12 @@ class ServerService:
                 self.scheduler.update(status, "canceled")
             return self._saved(status)
 
-    def _resume(self, job: str, *, finish: bool = False) -> JobStatus:
+    def _resume(self, job: str, *, finish: bool = False, start: bool = False) -> JobStatus:
         with self._lock:
             status = self.scheduler.find(job)
-            return self._saved(self.scheduler.resume(status, self._nodes, finish=finish))
+            return self._saved(
+                self.scheduler.resume(status, self._nodes, finish=finish, start=start)
+            )
 
     def _saved(self, job: JobStatus) -> JobStatus:
         """Return a job, or raise if the operator's command would not survive a restart."""

@@ -27,6 +27,8 @@ CLIENT_FILE = "client.toml"
 STATE_DIR = "state"  # Jobs, teachers and ledgers.
 WORK_DIR = "work"  # The server's results.
 OPEN_JOBS_FILE = f"{STATE_DIR}/open-jobs.json"  # What a client last heard from the server.
+# In the state: what later approvals depend on. Unlike the ledger, it is never archived.
+DECISIONS_FILE = "approvals.jsonl"
 TOKEN_FILE = "control.token"  # Authorizes submitting and canceling jobs.
 MAX_OUTAGE_HOURS = 24.0
 SettingsT = TypeVar("SettingsT", bound=BaseConfig)
@@ -95,7 +97,7 @@ def is_server(folder: Path) -> bool:
     if (folder / CLIENT_FILE).is_file():
         return False
     message = f"The directory $value contains neither {SERVER_FILE} nor {CLIENT_FILE}."
-    hint = "Pass a directory created by `fedkd deploy init` or `fedkd deploy join`."
+    hint = "Pass a directory created by `fedkd deploy invite --server` or `fedkd deploy join`."
     raise DeployError(message, key="folder", value=str(folder), hint=hint)
 
 
@@ -117,7 +119,7 @@ def _check_format(folder: Path) -> None:
     """Refuse a deployment directory that an incompatible version of fedkd created."""
     if (folder / STATE_DIR).is_dir() or (folder / "environment.sh").is_file():
         hint = (
-            "Run `fedkd deploy init` in a new directory. The privacy budget spent here still "
+            "Enroll again in a new directory. The privacy budget spent here still "
             "counts: subtract it from the limits in the new policy.toml."
         )
         check_version(read_marker(folder), folder, DeployError, hint)
@@ -129,7 +131,7 @@ def _read(file: Path, kind: type[SettingsT]) -> SettingsT:
         text = file.read_text(encoding="utf-8")
         values = tomllib.loads(text)
     except FileNotFoundError as error:
-        hint = "Pass a directory created by `fedkd deploy init` (server) or `join` (client)."
+        hint = "Pass a directory created by `fedkd deploy invite --server` or `join`."
         message = "Cannot find $value."
         raise DeployError(message, value=str(file), code="missing_settings", hint=hint) from error
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:

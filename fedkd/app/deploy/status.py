@@ -49,13 +49,30 @@ _FAILED_WRITE_SECONDS = 10
 _BLOCK_BYTES = 512  # the unit of `st_blocks`
 
 
+def describe_disclosure(shared: dict[str, int], indirect: list[str]) -> str:
+    """Say what leaves the server with a job, given these fields of :class:`JobStatus`."""
+    parts = [f"{count:,} distinct rows of `{key}`" for key, count in shared.items()]
+    rows = " and ".join(parts) or "no rows"
+    sent = f"Every client receives the settings, class names, any schema, and {rows}."
+    caveats = {
+        "data.schema": "The schema has categories, words and ranges from private rows.",
+        "server.source": "The student can reveal rows of `server.source`.",
+        "server.from": "The student can reveal the rows of `data.source` that `[server]` uses.",
+    }
+    return " ".join([sent, *(text for key, text in caveats.items() if key in indirect)])
+
+
 class JobStatus(BaseModel):
     """A submitted job.
 
     Attributes:
         detail: Whom the job waits for, its current stage, or why it failed.
         runs: Each seed's run directory, relative to the server directory.
-        quorum: Number of clients with which it starts after waiting ``timeout`` seconds for all.
+        quorum: The fewest clients with which it runs.
+        timeout: Seconds for which an interrupted job waits for all of its participants.
+        rejected: The clients whose latest known decision is a rejection.
+        start: Whether the coordinator has told it not to wait for undecided or absent clients.
+        shortfall: How it has had fewer clients or rounds than planned.
         participants: The clients that were ready for any of its attempts.
         failures: Number of failed attempts, of which ``crashes`` ended with a dead process.
         error: Why the last attempt failed.
@@ -76,6 +93,9 @@ class JobStatus(BaseModel):
     crashes: int = 0
     quorum: int = 1
     timeout: float = 0
+    rejected: list[str] = []
+    start: bool = False
+    shortfall: list[str] = []
     participants: list[str] = []
     failures: int = 0
     error: str = ""
@@ -88,15 +108,7 @@ class JobStatus(BaseModel):
     @property
     def disclosure(self) -> str:
         """A description of what leaves the server with the job."""
-        parts = [f"{count:,} distinct rows of `{key}`" for key, count in self.shared.items()]
-        rows = " and ".join(parts) or "no rows"
-        sent = f"Every client receives the settings, class names, any schema, and {rows}."
-        caveats = {
-            "data.schema": "The schema has categories, words and ranges from private rows.",
-            "server.source": "The student can reveal rows of `server.source`.",
-            "server.from": "The student can reveal the rows of `data.source` that `[server]` uses.",
-        }
-        return " ".join([sent, *(text for key, text in caveats.items() if key in self.indirect)])
+        return describe_disclosure(self.shared, self.indirect)
 
     @property
     def is_open(self) -> bool:
@@ -108,11 +120,17 @@ class JobStatus(BaseModel):
         """One line for each round that has ended."""
         return [f"seed {metrics.seed}, {metrics}" for metrics in self.rounds]
 
+    @property
+    def shortfall_lines(self) -> list[str]:
+        """One line for each way in which the job has done less than planned."""
+        return [f"Less than planned: {text}" for text in self.shortfall]
+
     def __str__(self) -> str:
         title = f"job {self.id}  {self.submitted:%F %R}  {self.state:9}  {self.name}"
+        lines = [*self.round_lines[-_SHOWN_ROUNDS:], *self.detail.splitlines()]
         if self.state == "completed":
-            return "\n  ".join([title, *self.runs])
-        return "\n  ".join([title, *self.round_lines[-_SHOWN_ROUNDS:], *self.detail.splitlines()])
+            lines = self.runs
+        return "\n  ".join([title, *self.shortfall_lines, *lines])
 
 
 class Status(BaseModel):

@@ -74,22 +74,28 @@ class JobClient:
         """Stop a job. A job that has already ended is left unchanged."""
         return JobStatus(**self._call("DELETE", f"/{job}"))
 
-    def resume(self, job: str, *, finish: bool = False) -> JobStatus:
+    def resume(self, job: str, *, finish: bool = False, start: bool = False) -> JobStatus:
         """Continue a failed, canceled or waiting job from its stored replies.
 
+        With ``start``, it does not wait for undecided or absent clients beyond its quorum.
         With ``finish``, it does not wait for a quorum, and keeps its best student so far.
         """
-        return JobStatus(**self._call("POST", f"/{job}/resume?finish={finish}"))
+        return JobStatus(**self._call("POST", f"/{job}/resume?finish={finish}&start={start}"))
 
     def wait(self, job: str, log: LogFunction) -> JobStatus:
         """Log a job's progress, across server restarts, until it ends; raise if it fails."""
         shown = ""
         num_shown_rounds = 0
+        shortfall: list[str] = []
         last_seen = float("-inf")
         while True:
             try:
                 status = JobStatus(**self._call("GET", f"/{job}"))
                 last_seen = time.monotonic()
+                for line in status.shortfall_lines:
+                    if line not in shortfall:
+                        log(line)
+                shortfall = status.shortfall_lines
                 for line in status.round_lines[num_shown_rounds:]:
                     log(line)
                     num_shown_rounds += 1

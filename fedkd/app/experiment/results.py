@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from copy import copy
@@ -15,6 +16,7 @@ from fedkd._utils.cache.keys import code_hash
 from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_arrays, read_json, read_json_or_none
 from fedkd.app.experiment.integrity import report_corruption
+from fedkd.app.experiment.job_export import SETTINGS_FILE, export_job
 from fedkd.app.experiment.settings import read_scenario_values
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import check_positive_class, read_result
@@ -146,6 +148,27 @@ class RunResults:
     def warnings(self) -> tuple[str, ...]:
         """Warnings about the data, the clients, and the sites where the student does poorly."""
         return self.fit_warnings or run_warnings(self.seeds)
+
+    def export_job(self, folder: str | Path, *, bounded: bool | None = None) -> Path:
+        """Write the first seed's settings, schema and classes as a job for ``fedkd deploy``.
+
+        The job has no rows or paths. This prints the ranges and categories that came from the data
+        to standard error. Review them before you share the job, since ε does not cover them.
+
+        Args:
+            folder: The directory to create.
+            bounded: Whether to limit each site's influence, which resists backdoors but can cost
+                accuracy. Anchored rounds without secure aggregation require a choice.
+
+        Returns:
+            The path of ``job.toml``.
+
+        Raises:
+            FedkdError: If ``folder`` exists, the choice is missing or the run cannot be deployed.
+        """
+        for notice in export_job(self.seeds[0], Path(folder), bounded=bounded):
+            print(notice, file=sys.stderr)
+        return Path(folder, SETTINGS_FILE)
 
     def __str__(self) -> str:
         results = [read_result(seed) for seed in self.seeds]

@@ -22,6 +22,7 @@ from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import SeedResult, check_positive_class
 from fedkd.app.report.sections.leakage import describe_scope
 from fedkd.app.report.seed_warnings import merge_warnings, with_codes
+from fedkd.app.report.shortfall import describe_shortfall
 from fedkd.app.report.sites_text import site_warnings
 from fedkd.app.scenario.sharing import PathMask
 
@@ -74,9 +75,8 @@ def render_page(
     texts = (tomli_w.dumps(PathMask().read(folder.scenario)) for folder in folders)
     environments = (read_json_or_none(folder.root / "environment.json") for folder in folders)
     devices = {(f"device of {key}", name) for r in results for key, name in r.devices.items()}
-    warnings = merge_warnings(
-        {str(r.seed): with_codes(r.warnings, r.warning_codes) for r in results}
-    )
+    by_seed = {str(r.seed): with_codes(r.warnings, r.warning_codes) for r in results}
+    warnings = merge_warnings(by_seed)
     if len({folder.root.parent for folder in folders}) == 1:  # Several runs have no one student.
         warnings += site_warnings(results)
     script = render_template("report.js")
@@ -84,6 +84,7 @@ def render_page(
     return render_template(
         "base.html",
         warnings=[*warnings, *check_positive_class(r.positive for r in results)],
+        shortfall=describe_shortfall(by_seed),
         script=script,
         script_hash=b64encode(sha256(script.encode()).digest()).decode(),
         sections=sections,

@@ -89,7 +89,7 @@ def _load(
 ) -> AnyScenario:
     values, text = read_values(path)
     for override in overrides:
-        _apply_override(values, override)
+        apply_override(values, override)
     with add_error_locations(path, overrides):
         resolve_paths(
             values,
@@ -241,7 +241,8 @@ def _non_finite_values(
             yield from _non_finite_values(item, (*location, str(key)))
 
 
-def _apply_override(values: dict[str, Any], override: str) -> None:
+def apply_override(values: dict[str, Any], override: str) -> None:
+    """Apply a ``KEY=VALUE`` of ``--set`` to unvalidated tables, in place."""
     key, separator, text = override.partition("=")
     if not separator or not key.strip():
         raise ScenarioError("$key expects KEY=VALUE, got $value.", key="--set", value=override)

@@ -91,6 +91,16 @@ def unresolve_paths(values: Table, input_dir: str | None) -> Table:
     return values
 
 
+def strip_directories(values: Table) -> list[str]:
+    """Reduce a scenario's resolved paths to file names in place, and return the former paths."""
+    paths = []
+    for _, _, parent, key in _find_paths(values):
+        if parent[key].startswith(("/", "~")):
+            paths.append(os.path.normpath(parent[key]))
+            parent[key] = Path(parent[key]).name
+    return list(dict.fromkeys(paths))
+
+
 def relative_path(path: str | Path, folder: Path) -> str:
     """Make ``path`` relative to the scenario directory. Absolute paths are unchanged."""
     file = Path(path)

@@ -423,7 +423,7 @@ def _obstacle_to_anchoring(tables: ClassificationTables) -> str:
 def _reason_for_one_round(tables: ClassificationTables) -> str:
     """Return why a scenario that does not ask for rounds is better off with one, or ""."""
     teacher = tables.teacher
-    if tables.run.backend != "remote" and not any(_anchoring_by_table(teacher).values()):
+    if not any(_anchoring_by_table(teacher).values()):
         return f"each teacher is {_CANNOT_ANCHOR}"
     # A default or a cap on the weights means the same in anchored rounds.
     changed = tables.aggregation.model_dump(exclude_defaults=True, exclude={"max_client_weight"})
@@ -459,7 +459,7 @@ def _explain_one_round_teachers(draft: _Draft[ClassificationTables]) -> None:
 
 
 def _choose_bound(draft: _Draft[ClassificationTables]) -> None:
-    """Bound rounds and validation where clients are strangers, or the user distrusts them."""
+    """Bound rounds and validation if the user distrusts the clients. Jobs must choose."""
     tables = draft.tables
     rounds = tables.rounds
     if rounds is None or not draft.is_anchored:
@@ -468,8 +468,6 @@ def _choose_bound(draft: _Draft[ClassificationTables]) -> None:
         return
     if tables.aggregation.robust != "none":
         draft.choose("rounds.bounded", True, "one client could otherwise undo `aggregation.robust`")
-    elif tables.run.backend == "remote":
-        draft.choose("rounds.bounded", True, "a deployed client could be dishonest")
     elif draft.has_anchored_rounds:
         reason = "simulated clients are trusted; without the bound, one can plant a backdoor"
         draft.choose("rounds.bounded", False, reason)

@@ -30,7 +30,8 @@ class RoundsTable(RoundsConfig):
     bounded: bool | None = Field(
         None,
         description="Strictly limit each client's influence on anchored rounds, which stops "
-        "backdoors but slows learning. By default, only in deployments without secure aggregation.",
+        "backdoors but slows learning. It is off in simulations by default, and a job with "
+        "unmasked anchored rounds must state it.",
     )
 
     @model_validator(mode="before")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Generic, TypeVar
@@ -95,9 +95,9 @@ class ClientSetup(ABC, Generic[ScenarioT]):
         """Return what the operator should know about the teacher before approving the job."""
         return ()
 
-    def step_bytes(self, policy: PrivacyPolicy, step: Step) -> int:
-        """Return the size of a step's arrays, or 0 if that depends on what the server sends."""
-        return 0
+    @abstractmethod
+    def step_sizes(self, policy: PrivacyPolicy, total_samples: int) -> Callable[[Step], int]:
+        """Return a function from a step to its arrays' bytes, given all clients' agreed size."""
 
     @abstractmethod
     def write(

@@ -18,6 +18,7 @@ from fedkd.app.report.metrics import Metric
 from fedkd.app.report.results import SeedResult
 from fedkd.app.report.summary import Summary
 from fedkd.app.report.terminal.dry_run import DryRun
+from fedkd.app.scenario.bound import check_bound_choice
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.execution import ExecutionConfig, check_output_dir
 from fedkd.app.scenario.experiments import renumber_methods
@@ -147,6 +148,7 @@ def make_plan(scenario: AnyScenario) -> DryRun:
     plan = replace(plans[0], scenario=scenario, warnings=warnings, others=tuple(plans[1:]))
     if scenario.run.backend == "remote" and (scenario.plan.has_student or plan.num_transfer):
         check_transfer_size(plan.num_transfer)
+        check_bound_choice(scenario)
     return plan
 
 

@@ -67,5 +67,5 @@ def verify_signature(public: Path | str, data: bytes, signature: str) -> bool:
 
 
 def _invalid_key(path: Path) -> DeployError:
-    hint = "Restore the file, or replace the key with `fedkd deploy rotate-key`."
+    hint = "Restore the file, or replace the key with `fedkd deploy renew`."
     return DeployError("Cannot read a node key from $value.", key="key", value=path.name, hint=hint)

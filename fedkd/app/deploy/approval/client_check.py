@@ -1,6 +1,6 @@
 """The checks of a client's settings, policy and data files that need no job.
 
-``fedkd deploy check`` runs them, so that an operator finds a mistake before the first job waits.
+``fedkd check`` runs them, so that an operator finds a mistake before the first job waits.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 
 from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.data.samples import format_truncated
-from fedkd.errors import Notice
+from fedkd.errors import Notice, PolicyError
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.guarantee import UNPROTECTED
 from fedkd.federation.privacy.history import JobRecord, JobScope, refuse_combination
@@ -19,11 +19,19 @@ def job_scope(plan: JobPlan, *, automatic: bool) -> JobScope:
     Raises:
         PolicyError: If the approval is ``automatic``, but the job could be combined with one that
             the client has answered. That includes itself, since its pinned state may be deleted.
+            Several seeds are as many jobs.
     """
     history = open_budget(plan.state, "").ledger.history
     has_dp = _has_dp(plan)
     if automatic:
         refuse_combination(history.combinable(history.answered, has_dp=has_dp))
+    if automatic and len(plan.seeds) > 1 and not has_dp:
+        raise PolicyError(
+            "Without DP, each of the $key $value is another release of the same data.",
+            key="seeds",
+            value=list(plan.job.public),
+            hint="Run `fedkd deploy review DIR JOB`, and then `approve`.",
+        )
     return JobScope(
         has_dp=has_dp,
         secure=plan.seeds[0].config.secure_aggregation,

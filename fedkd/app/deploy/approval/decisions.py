@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+from collections.abc import Iterator
 from contextlib import nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
@@ -20,6 +21,7 @@ from fedkd._utils.files import (
 from fedkd.app.deploy.approval.classes import check_routine_classes
 from fedkd.app.deploy.approval.client_check import check_setup
 from fedkd.app.deploy.approval.combination import describe_combinations, job_scope
+from fedkd.app.deploy.approval.consent import find_consent
 from fedkd.app.deploy.approval.data_version import current_version, load_settings
 from fedkd.app.deploy.approval.leakage import check_leakage, describe_leakage, measure_leakage
 from fedkd.app.deploy.approval.ledger_entries import (
@@ -35,7 +37,12 @@ from fedkd.app.deploy.approval.review import describe_changes, describe_plan
 from fedkd.app.deploy.approval.sample_keys import read_sample_keys
 from fedkd.app.deploy.approval.schema import check_routine_schema, job_schema
 from fedkd.app.deploy.reply_times import coarse_approval_time
-from fedkd.app.deploy.settings import OPEN_JOBS_FILE, STATE_DIR, read_client_settings
+from fedkd.app.deploy.settings import (
+    DECISIONS_FILE,
+    OPEN_JOBS_FILE,
+    STATE_DIR,
+    read_client_settings,
+)
 from fedkd.app.scenario.config import Scenario
 from fedkd.errors import DeployError, Notice, PolicyError, closest
 from fedkd.federation.privacy import budget
@@ -55,15 +62,13 @@ from fedkd.federation.rounds import RoundsConfig
 
 logger = logging.getLogger(__name__)
 
-# What later approvals depend on. Unlike the ledger, `new-budget` never archives it.
-DECISIONS_FILE = "approvals.jsonl"
 # Per job, over all seeds and rounds.
 MAX_ROUTINE_EPOCHS = 1000
 MAX_ROUTINE_STEPS = 2000
 
 
 def receive_job(folder: Path, data: bytes) -> bool:
-    """Store a job from the server, apply the standing policy and return whether it is approved.
+    """Store a received job, and return whether consent or the standing policy approves it.
 
     The reason for withholding approval may describe private data, so it is only logged.
 
@@ -82,7 +87,9 @@ def receive_job(folder: Path, data: bytes) -> bool:
     try:
         is_open = _decisions(folder).get(job.id, True) and not is_approved(state, job.id)
         load_settings(folder)  # Imports the plugins that the policy may name.
-        if is_open and read_client_policy(folder).approval.automatic:
+        if is_open and (by := find_consent(folder, job)) is not None:
+            approve_job(folder, job.id, by=by, reason="Consented when joining.", in_advance=True)
+        elif is_open and read_client_policy(folder).approval.automatic:
             approve_job(folder, job.id, automatic=True)
     except Exception as error:  # A crafted job must not stop the node.
         if is_disk_error(error):  # The node tries again once there is space.
@@ -140,21 +147,31 @@ def review_job(folder: Path, job_id: str, *, attack: bool = True) -> list[str]:
     lines += [f"  Its public data is in {STATE_DIR}/{job_id}/{JOB_FILE}."]
     lines += describe_changes(job, _read_job(folder, earlier[-1]) if earlier else None)
     try:
-        plan = JobPlan(folder, job)
-        lines += describe_plan(plan)
-        lines += describe_combinations(plan)
-        if attack:
-            leakage = measure_leakage(plan)
-            lines += describe_leakage(plan, leakage)
-            check_leakage(plan, leakage)
+        lines.extend(review_plan(JobPlan(folder, job), attack=attack))
     except Exception as error:  # A crafted job must not hide the others.
         key = getattr(error, "key", None)
         return [*lines, Notice(f"Cannot be approved: {error}", code="refused", key=key)]
     return lines
 
 
+def review_plan(plan: JobPlan, *, attack: bool) -> Iterator[str]:
+    """Describe a job's releases and risks. Then raise if an ``attack`` exceeds the policy."""
+    yield from describe_plan(plan)
+    yield from describe_combinations(plan)
+    if attack:
+        leakage = measure_leakage(plan)
+        yield from describe_leakage(plan, leakage)
+        check_leakage(plan, leakage)
+
+
 def approve_job(
-    folder: Path, job_id: str, *, automatic: bool = False, by: str = "", reason: str = ""
+    folder: Path,
+    job_id: str,
+    *,
+    automatic: bool = False,
+    in_advance: bool = False,
+    by: str = "",
+    reason: str = "",
 ) -> list[str]:
     """Let the client serve a job until its policy or data version changes; describe the job.
 
@@ -164,6 +181,7 @@ def approve_job(
         folder: The client's directory.
         job_id: ID of a job that the client has received.
         automatic: Whether the standing policy decides. It approves only routine jobs.
+        in_advance: Whether the operator decided when joining, and is not there now.
         by: The operator's name, which is recorded with the operating system's user.
         reason: The operator's comment, such as a ticket number.
 
@@ -176,19 +194,24 @@ def approve_job(
     decision = Decision(outcome="approved", job=job_id, by=name, user=user, reason=reason)
     try:
         with file_lock(state / budget.LOCK_FILE):
-            plan, decision["scope"] = _prepare_job(folder, job, automatic=automatic)
+            if in_advance and find_consent(folder, job) is None:  # The operator has just decided.
+                return []
+            with coarse_approval_time(folder) if in_advance else nullcontext():
+                plan, decision["scope"] = _prepare_job(folder, job, automatic=automatic)
             policy = plan.policy_text
             _record_policy_change(folder, policy)
             decision["policy_sha256"] = hashlib.sha256((policy or "").encode()).hexdigest()
             record_decision(folder, decision)
             role = BY_POLICY if automatic else BY_OPERATOR
-            _log_decision(folder, job_id, approved=True, by=role, models=plan.models)
+            _log_decision(
+                folder, job_id, approved=True, by=role, models=plan.models, seeds=len(job.public)
+            )
             runs = {*approved_runs(state, policy), *(f"{job_id}/{seed}" for seed in job.public)}
             write_agreement(state, policy, sorted(runs))
     except Exception as error:
         record_job_refusal(folder, job_id, error)
         raise
-    return [] if automatic else [*describe_plan(plan), *describe_combinations(plan)]
+    return [] if automatic or in_advance else list(review_plan(plan, attack=False))
 
 
 def reject_job(folder: Path, job_id: str, *, by: str = "", reason: str = "") -> None:
@@ -261,7 +284,7 @@ def _prepare_job(folder: Path, job: Job, *, automatic: bool) -> tuple[JobPlan, J
     # Waiting any later would not help: the server can poll the job, or time the lock.
     with coarse_approval_time(folder) if automatic else nullcontext():
         if automatic:
-            _check_routine_count(folder, job.id)
+            _check_routine_count(folder, job)
         schema = job_schema(job)
         if automatic and schema and not read_client_settings(folder).data.schema_:
             check_routine_schema(schema, folder / STATE_DIR)  # before it meets the private data
@@ -276,21 +299,23 @@ def _prepare_job(folder: Path, job: Job, *, automatic: bool) -> tuple[JobPlan, J
     return plan, scope
 
 
-def _check_routine_count(folder: Path, job_id: str) -> None:
+def _check_routine_count(folder: Path, job: Job) -> None:
     """Raise :class:`PolicyError` after too many automatic approvals in a row.
 
     A budget allows any number of jobs with a tiny epsilon. Each costs time, which can be measured.
+    Each seed counts as a job.
     """
-    unattended: set[str] = set()
+    unattended: dict[str, int] = {}
     for entry in read_jsonl(folder / STATE_DIR / DECISIONS_FILE):
         if entry["approved"] and entry.get("by") == BY_POLICY:
-            unattended.add(entry["job"])
+            unattended[entry["job"]] = entry.get("seeds", 1)
         elif entry["approved"]:
             unattended.clear()
     limit = read_client_policy(folder).approval.max_automatic_jobs
-    if len(unattended - {job_id}) >= limit:
+    unattended[job.id] = len(job.public)
+    if sum(unattended.values()) > limit:
         raise PolicyError(
-            "The standing policy has approved $value jobs in a row, which is the limit in $key.",
+            "The standing policy approves at most $value jobs or seeds in a row ($key).",
             key="approval.max_automatic_jobs",
             value=limit,
             hint="Review and approve this job yourself, which restarts the count.",

@@ -13,7 +13,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import chdir
 from copy import deepcopy
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -48,6 +47,7 @@ from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.consent import check_policy_entries
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.scenario.paths import resolve_paths
+from fedkd.app.tasks.classification.synthetic import ASSUMED_CLIENT_SIZE
 from fedkd.app.tasks.deployment import ClientSetup
 from fedkd.app.tasks.limits import Limits
 from fedkd.app.tasks.task_type import get_task
@@ -125,6 +125,11 @@ class SeedPlan:
 class JobPlan:
     """A client's planned releases for a job. Creating a plan changes nothing.
 
+    Args:
+        folder: The client's directory.
+        job: The job.
+        peers: The clients to assume in a preview, before a roster is installed.
+
     Attributes:
         policy: The stricter of the client's and the job's policy.
         mechanism: The privacy mechanism of new teachers, calibrated to the remaining budget.
@@ -139,8 +144,9 @@ class JobPlan:
         FedkdError: If the job is invalid, the policy forbids it or the private data is unusable.
     """
 
-    def __init__(self, folder: Path, job: Job) -> None:
+    def __init__(self, folder: Path, job: Job, peers: Sequence[str] = ()) -> None:
         self.folder = folder.resolve()
+        self._peers = set(peers) or {file.stem for file in (folder / PEERS_DIR).glob("*.pub")}
         self.state = folder.resolve() / STATE_DIR
         self.job = job
         self.settings = settings = load_settings(folder)
@@ -195,7 +201,7 @@ class JobPlan:
             check_budget_unit(self.own_policy, self.state)
         limits = self.requested.epsilon, self.own_policy.approval.max_job_epsilon
         was_approved = (self.seeds[0].run_dir / CLIENT_CONFIG_FILE).is_file()
-        num_enrolled = len(list((self.folder / PEERS_DIR).glob("*.pub")))
+        num_enrolled = len(self._peers)
         num_shares = (
             max_noise_shares(self.policy, num_enrolled) if privacy.secure_aggregation else 0
         )
@@ -323,8 +329,11 @@ class JobPlan:
 
     def _pending_usage(self, seed: SeedPlan) -> Limits:
         """Count what a seed can still ask for, after any earlier approval."""
-        step_bytes = partial(seed.setup.step_bytes, self.policy)
-        total = Limits.of(seed.schedule, self.scenario.plan, step_bytes)
+        total = Limits(seed.schedule.num_queries, 0)
+        if self.policy.max_bytes:
+            size = self._agreed_total() or ASSUMED_CLIENT_SIZE * len(self.job.clients)
+            step_bytes = seed.setup.step_sizes(self.policy, size)
+            total = Limits.of(seed.schedule, self.scenario.plan, step_bytes)
         run = run_name(seed.run_dir)
         entries = [e for e in read_ledger(self.state / LEDGER_FILE) if e.get("run") == run]
         answered = {
@@ -359,7 +368,7 @@ class JobPlan:
         if not secure and (rules.require_secure_aggregation or self.own_policy.min_clients):
             message = "The client's policy requires $key, which the job does not enable."
             raise PolicyError(message, key="privacy.secure_aggregation", value=False)
-        count = len({f.stem for f in (self.folder / PEERS_DIR).glob("*.pub")} & {*self.job.clients})
+        count = len(self._peers & {*self.job.clients})
         if secure and count < len(self.job.clients):
             message = f"Secure aggregation needs {len(self.job.clients)} peer keys, not $value."
             hint = "Accept the current roster on this client."

@@ -7,4 +7,4 @@ WORKDIR /fedkd
 ENV HOME=/fedkd/home USER=fedkd
 USER 1000:1000
 HEALTHCHECK --start-period=60s CMD ["fedkd", "deploy", "status", "."]
-CMD ["fedkd", "deploy", "serve", "."]
+CMD ["fedkd", "deploy", "up", "--foreground", "."]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -23,7 +23,7 @@ from fedkd.app.tasks.classification.prepare import check_pretrained_teacher, fol
 from fedkd.app.tasks.classification.rounds import check_samples_per_round
 from fedkd.app.tasks.classification.schema import schema_warnings
 from fedkd.app.tasks.classification.server_model import check_server_model
-from fedkd.app.tasks.classification.synthetic import build_empty_federation
+from fedkd.app.tasks.classification.synthetic import build_empty_federation, job_statistic_bytes
 from fedkd.app.tasks.classification.transfer import augment_transfer_set
 from fedkd.app.tasks.classification.unlabeled import (
     check_classes,
@@ -174,11 +174,12 @@ class ClassifierClientSetup(ClientSetup[Scenario]):
                     )
                     yield Notice(text, code="no_embeddings")
 
-    def step_bytes(self, policy: PrivacyPolicy, step: Step) -> int:
-        """Return the size of a step's arrays, without what the job leaves open."""
+    def step_sizes(self, policy: PrivacyPolicy, total_samples: int) -> Callable[[Step], int]:
+        """Return the sizes of arrays. Embeddings of an unknown width count as one number each."""
         dim = parse_teacher(self.settings.teacher, "teacher").feature_dim or 1
-        uploads = Uploads(self.scenario.plan, policy, len(self.public.class_names), dim, {})
-        return uploads.step_bytes(step)
+        num_classes = len(self.public.class_names)
+        sizes = job_statistic_bytes(self.scenario, self.transfer, num_classes, total_samples, dim)
+        return Uploads(self.scenario.plan, policy, num_classes, dim, sizes).step_bytes
 
     def write(
         self, folder: Path, config: ClientConfig, private: Samples, test: Samples

@@ -113,11 +113,16 @@ def _forecast_clients(scenario: Scenario, data: Federation) -> tuple[Sequence[in
     plan = scenario.plan
     has_data = plan.data.has_source
     sizes = public_sizes(scenario, data) if has_data else [ASSUMED_CLIENT_SIZE] * len(data.clients)
+    return sizes, _forecast_noise(scenario, len(data.transfer), len(data.class_names))
+
+
+def _forecast_noise(scenario: Scenario, num_queries: int, num_classes: int) -> float:
+    plan = scenario.plan
     num_seeds = len(scenario.seeds) if scenario.run.backend == "remote" else 1
-    count = len(data.transfer) if plan.privacy.shared_mechanism else plan.num_budget_parts
-    policy = calibrate_policy(plan.privacy, num_seeds * count, len(data.class_names), num_seeds)
+    count = num_queries if plan.privacy.shared_mechanism else plan.num_budget_parts
+    policy = calibrate_policy(plan.privacy, num_seeds * count, num_classes, num_seeds)
     mechanism = get_mechanism(policy.for_statistics())
-    return sizes, mechanism.scale if mechanism.unit else 0.0
+    return mechanism.scale if mechanism.unit else 0.0
 
 
 def forecast_split(scenario: Scenario, data: Federation) -> BudgetSplit:
@@ -210,10 +215,49 @@ def statistic_bytes(scenario: Scenario, data: Federation) -> dict[str, int]:
     """Return the size of one client's upload of each statistic, by name."""
     plan = scenario.plan
     queries = forecast_generator(scenario, data)[1] if plan.generator else {}
+    return _query_bytes(plan, queries, _plain_query(plan, data))
+
+
+def job_statistic_bytes(
+    scenario: Scenario, transfer: Inputs, num_classes: int, total_samples: int, feature_dim: int
+) -> dict[str, int]:
+    """Return :func:`statistic_bytes` from a job's public facts, without loading any of its models.
+
+    Args:
+        scenario: The job's settings.
+        transfer: Its transfer set, or placeholders.
+        num_classes: Number of classes.
+        total_samples: The agreed size of all clients together.
+        feature_dim: The width of the client's own embeddings.
+    """
+    plan = scenario.plan
+    template = Template.of(transfer)
+    base = template.query(num_classes) if plan.sampling else Query(num_classes, transfer)
+    if plan.generator is None:
+        return _query_bytes(plan, {}, base)
+    sizes = [max(1, total_samples // plan.clients.count)] * plan.clients.count
+    census = take_census(plan.privacy, sizes, _forecast_noise(scenario, len(transfer), num_classes))
+    queries = {}
+    words = []
+    if plan.generator.needs_vocabulary:
+        sketch = WordSketch.plan(sum(sizes), len(sizes))
+        queries[WORDS] = replace(base, parameters=Words().parameters(sketch))
+        words = [f"word{index}" for index in range(sketch.capacity)]
+    features = np.ones((1, feature_dim), np.float32) if plan.generator.reads_features else None
+    noise = census.noise_multiplier
+    facts = PublicFacts(num_classes, total_samples, noise, template.schema, words, features)
+    kind = plan.generator.from_facts(facts)
+    statistic = plan.privacy.released_statistics[kind.statistic]
+    assert isinstance(statistic, GeneratorStatistic)
+    queries[kind.statistic] = replace(base, parameters=statistic.parameters(kind))
+    return _query_bytes(plan, queries, base)
+
+
+def _query_bytes(plan: Plan, queries: Mapping[str, Query], default: Query) -> dict[str, int]:
     dtype = np.uint32 if plan.privacy.secure_aggregation else np.int64
     sizes = {}
     for name, statistic in plan.privacy.released_statistics.items():
-        num_values = statistic.num_values(queries.get(name) or _plain_query(plan, data))
+        num_values = statistic.num_values(queries.get(name) or default)
         sizes[name] = release_bytes({name: np.zeros(num_values, dtype)})
     return sizes
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import compress
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ from fedkd._utils.files import write_rows
 from fedkd.app.scenario.config import TopicScenario
 from fedkd.app.tasks.deployment import ClientSetup, ServerSetup
 from fedkd.app.tasks.topics.advice import MIN_DOCUMENTS, advise
+from fedkd.app.tasks.topics.limits import step_bytes
 from fedkd.app.tasks.topics.prepare import (
     DEFAULT_CLASS_NAME,
     baseline_warnings,
@@ -36,6 +38,7 @@ from fedkd.federation.privacy.policy import check_topic_policy
 from fedkd.federation.protocol.client_config import ClientConfig
 from fedkd.federation.protocol.job import PublicData
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.schedule import Step
 from fedkd.federation.topics.client_config import topic_client_config
 from fedkd.models.determinism import single_thread
 from fedkd.topics.config import TopicModelConfig
@@ -153,6 +156,13 @@ class TopicClientSetup(ClientSetup[TopicScenario]):
     def check(self, policy: PrivacyPolicy) -> None:
         """Refuse a policy with a privacy mechanism, or with statistics of classifiers."""
         check_topic_policy(policy)
+
+    def step_sizes(self, policy: PrivacyPolicy, total_samples: int) -> Callable[[Step], int]:
+        """Assume a full vocabulary. The client's words must not affect an approval."""
+        num_topics = teacher_settings(self.config.model, self.config.encoder).num_topics
+        topics = self.scenario.topics
+        vocab_size = topics.effective_vocabulary.max_size or topics.preprocessing.max_features
+        return partial(step_bytes, self.scenario, vocab_size, num_topics, ())
 
     def write(
         self, folder: Path, config: ClientConfig, private: Samples, test: Samples

@@ -29,14 +29,15 @@ def client_limits(scenario: TopicScenario, data: Federation, vocab_size: int) ->
     limits = []
     for index, teacher in enumerate(resolve_teachers(scenario.topics, data)):
         words = release_word_counts(data.clients[index].train.text, min_df=min_df)
-        size = partial(_step_bytes, scenario, vocab_size, teacher.num_topics, words)
+        size = partial(step_bytes, scenario, vocab_size, teacher.num_topics, words)
         limits.append(Limits.of(client_steps(scenario, data, index), scenario.plan, size))
     return limits
 
 
-def _step_bytes(
+def step_bytes(
     scenario: TopicScenario, vocab_size: int, num_topics: int, words: Collection[str], step: Step
 ) -> int:
+    """Return the size of a step's arrays for a client with these topics and frequent words."""
     release = step.release
     if step.name == WORD_ANSWERS:
         size = response_bytes(scenario, vocab_size)

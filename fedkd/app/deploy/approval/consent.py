@@ -1,0 +1,49 @@
+"""The consent that an operator gives to an invitation's job, before that job is submitted."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from fedkd._utils.files import read_json_or_none, read_jsonl, read_text_or_none, write_json
+from fedkd.app.deploy.approval.data_version import current_version, load_settings
+from fedkd.app.deploy.settings import DECISIONS_FILE, STATE_DIR, read_client_settings
+from fedkd.data.types.storage import fingerprint
+from fedkd.federation.privacy.policy import POLICY_FILE
+from fedkd.federation.protocol.job import Job
+from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
+
+CONSENT_FILE = "consent.json"
+
+
+def record_consent(folder: Path, job: Job, by: str) -> None:
+    """Store what the operator named ``by`` has been shown and has agreed to."""
+    consent = {"job": _hash_job(job), "client": _hash_client(folder), "by": by}
+    write_json(folder / STATE_DIR / CONSENT_FILE, consent)
+
+
+def find_consent(folder: Path, job: Job) -> str | None:
+    """Return who consented to a job in advance, or None if nobody did or that has lapsed.
+
+    Consent covers the client's first decision only, since it was given with nothing released. It
+    needs a trusted roster of exactly the job's clients, and an unchanged policy, teacher and data.
+    """
+    state = folder / STATE_DIR
+    consent = read_json_or_none(state / CONSENT_FILE)
+    if not consent or consent["job"] != _hash_job(job) or any(read_jsonl(state / DECISIONS_FILE)):
+        return None
+    has_roster = (folder / ROSTER_FILE).is_file()
+    if not (has_roster and tuple(read_roster(folder).active) == job.clients):
+        return None
+    return str(consent["by"]) if consent["client"] == _hash_client(folder) else None
+
+
+def _hash_job(job: Job) -> str:
+    terms = job.model_dump(mode="json", exclude={"submitted"})
+    return fingerprint([json.dumps(terms, sort_keys=True)])
+
+
+def _hash_client(folder: Path) -> str:
+    settings = read_client_settings(folder).model_dump_json(include={"data", "teacher", "topics"})
+    _, data = current_version(folder, load_settings(folder))
+    return fingerprint([read_text_or_none(folder / POLICY_FILE) or "", settings, data])

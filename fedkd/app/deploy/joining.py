@@ -1,0 +1,292 @@
+"""Configure a new client for the job in its invitation, and describe what it would consent to.
+
+The invitation is untrusted, so it has no policy file to install. The client derives the policy from
+the job's schedule with its own code, and takes the budget or the waiver only from its operator.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import tomli_w
+
+from fedkd._utils.files import read_text_or_none, write_text
+from fedkd._utils.toml_files import validate_file
+from fedkd.app.deploy.approval.client_check import check_setup
+from fedkd.app.deploy.approval.consent import record_consent
+from fedkd.app.deploy.approval.data_version import load_settings
+from fedkd.app.deploy.approval.decisions import review_plan
+from fedkd.app.deploy.approval.plan import JobPlan, parse_job
+from fedkd.app.deploy.approval.review import describe_changes
+from fedkd.app.deploy.approval.schema import check_categories, job_schema
+from fedkd.app.deploy.enrollment import Invitation
+from fedkd.app.deploy.settings import CLIENT_FILE
+from fedkd.app.scenario.config import AnyScenario, Scenario
+from fedkd.app.scenario.load import apply_override
+from fedkd.app.tasks.classification.deployment import read_labeled_file
+from fedkd.data.config import ReaderConfig
+from fedkd.data.readers.conforming import check_shared_columns
+from fedkd.data.schema import DataSchema
+from fedkd.data.types.table import TableRows
+from fedkd.errors import BudgetError, DeployError, Notice, PolicyError
+from fedkd.federation.client_settings import ClientSettings, PrivateFile
+from fedkd.federation.privacy.allow_list import DEFAULT_ENTRIES, DEFAULTS
+from fedkd.federation.privacy.policy import POLICY_FILE, read_client_policy
+from fedkd.federation.protocol.job import Job
+from fedkd.models import filter_settings
+
+Table = dict[str, Any]
+# Other teachers name code to import, files or a URL, which only the operator may choose.
+_PROPOSABLE_TEACHERS = (
+    "bow",
+    "mlp",
+    "cnn",
+    "sklearn",
+    "encoder",
+    "backbone",
+    "transformer",
+    "module",
+)
+_SCHEMA_FILE = "schema.json"
+_DECLARED_DIGITS = 2
+
+
+@dataclass(frozen=True, kw_only=True)
+class ClientChoices:
+    """All that an invitation cannot decide.
+
+    Attributes:
+        data: The private data file.
+        epsilon: The budget for all jobs together.
+        max_unmasked_epsilon: The accepted total if all other clients collude.
+        without_dp: Whether the operator waives DP instead.
+        policy: An existing ``policy.toml`` to use unchanged, instead of the three above.
+        overrides: Keys of ``client.toml``, in the format of ``--set``.
+        attack: Whether the review measures the leakage of a job without DP.
+        by: The operator's name, for the ledger.
+    """
+
+    data: Path | None = None
+    epsilon: float | None = None
+    max_unmasked_epsilon: float | None = None
+    without_dp: bool = False
+    policy: Path | None = None
+    overrides: Sequence[str] = ()
+    attack: bool = False
+    by: str = ""
+
+    def check(self) -> None:
+        """Raise :class:`PolicyError` unless the operator has decided on DP in exactly one way."""
+        if sum((self.epsilon is not None, self.without_dp, self.policy is not None)) != 1:
+            raise PolicyError(
+                "Pass exactly one of $key, --without-dp and --policy.",
+                key="--epsilon",
+                hint="Only you can set your privacy budget for all jobs, or waive DP.",
+            )
+        if self.epsilon is not None and not 0 < self.epsilon < math.inf:
+            message = "$key must be positive and finite, but it is $value."
+            raise PolicyError(message, key="--epsilon", value=self.epsilon)
+        if self.max_unmasked_epsilon is not None and self.epsilon is None:
+            key = "--max-unmasked-epsilon"
+            raise PolicyError("$key needs --epsilon.", key=key, hint="Remove it.")
+        if self.policy and not self.policy.is_file():
+            message = "$key is $value, which is not a file."
+            raise PolicyError(message, key="--policy", value=str(self.policy))
+
+
+def set_up_client(
+    folder: Path,
+    invitation: Invitation,
+    *,
+    choices: ClientChoices,
+    confirm: Callable[[list[str]], bool],
+) -> int | None:
+    """Write a new client's settings and policy, check them against the job, and ask for consent.
+
+    Args:
+        folder: A new client directory, which the caller discards on failure.
+        invitation: An invitation with a job.
+        choices: The operator's decisions.
+        confirm: Shows the review of the job, and returns whether the operator consents.
+
+    Returns:
+        The size to tell the coordinator, or None if the client has no training data.
+
+    Raises:
+        FedkdError: If the client could not approve the job, or the operator does not consent.
+    """
+    choices.check()
+    job = Job.from_bytes(json.dumps(invitation.job).encode())
+    if invitation.name not in job.clients:
+        message = "The invitation's job does not include $value."
+        hint = "Ask the coordinator for a new invitation."
+        raise DeployError(message, value=invitation.name, code="malformed_job", hint=hint)
+    scenario = parse_job(job, folder)
+    values = _client_settings(invitation, job, scenario, choices)
+    is_pinned = _pin_label_format(folder, values, invitation)
+    _write_settings(folder, values)
+    load_settings(folder)  # Imports the plugins that the policy may name.
+    _write_policy(folder, job, scenario, choices, invitation.name)
+    if isinstance(scenario, Scenario) and values["data"].get("path"):
+        _measure_data(folder, values, job, scenario, checks_categories=is_pinned)
+        _write_settings(folder, values)
+    check_setup(folder, load_settings(folder), read_client_policy(folder))
+    try:
+        plan = JobPlan(folder, job, peers=job.clients)
+    except BudgetError as error:
+        if error.key in ("epsilon", "max_unmasked_epsilon") and not choices.policy:
+            error.key = f"--{error.key.replace('_', '-')}"
+        raise
+    review = [*describe_changes(job, None), *review_plan(plan, attack=choices.attack)]
+    size = plan.seeds[0].config.declared_samples or len(plan.private)
+    if not confirm([*review, *_describe_client(plan, values, size)]):
+        message = "You did not consent, so nothing was created."
+        raise DeployError(message, code="no_consent", hint="In a script, consent with --yes.")
+    record_consent(folder, job, choices.by)
+    return size or None
+
+
+def _client_settings(
+    invitation: Invitation, job: Job, scenario: AnyScenario, choices: ClientChoices
+) -> Table:
+    """Return a ``client.toml`` that reads the data and trains the teacher as the job proposes."""
+    keys = set(ReaderConfig.model_fields) - {"schema_"}
+    data = scenario.data.model_dump(mode="json", include=keys, exclude_defaults=True)
+    values: Table = {"name": invitation.name, "server": invitation.server, "data": data}
+    if isinstance(scenario, Scenario):
+        public = job.public[scenario.seeds[0]]
+        own = public.label_sets.get(invitation.name)
+        data["input_type"] = public.transfer.name
+        if schema := job_schema(job):
+            data["input_columns"] = list(schema.names)
+        if scenario.labels.bins:
+            data["bins"] = list(scenario.labels.bins)
+        else:
+            data["class_names"] = list(own.classes if own else public.class_names)
+        values["teacher"] = _proposed_teacher(scenario, invitation.name, choices.overrides)
+    else:
+        model = scenario.topics.teacher.for_client(-1, invitation.name)
+        values["topics"] = model.model_dump(mode="json", exclude_none=True)
+    if choices.data:
+        data["path"] = str(choices.data)
+    for override in choices.overrides:
+        apply_override(values, override)
+    settings = validate_file(ClientSettings, values, "--set", "", error_type=DeployError)
+    needs_data = settings.teacher.model in _PROPOSABLE_TEACHERS or settings.data.path
+    if needs_data and not (settings.data.path and Path(settings.data.path).exists()):
+        message = "$key must be this client's data file, but it is $value."
+        raise DeployError(message, key="--data", value=settings.data.path)
+    for key in {"path", "test", "schema"} & set(values["data"]):
+        values["data"][key] = str(Path(values["data"][key]).expanduser().resolve())
+    return values
+
+
+def _proposed_teacher(scenario: Scenario, name: str, overrides: Sequence[str]) -> Table:
+    if {"teacher", "teacher.model"} & {text.partition("=")[0].strip() for text in overrides}:
+        return {}
+    teacher = scenario.teacher.for_client(-1, name)
+    if teacher.model not in _PROPOSABLE_TEACHERS:
+        raise PolicyError(
+            "The job proposes $value as $key, which names code, files or a server.",
+            key="teacher.model",
+            value=teacher.model,
+            hint="Choose the teacher yourself, with `--set teacher.model=NAME` and its other keys.",
+        )
+    return filter_settings(teacher.model_dump(mode="json", exclude_none=True))
+
+
+def _pin_label_format(folder: Path, values: Table, invitation: Invitation) -> bool:
+    """Pin the invitation's schema if it says how to read the labels, which a job cannot."""
+    if not invitation.data_schema or "schema" in values["data"]:
+        return False
+    DataSchema.from_dict(invitation.data_schema).write(folder / _SCHEMA_FILE)
+    values["data"]["schema"] = _SCHEMA_FILE
+    return True
+
+
+def _write_settings(folder: Path, values: Table) -> None:
+    header = "# This client's data and teacher. After a change, run `fedkd check .` here.\n"
+    write_text(folder / CLIENT_FILE, header + tomli_w.dumps(values))
+
+
+def _write_policy(
+    folder: Path, job: Job, scenario: AnyScenario, choices: ClientChoices, name: str
+) -> None:
+    """Copy the operator's policy, or fill in the template with the opt-ins that the job needs."""
+    text = read_text_or_none(choices.policy or folder / POLICY_FILE) or ""
+    if not choices.policy:
+        requested = scenario.plan.privacy.for_client(-1, name)
+        public = job.public[scenario.seeds[0]]
+        schedule = scenario.plan.full_schedule(requested, public.class_names, public.transfer)
+        entries = schedule.allow_entries - set(DEFAULT_ENTRIES)
+        if public.labeled:
+            entries.add("pretraining")
+        opt_ins = sorted(entry for entry in entries if requested.allows(entry, deployed=False))
+        values = {
+            "epsilon": choices.epsilon,
+            "max_unmasked_epsilon": choices.max_unmasked_epsilon,
+            "allow_without_dp": choices.without_dp or None,
+            "unit": "client" if requested.protected_unit == "client" else None,
+            "allow": [DEFAULTS, *opt_ins],
+        }
+        for key, value in values.items():
+            if value is not None:
+                line = f"{key} = {json.dumps(value)}"
+                text = re.sub(f"(?m)^# {key} = .*", line.replace("\\", r"\\"), text, count=1)
+    write_text(folder / POLICY_FILE, text)
+
+
+def _measure_data(
+    folder: Path, values: Table, job: Job, scenario: Scenario, *, checks_categories: bool
+) -> None:
+    """Read the private file, and under DP declare its rounded size unless the operator has."""
+    data = load_settings(folder).data
+    table, _ = read_labeled_file(PrivateFile.find(folder, "data.path", data.path), data)
+    own = read_client_policy(folder)
+    schema = job_schema(job)
+    if own.epsilon or own.protected_unit or scenario.plan.privacy.uses_dp:
+        values["data"].setdefault("num_samples", _rounded(len(table.inputs)))
+        if data.group_column:
+            values["data"].setdefault("num_people", _rounded(len(set(table.group or ()))))
+    if schema and isinstance(table.inputs, TableRows):
+        check_shared_columns(table.inputs, schema, data.path)
+        # An approval skips this for a pinned schema, which it takes for the operator's own.
+        if checks_categories and not own.epsilon:
+            check_categories(table.inputs, schema)
+
+
+def _rounded(count: int) -> int:
+    """Keep two significant digits, but never the last one."""
+    return max(10, round(count, min(-1, _DECLARED_DIGITS - len(str(count)))))
+
+
+def _describe_client(plan: JobPlan, values: Table, size: int) -> Iterator[str]:
+    """Say in plain words what the new files allow."""
+    policy = plan.own_policy
+    yield f"Your {CLIENT_FILE}:"
+    for key, value in values.items():
+        yield f"  {key}: {json.dumps(value, ensure_ascii=False)}"
+    yield f"Your {POLICY_FILE}:"
+    if policy.epsilon:
+        text = f"  All jobs on this data may together spend epsilon {policy.epsilon:g}."
+        yield Notice(text, code="budget", epsilon=policy.epsilon)
+    else:
+        text = (
+            "  You waive differential privacy. What you send can reveal whether a person is in "
+            "your data, and facts about them. --attack measures this."
+        )
+        yield Notice(text, code="dp_waived")
+    yield f"  It allows the replies listed above, with `allow = {list(policy.allow)}`."
+    if not policy.approval.automatic:
+        yield "  No job is approved automatically."
+    yield f"Your application tells the coordinator your public key and your size, {size:,}."
+    yield (
+        "Your consent covers one run of this job with these participants. It takes effect only "
+        "after you have compared the roster with them and started the client."
+    )
