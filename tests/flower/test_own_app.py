@@ -135,6 +135,13 @@ def test_factories_read_arrays(tmp_path):
     assert not failed_clients(result)
 
 
+def test_node_with_an_unsuitable_module_declines_before_training(tmp_path):
+    app = App(tmp_path, ONE_SHOT | {"clients.quorum": 2})
+    app.change(0, teacher=lambda: nn.Linear(2, 3))
+    assert accuracy(app.run().student) > 0.85
+    assert {kind for kind, _ in app.requests} <= {"query.join", "query.describe"}
+
+
 class WordCounts(nn.Linear):
     def forward(self, texts):
         counts = [[text.count(word) for word in ("dull", "kind")] for text in texts]

@@ -8,9 +8,11 @@ import shutil
 
 import numpy as np
 import pytest
+from torch import nn
 
 import fedkd
 from clients.client import Client, load_client
+from fedkd._utils import user_code
 from fedkd._utils.files import read_arrays
 from fedkd._utils.registry import load_plugins
 from fedkd.app.deploy.approval.decisions import check_client
@@ -418,3 +420,16 @@ def test_installed_fd_runs_on_loopback_with_masks_as_in_a_simulation(tmp_path, m
     expected = fedkd.run(file, {"run.output_dir": tmp_path / "runs"}).arrays["class_means"]
     assert read_arrays(run.arrays)["class_means"] == pytest.approx(expected, abs=1e-3)
     assert len(list(tmp_path.glob("demo/clients/*/state/*/0/model/fedkd.json"))) == 3
+
+
+def test_job_names_only_a_module_factory_that_is_registered(root, monkeypatch):
+    monkeypatch.setattr(user_code, "_functions", {})
+    scenario = SCENARIO.replace('algorithm.name = "add"', 'method = [{ name = "cross-entropy" }]')
+    (root / "server/scenario.toml").write_text(scenario)
+    settings = ("student.model=module", "student.max_steps=5", "data.transfer.max_samples=100")
+    settings += ("rounds.protocol=one-shot", "clients.evaluate_student=false")
+    with raises(ScenarioError, code="unknown_name"):
+        submit(root, *settings, "student.factory=torch.nn:Identity")
+    fedkd.register(lambda num_features, num_classes: nn.Linear(num_features, num_classes), "net")
+    run = run_job(root, submit(root, *settings, "student.factory=net"))
+    assert type(fedkd.load_student(run.root).module_) is nn.Linear

@@ -77,7 +77,10 @@ def open_scenario(
             yield scenario
         except ModelError as error:
             if session.functions and error.code == "invalid_predictions":
-                raise ArgumentError(f"$key is invalid. {error}", key="teacher") from error
+                hint = "A module factory can only require `num_classes` and `num_features`."
+                raise ArgumentError(
+                    f"$key is invalid. {error}", key="teacher", hint=hint
+                ) from error
             raise
         except DataError as error:
             for file, key in files.items():

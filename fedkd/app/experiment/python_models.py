@@ -178,7 +178,8 @@ def bind_modules(values: Table, session: Session, identify: Callable[[Function],
         for table in modules:
             table.setdefault("training_step", step)
     references: dict[int, str] = {}
-    for table, key, given in [(t, key, t[key]) for t in tables for key in _CODE_KEYS if key in t]:
+    slots = [(table, key, table[key]) for table in tables for key in _CODE_KEYS if key in table]
+    for table, key, given in slots:
         function = given
         if isinstance(given, str):
             with suppress(ScenarioError):  # It is reported only if the model is needed.
@@ -211,7 +212,11 @@ def _name(function: Any) -> str:
     if isinstance(function, str):
         return short_name(function)
     named = function.func if isinstance(function, partial) else function
-    return str(getattr(named, "__name__", type(named).__name__)).strip("<>")
+    name = str(getattr(named, "__name__", type(named).__name__))
+    if name != "<lambda>":
+        return name
+    variables = (key for key, value in named.__globals__.items() if value is named)
+    return str(next(variables, "lambda"))
 
 
 def check_sendable(values: Table, functions: Mapping[str, Function]) -> None:

@@ -107,6 +107,7 @@ class ModuleModel(TrainableModel):
     def check_module(self, samples: Inputs, num_classes: int, key: str) -> None:
         """Try the module and its training step, or raise ``ScenarioError`` for table ``key``."""
         name = short_name(self.factory)
+        trial = "prediction"
         try:
             num_outputs = num_classes * (self.num_subclasses or 1)
             classifier = self.build(num_outputs, seed=0, public_inputs=samples)
@@ -115,6 +116,7 @@ class ModuleModel(TrainableModel):
             classifier.logits(inputs, rows)
             eval_logits(classifier.module, inputs.batch(rows), "forward")
             if step := self.step_config.training_step:
+                trial = "call with `(module, inputs, loss_fn)`"
                 key = f"{key}.training_step"
                 name = short_name(str(self.training_step))
                 with fork_rng(0), torch.enable_grad():
@@ -122,7 +124,7 @@ class ModuleModel(TrainableModel):
         except Exception as error:  # The user's code can raise anything.
             is_ours = isinstance(error, StructuredError)
             raise ScenarioError(
-                "$key is $value, which cannot be trained.",
+                f"$key is $value, which failed a trial {trial}.",
                 key=key,
                 value=name,
                 code=getattr(error, "code", None) or "module_failed",

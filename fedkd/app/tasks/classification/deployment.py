@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.seeds import teacher_seed
+from fedkd._utils.user_code import find_function
 from fedkd.app.scenario.algorithm import check_sent_student
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.consent import check_scenario_entries
@@ -19,7 +20,11 @@ from fedkd.app.tasks.classification.communication import Uploads
 from fedkd.app.tasks.classification.label_sets import resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
 from fedkd.app.tasks.classification.policies import count_queries
-from fedkd.app.tasks.classification.prepare import check_pretrained_teacher, follow_up_error
+from fedkd.app.tasks.classification.prepare import (
+    check_pretrained_teacher,
+    check_student_module,
+    follow_up_error,
+)
 from fedkd.app.tasks.classification.rounds import check_samples_per_round
 from fedkd.app.tasks.classification.schema import schema_warnings
 from fedkd.app.tasks.classification.server_model import check_server_model
@@ -47,7 +52,7 @@ from fedkd.data.types.storage import write_dataset
 from fedkd.data.types.text import Texts
 from fedkd.errors import DataError, Notice, PolicyError, ScenarioError
 from fedkd.federation.client_settings import ClientDataConfig, PrivateFile
-from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
 from fedkd.federation.protocol.client_config import LABELED_FILE, ClientConfig
 from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.public_facts import generator_features
@@ -56,6 +61,7 @@ from fedkd.federation.schedule import Admission, Step
 from fedkd.methods import parse_methods
 from fedkd.models import check_keys, parse_model, parse_teacher
 from fedkd.models.coverage import TextUse, check_coverage
+from fedkd.models.modules.model import ModuleModel
 from fedkd.models.teachers.base import PretrainedTeacher
 
 
@@ -159,9 +165,21 @@ class ClassifierClientSetup(ClientSetup[Scenario]):
                 code="encoder_mismatch",
                 hint="Use these settings in client.toml.",
             )
+        if self.settings.teacher.model == "module":
+            teacher = parse_model(self.settings.teacher, "teacher")
+            assert isinstance(teacher, ModuleModel)
+            teacher.check_module(self.transfer[:2], len(self.public.class_names), "teacher")
+            if get_mechanism(policy).needs_linear_layers:
+                teacher.check_dp_sgd(self.transfer[:2])
 
     def warnings(self) -> Iterator[Notice]:
         """Warn of requests that the teacher will fail, after it has spent any privacy budget."""
+        if factory := self.scenario.student.settings.get("factory"):
+            try:
+                find_function(factory, "student.factory")
+            except ScenarioError as unknown:
+                text = f"{unknown} Until then, this client cannot use or correct the student."
+                yield Notice(text, code="unknown_factory")
         if not self.scenario.plan.has_teachers:
             return
         for method in parse_methods(self.scenario.method):
@@ -248,6 +266,8 @@ class ClassifierServerSetup(ServerSetup[Scenario]):
             teacher.check_inputs(self.public.transfer.inputs, "teacher.model")
             generator_features(plan, self.public.transfer.inputs, self.public.transfer.inputs[:1])
         methods = parse_methods(self.scenario.method)
+        samples = self.public.transfer.inputs[:2]
+        check_student_module(student, methods, samples, len(self.public.class_names))
         build_label_spaces(self.scenario.labels, methods, self.public, folder.cache.root)
         resolve_label_sets(self.scenario.labels, self.public, ())
         server = self.scenario.server
