@@ -223,6 +223,19 @@ def test_fingerprint_is_the_same_in_a_new_process():
     assert output.strip() == fingerprint(define(CELL))
 
 
+def test_client_models_are_not_trained_with_a_factory_that_has_changed():
+    def build():
+        return nn.Sequential(nn.Flatten(), nn.Linear(10, width), nn.Linear(width, 2))
+
+    width = 3
+    result = fedkd.run(BASE, ONE_SHOT, student=linear, teachers=build)
+    width = 4
+    with raises(ModelError, key="factory", value="build"):
+        result.client_models["client-0"]
+    width = 3
+    assert result.client_models["client-0"].module_[1].out_features == 3
+
+
 def test_clients_do_not_share_the_layers_of_a_factory():
     shared = linear()
     before = shared[1].weight.clone()

@@ -430,6 +430,6 @@ def test_job_names_only_a_module_factory_that_is_registered(root, monkeypatch):
     settings += ("rounds.protocol=one-shot", "clients.evaluate_student=false")
     with raises(ScenarioError, code="unknown_name"):
         submit(root, *settings, "student.factory=torch.nn:Identity")
-    fedkd.register(lambda num_features, num_classes: nn.Linear(num_features, num_classes), "net")
+    fedkd.register(lambda num_features: nn.Linear(num_features, 2), "net")
     run = run_job(root, submit(root, *settings, "student.factory=net"))
     assert type(fedkd.load_student(run.root).module_) is nn.Linear

@@ -43,6 +43,8 @@ from fedkd.models.shallow import DenseNetwork
 FACTORY_ARGUMENTS = ("num_classes", "num_features")
 MIN_STEPS = 200  # Small datasets have short epochs, and batch statistics take long to settle.
 
+_first_layers: dict[object, object] = {}  # by fingerprinted factory and its arguments
+
 
 def call_factory(factory: Function, **sizes: int) -> nn.Module:
     """Call a factory with those of the ``sizes`` that it has an argument for."""
@@ -174,7 +176,18 @@ class ModuleModel(TrainableModel):
         """
         batches = BatchFormat.fit(public_inputs, encode=self.takes("num_features"))
         with fork_rng(derive_seed(seed, "", 0, "initial weights")):
-            return self._build(num_classes, batches)
+            classifier = self._build(num_classes, batches)
+        # The clients' models are trained on first use, perhaps after a variable has changed.
+        layers = classifier.layer_types, _shapes(classifier.weights)
+        first = _first_layers.setdefault((self.factory, num_classes, batches.shape), layers)
+        if layers != first and self.factory != short_name(self.factory):
+            raise ModelError(
+                "The $key $value now builds other layers than at the start of the run.",
+                key="factory",
+                value=short_name(self.factory),
+                hint="Bind the variables that it reads, as in `functools.partial(Net, width)`.",
+            )
+        return classifier
 
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> FactoryClassifier:
