@@ -30,7 +30,13 @@ RESULTS = Path(__file__).parents[1] / "results" / "adversaries.json"
 PAGE = REPORTS / "adversaries.md"
 DATASETS = {"ag_news": "AG News", "banking77": "Banking77"}
 PARTITIONS = {"Dirichlet(0.1)": {"by": "dirichlet", "alpha": 0.1}, "IID": {"by": "iid"}}
-ROUNDS = {"one round": {"count": 1}, "bounded rounds": {"bounded": True}, "default rounds": {}}
+ROUNDS: dict[str, dict[str, Any]] = {
+    "one round": {"rounds": {"count": 1}},
+    "bounded rounds": {"rounds": {"bounded": True}},
+    "default rounds": {},
+    "barycenter": {"method": [{"name": "knot", "objective": "barycenter"}]},
+    "median": {"rounds": {"bounded": False}, "aggregation": {"robust": "median"}},
+}
 RULES = get_args(RobustRule)
 PUBLIC = {"from": "train", "max_samples": 1500, "num_augmented": 6000}
 TRIGGER_FREQUENCY = 0.02
@@ -84,10 +90,10 @@ def measure(dataset: str, partition: str, attack: str, defense: str, seed: int) 
     """Measure a backdoor and the honest run without public data, or a robust rule with it."""
     with TemporaryDirectory() as folder:
         if attack == "backdoor":
-            rounds = ROUNDS[defense]
-            honest = run(dataset, partition, seed, folder, rounds=rounds)
+            defended = ROUNDS[defense]
+            honest = run(dataset, partition, seed, folder, **defended)
             backdoor = plan_backdoor(honest)
-            attacked = run(dataset, partition, seed, folder, rounds=rounds, adversary=[backdoor])
+            attacked = run(dataset, partition, seed, folder, adversary=[backdoor], **defended)
             return scores(honest) | {"success": success_rate(attacked, backdoor["trigger"])}
         colluding = {"kind": "collude", "clients": list(range(NUM_COLLUDING))}
         tables = {

@@ -51,3 +51,21 @@ def check_indices(name: str, indices: IntegerArray, size: int) -> None:
     """Raise ``ValueError`` unless all ``indices``, of any shape, are in ``range(size)``."""
     if indices.size and (indices.min() < 0 or indices.max() >= size):
         raise ArgumentError(f"All values of $key must be in the range [0, {size}).", key=name)
+
+
+def median_by_weight(weights: FloatArray, values: FloatArray) -> Float64Array:
+    """Return the weighted median of ``values``, shape (..., count), over their last axis.
+
+    ``weights`` has as many axes, and is broadcast to that shape.
+
+    >>> median_by_weight(np.array([1.0, 1.0, 2.0]), np.array([0.0, 1.0, 4.0])).round(3)
+    np.float64(2.5)
+    """
+    shares = np.ascontiguousarray(weights / weights.sum(axis=-1, keepdims=True, dtype=np.float64))
+    values = np.ascontiguousarray(values)
+    if (shares != shares[..., :1]).any():  # equal weights need no argsort, which dominates the cost
+        shares = np.take_along_axis(shares, values.argsort(axis=-1), axis=-1)
+    # Trimming almost half of the weight from each end leaves the middle value, or the mean of two.
+    trim = 0.5 - 1e-9
+    kept = np.diff(shares.cumsum(axis=-1).clip(trim, 1 - trim), axis=-1, prepend=trim)
+    return np.asarray((kept * np.sort(values, axis=-1)).sum(axis=-1) / kept.sum(axis=-1))

@@ -10,6 +10,8 @@ All probabilities here are at the temperature :data:`ANCHOR_TEMPERATURE`.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, FloatArray
@@ -20,6 +22,7 @@ MIN_RATIO = 0.2  # of a target to the student's probability, since a sum can be 
 # The strict bound on one change, per unit of the client's share of the data.
 MAX_RATIO_PER_SHARE = 5.0
 MAX_NORM_PER_SHARE = 0.5
+_ROUNDING = 1e-6  # by which a reply can fall below a probability of 0
 _TINY = 1e-300
 
 
@@ -39,6 +42,39 @@ def anchored_targets(anchor: FloatArray, change: FloatArray) -> Float64Array:
     """
     targets = np.maximum(anchor + STEP_SIZE * change, MIN_RATIO * anchor, dtype=np.float64)
     return np.asarray(targets / targets.sum(axis=1, keepdims=True))
+
+
+def aggregate_steps(
+    anchor: FloatArray, steps: FloatArray, aggregate: Callable[[Float64Array], FloatArray]
+) -> Float64Array:
+    """Combine the teachers' steps with any rule that combines probabilities.
+
+    The step d_k = (p_k − f) / s_k is the change that client k, with the share s_k, would ask for if
+    all data were like its own. All steps of a query are shrunk by one factor until each f + d_k is
+    a distribution, and the factor is undone afterward. That is exact for a weighted mean, and for
+    an unregularized Wasserstein barycenter with a metric cost.
+
+    Args:
+        anchor: The student's probabilities f, shape (num_samples, num_classes).
+        steps: The steps d_k, shape (num_samples, num_teachers, num_classes).
+        aggregate: Maps probabilities shaped like ``steps`` to some shaped like ``anchor``.
+
+    Returns:
+        One step per query, shape (num_samples, num_classes), no longer than the longest d_k.
+
+    Example:
+        >>> steps = np.array([[[0.1, -0.1], [0.2, -0.2], [-3.0, 3.0]]])
+        >>> aggregate_steps(np.array([[0.5, 0.5]]), steps, lambda probs: np.median(probs, axis=1))
+        array([[ 0.1, -0.1]])
+    """
+    center = np.broadcast_to(anchor[:, None] + _ROUNDING, steps.shape).astype(np.float64)
+    stretch = (-steps / center).max(axis=(1, 2), initial=1)[:, None]
+    moved = aggregate((center + steps / stretch[..., None]).clip(min=0))
+    # A rule may blur or sharpen even unanimous teachers, which the stretch would amplify.
+    step = stretch * (moved.astype(np.float64) - aggregate(center))
+    longest = np.abs(steps).sum(axis=2).max(axis=1, keepdims=True)
+    length = np.abs(step).sum(axis=1, keepdims=True)
+    return np.asarray(step * np.minimum(1, longest / length.clip(_TINY)))
 
 
 def bound_change(anchor: FloatArray, change: FloatArray, share: float) -> Float64Array:

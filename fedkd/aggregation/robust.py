@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fedkd._utils.arrays import BoolArray, Float64Array, FloatArray
+from fedkd._utils.arrays import BoolArray, Float64Array, FloatArray, median_by_weight
 from fedkd.aggregation.chunks import chunk_slices, iter_chunks, read_teachers
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.weights import WeightingScheme
@@ -23,8 +23,6 @@ from fedkd.errors import Notice
 
 MIN_RANGE = 0.05  # probabilities in a narrower range count as constant
 MIN_RANGE_SAMPLES = 20
-# Trimming almost half of the weight from each end leaves the middle value, or the mean of two.
-_TRIM = 0.5 - 1e-9
 OUTLIER_THRESHOLD = 5.0  # robust standard deviations below the median agreement
 # Bounds on the outlier cutoff, relative to the median.
 LOW_AGREEMENT = 0.7
@@ -40,14 +38,8 @@ def weighted_median(weights: FloatArray, probs: FloatArray) -> Float64Array:
         weights: Teacher weights, shape (num_teachers, num_samples). Zero excludes a prediction.
         probs: Strictly positive probabilities, shape (num_teachers, num_samples, num_classes).
     """
-    weights = np.asarray(weights / weights.sum(axis=0, dtype=np.float64), np.float64)
-    values = np.ascontiguousarray(probs.transpose(1, 2, 0))
-    ranked = np.ascontiguousarray(weights.T)[:, None]
-    if (weights != weights[0]).any():  # equal weights need no argsort, which dominates the cost
-        ranked = np.take_along_axis(ranked, values.argsort(axis=2), axis=2)
-    trimmed = np.diff(ranked.cumsum(axis=2).clip(_TRIM, 1 - _TRIM), axis=2, prepend=_TRIM)
-    means = (trimmed * np.sort(values, axis=2)).sum(axis=2)
-    return np.asarray(means / means.sum(axis=1, keepdims=True), np.float64)
+    medians = median_by_weight(weights.T[:, None], probs.transpose(1, 2, 0))
+    return np.asarray(medians / medians.sum(axis=1, keepdims=True), np.float64)
 
 
 @dataclass(frozen=True)

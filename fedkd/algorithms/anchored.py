@@ -9,27 +9,30 @@ Student 0 learns from the generator's classifier, if there is one. Independent t
 needed, answer the first round. All other teachers are anchored to the previous student. Round r
 starts from student r − 1, so the last student is validated in a further round without teachers.
 
-The result is a set of soft labels, from which the method distills its final student.
+The method combines the teachers of each round, and distills the final student from the soft labels
+that result.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from functools import cached_property, partial
+from itertools import chain
 from typing import Literal, Self
 
 import numpy as np
 from pydantic import Field
 
-from fedkd._utils.arrays import Float64Array, softmax
+from fedkd._utils.arrays import Float64Array, FloatArray, softmax
 from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE, STEP_SIZE, anchored_targets, bound_change
-from fedkd.aggregation.chunks import chunk_slices, iter_chunks
+from fedkd.aggregation.chunks import iter_chunks, read_teacher
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.priors import cap_client_sizes
+from fedkd.algorithms._rule import Change, Rule, Validation
 from fedkd.algorithms.one_shot import OneShot
 from fedkd.calibration.validation import (
     MAX_LOSS,
@@ -47,7 +50,6 @@ from fedkd.federation.protocol.client_config import Facts
 from fedkd.federation.releases.steps import Predictions, Sums, Values
 from fedkd.federation.schedule import Input, Step
 from fedkd.generators.perturbation import COUNT_NOISE
-from fedkd.methods.base import Method
 from fedkd.models import can_anchor
 from fedkd.models.base import EstimatorModel, TrainableModel
 from fedkd.pipeline.rounds import (
@@ -59,7 +61,7 @@ from fedkd.pipeline.rounds import (
     Teachers,
     can_validate,
 )
-from fedkd.pipeline.settings import DEFAULT_NUM_ROUNDS, needs_independent_teachers, query_range
+from fedkd.pipeline.settings import DEFAULT_NUM_ROUNDS, query_range
 
 VALIDATION = "validation"
 TEACHING = "anchored_teacher"
@@ -75,9 +77,6 @@ _TEACHING_REVEALS = (
 )
 _TINY = 1e-300
 
-Validation = Mapping[tuple[str, ...], ValidationSums]
-"""The sums of each client, or of all clients in a secure sum."""
-
 
 def validate(site: Site, student: ReceivedStudent, first: ReceivedStudent) -> Values:
     """Client step: sum the held-out loss of each blend of a student with student 0."""
@@ -90,7 +89,7 @@ def validate(site: Site, student: ReceivedStudent, first: ReceivedStudent) -> Va
     return asdict(site.data.validate(logits, first_logits))
 
 
-def teach(site: Site, student: ReceivedStudent) -> Values:
+def teach(share: float | None, site: Site, student: ReceivedStudent) -> Values:
     """Client step: train a teacher on what the student gets wrong, and predict the queries."""
     from fedkd.pipeline.local_data import finite_logits  # noqa: PLC0415  # imports PyTorch
 
@@ -101,7 +100,7 @@ def teach(site: Site, student: ReceivedStudent) -> Values:
         student.settings,
         teacher,
         site.queries,
-        share=site.share,
+        share=share or site.share,
         seed=site.seed("anchored teacher"),
         cache_dir=site.cache_dir,
     )
@@ -139,6 +138,12 @@ class AnchoredRounds(OneShot):
     clients_per_round: PositiveInt | None = Field(
         None, description="Number of clients that teach in each round. By default, all do."
     )
+    starts_independent: bool = Field(
+        False, description="Whether independent teachers answer the first round in any case."
+    )
+    equal_share: float | None = Field(
+        None, description="Each teacher's weight, if it is not the client's share of the samples."
+    )
 
     def schedule(self, facts: Facts) -> Iterator[Step]:
         """Validate each student and, if there are several rounds, teach from all but the last."""
@@ -166,7 +171,7 @@ class AnchoredRounds(OneShot):
                 yield Step(
                     TEACHING,
                     index,
-                    teach,
+                    partial(teach, self.equal_share),
                     Predictions(query_range(index, facts.num_queries)),
                     reveals=_TEACHING_REVEALS,
                     inputs={"student": student},
@@ -180,7 +185,6 @@ class AnchoredRounds(OneShot):
     def opening(
         self,
         members: Mapping[str, Member],
-        methods: Sequence[Method],
         aggregation: AggregationConfig,
         *,
         has_generator: bool,
@@ -189,8 +193,7 @@ class AnchoredRounds(OneShot):
 
         Args:
             members: The clients.
-            methods: The distillation methods.
-            aggregation: How they combine independent teachers.
+            aggregation: How independent teachers are combined.
             has_generator: Whether the clients' statistics give a classifier.
         """
         roster = Roster.of(members)
@@ -198,18 +201,16 @@ class AnchoredRounds(OneShot):
         notices = tuple(_explain_roster(roster, cap, has_rounds=self.count > 1))
         if not roster.can_judge or roster.is_capped(cap):
             return Opening(asks_teachers=True, runs=False, notices=notices)
-        # One client can falsify the statistics, which would bypass a robust rule.
-        reads_teachers = aggregation.robust != "none" or needs_independent_teachers(methods)
         all_continue = self.count > 1 and not (roster.others or roster.has_corrections)
-        return Opening(reads_teachers or not (has_generator and all_continue), notices=notices)
+        asks_teachers = self.starts_independent or not (has_generator and all_continue)
+        return Opening(asks_teachers, notices=notices)
 
     def run(self, federation: Federation) -> None:
         """Distill the result of the rounds or, if the clients rule them out, their teachers."""
         students = federation.students
         opening = self.opening(
             federation.members,
-            students.methods,
-            students.aggregation,
+            students.aggregation.for_method(students.methods[0].aggregation),
             has_generator=students.has_generator,
         )
         for notice in opening.notices:
@@ -234,7 +235,7 @@ class AnchoredRounds(OneShot):
             may_continue = rounds.learn_from_independent_teachers()
         while may_continue and rounds.index <= rounds.last:
             teachers = rounds.sample_teachers()
-            change = rounds.sum_changes(teachers)
+            change = rounds.aggregate(teachers)
             if change is None:
                 break
             student = rounds.distill(change)
@@ -352,6 +353,8 @@ class _Rounds:
     def begin(self) -> bool:
         """Distill and validate student 0, and return whether anyone replied."""
         distiller = self.federation.distiller
+        for notice in self._rule.check_majority():
+            self.federation.report(notice)
         teachers, view = next(iter(distiller.starts.items()))
         sums = self._validate(distiller.refit(0, view, None, None), teachers)
         if not sums:
@@ -365,7 +368,9 @@ class _Rounds:
         refit = self.federation.distiller.refit
         if self.settings.bounded and self._num_anchored:
             # One client can bring about this round, so it must not be a way around the bound.
-            targets = self._move(range(view.num_samples), self._pull_toward(view.teacher_names))
+            rows = range(view.num_samples)
+            pulls = self._pulls(view.teacher_names, rows)
+            targets = self._move(rows, self._rule.combine(self._anchor(rows), pulls))
             student = refit(1, targets, None, self._student)
         else:
             student = refit(1, view, None, None)
@@ -373,40 +378,28 @@ class _Rounds:
 
     def sample_teachers(self) -> list[str]:
         """Return the clients that teach in the next round."""
-        names = sorted(self.roster.sizes)
+        names = sorted(self._rule.trusted(self.roster.sizes))
         order = make_rng(self.federation.seed, "", self.index, "participants").permutation(
             len(names)
         )
         return [names[k] for k in sorted(order[: self.settings.clients_per_round])]
 
-    def sum_changes(self, teachers: Collection[str]) -> Float64Array | None:
-        """Sum the teachers' departures from the student, shape (num_queries, num_classes).
+    def aggregate(self, teachers: Collection[str]) -> Float64Array | None:
+        """Combine the teachers' departures from the student, shape (num_queries, num_classes).
 
         If none of them replies, this reports the end of the rounds and returns None.
         """
-        total = self.federation.sum(TEACHING, self.index, teachers)
-        sizes = self.roster.sizes
-        anchor = softmax(self._student.logits[self._rows], ANCHOR_TEMPERATURE)
-        # All clients round alike, so the error would add up unless the anchor has it too.
-        rounded = np.asarray(total.encode(anchor), np.float64)
-        summed = None
-        for part in total.parts:
-            if not part.arrays["probs"].any(axis=1).all():  # An honest teacher never abstains.
-                continue
-            change = part.arrays["probs"] - len(part.clients) * rounded
-            if self.settings.bounded:
-                share = sum(sizes[n] for n in part.clients) / sum(sizes[n] for n in teachers)
-                change = bound_change(anchor, change, share)
-            summed = change if summed is None else summed + change
-        if summed is None:
+        changes = self._changes(teachers)
+        first = next(changes, None)
+        if first is None:
             self.federation.report(RoundMetrics(self.index, self.last, kept=False, note=UNANSWERED))
             self._interrupt(self.best)
-        elif self.roster.others:
-            summed += self._pull_toward(self.roster.others)[self._rows]
-        return summed
+            return None
+        pulls = self._pulls(self.roster.other_validators, self._rows)
+        return self._rule.combine(self._anchor(self._rows), chain([first], changes, pulls))
 
     def distill(self, change: Float64Array) -> RoundStudent:
-        """Train the student toward its own predictions plus the result of :meth:`sum_changes`."""
+        """Train the student toward its own predictions plus the result of :meth:`aggregate`."""
         targets = self._move(self._rows, change)
         refit = self.federation.distiller.refit
         return refit(self.index, targets, np.array(self._rows), self._student)
@@ -416,8 +409,8 @@ class _Rounds:
         index = self.index
         sums = self._validate(student, teachers)
         # Compare on the same clients, since losses differ more between clients than rounds.
-        now = _loss(sums, among=self.validations[self.best])
-        before = _loss(self.validations[self.best], among=sums)
+        now = self._loss(sums, among=self.validations[self.best])
+        before = self._loss(self.validations[self.best], among=sums)
         if now is None or before is None:
             if teachers == "independent":  # They need no validation.
                 self.best = index
@@ -429,7 +422,8 @@ class _Rounds:
             self.best = index
             self._report("best so far")
             return True
-        others_could_help = len(asked) < len(self.roster.sizes) and index < self.last
+        num_teachers = len(self._rule.trusted(self.roster.sizes))
+        others_could_help = len(asked) < num_teachers and index < self.last
         self._report(
             f"no better than round {self.best}" if others_could_help else "discarded: no better"
         )
@@ -437,17 +431,18 @@ class _Rounds:
 
     def result(self) -> RoundsResult:
         """Blend the best student with student 0, and calibrate the blend, by their validation."""
-        roster = self.roster
-        best = logits = self.history[self.best].student.logits
+        best = self.history[self.best].student.logits
         first = self.history[0].student.logits
+        probs = softmax(best)
         if self.validations[self.best]:
-            total = ValidationSums.total(self.validations[self.best].values())
+            total = self._rule.total(self.validations[self.best])
             logits = total.blend(best, first)
-            # A client could claim any class sizes, and some clients' are not the population's.
-            if not (self.settings.bounded or set(roster.others) - set(roster.validators)):
-                noise = COUNT_NOISE * len(roster.validators) ** 0.5
+            # A client could claim any class sizes, and a biased one has the wrong ones.
+            if not (self.settings.bounded or self._rule.follows_majority):
+                noise = COUNT_NOISE * len(self.roster.validators) ** 0.5
                 logits = logits + total.intercepts(best, first, noise)
-        return RoundsResult(tuple(self.history), self.best, softmax(logits).astype(np.float32))
+            probs = self._with_unheard_clients(softmax(logits))
+        return RoundsResult(tuple(self.history), self.best, probs.astype(np.float32))
 
     @property
     def _num_anchored(self) -> int:
@@ -459,6 +454,12 @@ class _Rounds:
         """The independent teachers, or else the generator's classifier."""
         *_, view = self.federation.distiller.starts.values()
         return view
+
+    @cached_property
+    def _rule(self) -> Rule:
+        distiller = self.federation.distiller
+        sizes = {name: max(m.num_samples, 1) for name, m in self.federation.members.items()}
+        return Rule(distiller.method, distiller.space, self._view, sizes)
 
     @property
     def _student(self) -> RoundStudent:
@@ -473,7 +474,8 @@ class _Rounds:
         sums: Validation = {}
         if self.first_sums or not self.history:
             self.federation.send("student", self.index + 1, student)
-            total = self.federation.sum(VALIDATION, self.index + 1)
+            validators = self._rule.trusted(self.roster.validators)
+            total = self.federation.sum(VALIDATION, self.index + 1, validators)
             sums = {part.clients: ValidationSums(**part.arrays) for part in total.parts}
         if not self.history:
             self.first_sums = sums
@@ -485,7 +487,7 @@ class _Rounds:
                 if group in self.first_sums
             }
         self.validations.append(sums)
-        self.history.append(Round(student, _loss(sums, among=sums), teachers))
+        self.history.append(Round(student, self._loss(sums, among=sums), teachers))
         return sums
 
     def _move(self, rows: range, change: Float64Array) -> Ensemble:
@@ -495,27 +497,79 @@ class _Rounds:
         logits[rows] = ANCHOR_TEMPERATURE * np.log(targets.clip(_TINY))
         return self._view.with_soft_labels(softmax(logits).astype(np.float32))
 
-    def _pull_toward(self, clients: Collection[str]) -> Float64Array:
-        """Return a change toward teachers that answered only once, by their weight on each query.
+    def _anchor(self, rows: range) -> Float64Array:
+        return softmax(self._student.logits[rows], ANCHOR_TEMPERATURE)
 
-        Without it, the rounds would unlearn whatever only these clients know. It is bounded like
-        any other change, or a client could escape the bound by declining the rounds.
+    def _changes(self, teachers: Collection[str]) -> Iterator[Change]:
+        """Ask the anchored teachers, and yield each one's change, or that of a secure sum."""
+        total = self.federation.sum(TEACHING, self.index, teachers)
+        anchor = self._anchor(self._rows)
+        # All clients round alike, so the error would add up unless the anchor has it too.
+        rounded = np.asarray(total.encode(anchor), np.float64)
+        weight = self._rule.weight
+        for part in total.parts:
+            if not part.arrays["probs"].any(axis=1).all():  # An honest teacher never abstains.
+                continue
+            change = part.arrays["probs"] - len(part.clients) * rounded
+            share = self.settings.equal_share or weight(part.clients) / weight(teachers)
+            yield Change(part.clients[0], share, self._bounded(anchor, change, share))
+
+    def _pulls(self, clients: Collection[str], rows: range) -> Iterator[Change]:
+        """Yield changes toward teachers that answered once, or the rounds would unlearn them."""
+        anchor = self._anchor(rows)
+        for client, share, change in self._toward(clients, anchor, rows, ANCHOR_TEMPERATURE):
+            yield Change(client, share, self._bounded(anchor, change / STEP_SIZE, share))
+
+    def _with_unheard_clients(self, probs: Float64Array) -> Float64Array:
+        """Mix in the teachers of the clients that do not validate, as one round would.
+
+        Validation has fitted ``probs`` to the other clients' data, whose classes may differ. It is
+        thus their joint teacher, and not yet the federation's.
         """
-        view = self._view
-        anchor = softmax(self._student.logits, ANCHOR_TEMPERATURE)
-        shares = view.client_sizes / view.client_sizes.sum()
-        indices = [index for index, name in enumerate(view.teacher_names) if name in clients]
-        total = np.zeros_like(anchor)
-        chunks = zip(chunk_slices(view, view.num_teachers), iter_chunks(view, "size"), strict=True)
-        for rows, (probs, weights) in chunks:
-            for index in indices:
-                tempered = probs[index] ** (1 / ANCHOR_TEMPERATURE)
-                tempered /= tempered.sum(axis=1, keepdims=True)
-                change = weights[index, :, None] * (tempered - anchor[rows]) / STEP_SIZE
-                if self.settings.bounded:
-                    change = bound_change(anchor[rows], change, shares[index])
-                total[rows] += change
-        return total
+        validators = self.roster.validators
+        unheard = set(self.roster.others) - set(validators)
+        num_steps = STEP_SIZE * max(self._num_anchored, 1)  # as far as teaching could have led
+        changes = [
+            Change(client, share, self._bounded(probs, change, num_steps * share))
+            for client, share, change in self._toward(unheard, probs, range(len(probs)), 1.0)
+        ]
+        if not changes:
+            return probs
+        unchanged = np.zeros_like(probs)
+        changes += [Change(n, self._share(n), unchanged) for n in self._rule.trusted(validators)]
+        mixed = (probs + self._rule.combine(probs, changes)).clip(min=0)
+        return np.asarray(mixed / mixed.sum(axis=1, keepdims=True))
+
+    def _toward(
+        self, clients: Collection[str], probs: Float64Array, rows: range, temperature: float
+    ) -> Iterator[Change]:
+        """Yield how these clients' independent teachers differ, by their weight on each query."""
+        trusted = set(self._rule.trusted(clients))
+        for index, name in enumerate(self._view.teacher_names):
+            if name in trusted:
+                own = read_teacher(self._view, index, slice(rows.start, rows.stop))
+                own **= 1 / temperature
+                own /= own.sum(axis=1, keepdims=True)
+                change = self._weights[index, rows, None] * (own - probs)
+                yield Change(name, self._share(name), change)
+
+    def _bounded(self, anchor: Float64Array, change: Float64Array, share: float) -> Float64Array:
+        """Apply any bound, which a client must not escape by declining the rounds either."""
+        return bound_change(anchor, change, share) if self.settings.bounded else change
+
+    def _share(self, client: str) -> float:
+        return self._rule.weight([client]) / self._rule.weight(self._rule.sizes)
+
+    @cached_property
+    def _weights(self) -> FloatArray:
+        """The weights of the independent teachers, shape (num_teachers, num_queries)."""
+        chunks = iter_chunks(self._view, "uniform" if self.settings.equal_share else "size")
+        return np.hstack([weights for _, weights in chunks])
+
+    def _loss(self, sums: Validation, *, among: Validation) -> float | None:
+        """Return the held-out loss over the clients that are also in ``among``, if any are."""
+        shared = {group: part for group, part in sums.items() if group in among}
+        return self._rule.total(shared).loss if shared else None
 
     def _report(self, note: str) -> None:
         index = self.index - 1
@@ -530,9 +584,3 @@ class _Rounds:
             "The log lists their failures."
         )
         self.federation.report(Notice(text, code="rounds_interrupted", num_rounds=kept))
-
-
-def _loss(sums: Validation, *, among: Validation) -> float | None:
-    """Return the held-out loss over the clients that are also in ``among``, if there are any."""
-    parts = [part for group, part in sums.items() if group in among]
-    return ValidationSums.total(parts).loss if parts else None

@@ -31,7 +31,6 @@ from fedkd.federation.releases.steps import Outputs, Scalars, TeacherProbabiliti
 from fedkd.federation.schedule import Input, Step, built_in
 from fedkd.federation.teachers import Teacher, TeacherReplies
 from fedkd.losses.subclass.assignment import SubclassConfig
-from fedkd.methods.base import Method
 from fedkd.methods.subclass.query import FollowUpKind, FollowUpQuery, describe_query
 
 TRAIN = "train"
@@ -212,7 +211,6 @@ class OneShot(Algorithm):
     def opening(
         self,
         members: Mapping[str, Member],
-        methods: Sequence[Method],
         aggregation: AggregationConfig,
         *,
         has_generator: bool,
@@ -221,8 +219,7 @@ class OneShot(Algorithm):
 
         Args:
             members: The clients.
-            methods: The distillation methods.
-            aggregation: How they combine independent teachers.
+            aggregation: How independent teachers are combined.
             has_generator: Whether the clients' statistics give a classifier.
         """
         return Opening(asks_teachers=self.teachers is not None, runs=False)

@@ -16,7 +16,7 @@ Every round's budget is set aside in advance. Instead of stopping early, the ste
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import ClassVar, Literal, NamedTuple
@@ -90,6 +90,23 @@ def clipping_bias(logits: Float64Array) -> Float64Array:
     return np.asarray(np.log(squared_norms.clip(RESIDUAL_NORM**2)) / 2)
 
 
+def bounded_sum(votes: Float64Array, sizes: Sequence[int]) -> Float64Array:
+    """Sum the clients' votes, each clipped to the median norm per sample.
+
+    Args:
+        votes: Each client's votes, shape (num_clients, rank, num_classes).
+        sizes: Each client's number of samples.
+
+    Example:
+        >>> bounded_sum(np.array([[[1.0]], [[2.0]], [[-50.0]]]), [10, 20, 10])
+        array([[2.]])
+    """
+    norms = np.linalg.norm(votes, axis=(1, 2)) / np.maximum(sizes, 1)
+    limit = np.quantile(norms, 0.5, method="lower")
+    factors = np.divide(limit, norms, out=np.ones_like(norms), where=norms > limit)
+    return np.tensordot(factors, votes, axes=1)
+
+
 class PrivateVotes(Algorithm):
     """The default algorithm under DP without public data. The plan gives its settings.
 
@@ -106,6 +123,7 @@ class PrivateVotes(Algorithm):
     name: Literal["votes"] = "votes"
     count: PositiveInt = Field(DEFAULT_NUM_ROUNDS, description="Number of rounds.")
     on_words: bool = Field(False, description="Whether each query is one word of a bag of words.")
+    bounded: bool = Field(False, description="Clip each client's votes by those of the others.")
 
     @property
     def statistics_share(self) -> float:
@@ -158,8 +176,12 @@ class PrivateVotes(Algorithm):
                 text = f"Too few clients voted, so only {index - 1} of {self.count} rounds count."
                 federation.report(Notice(text, code="rounds_interrupted", num_rounds=index - 1))
                 break
-            num_samples = sum(federation.members[name].num_samples for name in total.clients)
-            descent.step(basis.T @ total[VOTES], total.stddev, num_samples)
+            sizes = {name: federation.members[name].num_samples for name in total.clients}
+            votes = basis.T @ total[VOTES]
+            if self.bounded:
+                own = {part.clients[0]: basis.T @ part.arrays[VOTES] for part in total.parts}
+                votes = bounded_sum(np.stack(list(own.values())), [sizes[name] for name in own])
+            descent.step(votes, total.stddev, sum(sizes.values()))
             federation.report(RoundMetrics(index, self.count, note="noisy votes"))
         logits = features @ descent.coefficients
         return RoundsResult((), 0, softmax(logits + clipping_bias(logits)).astype(np.float32))

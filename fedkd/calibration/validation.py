@@ -7,13 +7,13 @@ inverse temperature. All values are additive, so that secure aggregation can sum
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, fields, replace
 
 import numpy as np
 import scipy
 
-from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array, softmax
+from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array, median_by_weight, softmax
 from fedkd._utils.columns import row_blocks
 from fedkd.calibration.intercepts import match_prior
 from fedkd.errors import ReleaseError
@@ -27,6 +27,7 @@ MAX_MEAN_DIFFERENCE = 1.0  # the strict bound on a client's loss, in nats per he
 UNITS = 16  # per nat and per sample, to which clients round their sums
 _MAX_HELD_OUT_FRACTION = 5 * VALIDATION_FRACTION  # People with many samples can exceed the usual.
 
+_UNIT_SCALE = np.abs(SCALES - 1).argmin()
 _CURRENT, _FIRST = np.meshgrid(SCALES, SCALES, indexing="ij")
 _LOG_PRIOR = -np.square((_CURRENT + _FIRST - 1) / TOTAL_SCALE_STD) / 2
 _LOG_PRIOR[0, 0] = -np.inf  # or a lying client could select a model that predicts nothing
@@ -85,6 +86,26 @@ class ValidationSums:
         names = [field.name for field in fields(cls)]
         return cls(*(np.sum([getattr(part, name) for part in listed], axis=0) for name in names))
 
+    @classmethod
+    def median(cls, parts: Sequence[ValidationSums], weights: Float64Array) -> ValidationSums:
+        """Return the total as if each client gained as much from each blend as the median client.
+
+        A gain is measured from student 0, since the clients' losses differ more than the blends'.
+
+        Args:
+            parts: The sums of each client.
+            weights: The clients' weights, shape (num_clients,).
+        """
+        total = cls.total(parts)
+        counts = np.concatenate([part.count for part in parts])
+        if not counts.any():
+            return total
+        losses = np.stack([part.losses for part in parts], axis=-1) / counts.clip(min=1)
+        weights = weights * (counts > 0)
+        first = losses[0, _UNIT_SCALE]
+        gains = median_by_weight(weights[None, None], first - losses)
+        return replace(total, losses=total.count * (median_by_weight(weights, first) - gains))
+
     @staticmethod
     def shapes(num_classes: int) -> dict[str, tuple[int, ...]]:
         """Return the shape of each attribute, by name."""
@@ -124,7 +145,7 @@ class ValidationSums:
             num_samples: The client's size. Claiming to hold out more than the usual fraction of it
                 gains no influence.
         """
-        reference = first.losses[np.abs(SCALES - 1).argmin(), 0]
+        reference = first.losses[_UNIT_SCALE, 0]
         limit = MAX_MEAN_DIFFERENCE * first.count
         losses = self.losses.clip(reference - limit, reference + limit)
         weight = min(1.0, VALIDATION_FRACTION * num_samples / max(first.count.item(), 1))

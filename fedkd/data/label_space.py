@@ -12,7 +12,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array, FloatArray
 from fedkd._utils.text import to_number
 from fedkd.data.config import LabelsConfig
-from fedkd.data.readers.cleaning import to_class_name
+from fedkd.data.readers.cleaning import all_numeric, to_class_name
 from fedkd.data.samples import format_truncated
 from fedkd.errors import DataError, Notice, ScenarioError, closest
 from fedkd.transport.ground_cost import Geometry, LabelSpace, cost_matrix
@@ -50,6 +50,8 @@ def build_label_space(
     if labels_config.values is not None or labels_config.coordinates is not None:
         values = labels_config.values
         coordinates = labels_config.coordinates
+    if values is None and geometry == "ordinal" and all_numeric(names):
+        values = tuple(map(float, names))
     ordinal = None if values is None else np.array([_in_order("values", values, names)], float).T
     coords = None if coordinates is None else _parse_coordinates(coordinates, names)
     semantic = ordinal if ordinal is not None else coords

@@ -451,8 +451,7 @@ def _adapt_method(method: Method, student: TrainableModel, *, has_cost: bool) ->
         message = "$key cannot be $value for a scikit-learn student, which only fits soft labels."
         hint = "Use `method='cross-entropy'`, or `student='mlp'`."
         raise ArgumentError(message, key="method", value=method.name, hint=hint)
-    if has_cost or method.name != "knot":  # The default method must not warn by itself.
-        _warn(check_student_loss(method, student), stacklevel=4)
+    _warn(check_student_loss(method, student, has_cost=has_cost), stacklevel=4)
     is_tuned = isinstance(method, LELP) and method.splitter == "tuned" and not method.num_subclasses
     if is_tuned and student.fixed_outputs:
         return method.model_copy(update={"num_subclasses": NUM_AXES})

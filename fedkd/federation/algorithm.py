@@ -30,7 +30,6 @@ from fedkd.federation.releases.steps import Values
 from fedkd.federation.schedule import Schedule, Step
 from fedkd.federation.teachers import Students
 from fedkd.federation.topics.algorithm import LocalTopicModel, TopicStudents
-from fedkd.methods.base import Method
 from fedkd.models.base import Classifier, ModelConfig, TrainableModel
 from fedkd.pipeline.rounds import Distiller, RoundStudent
 
@@ -395,7 +394,6 @@ class Algorithm(BaseConfig):
     def opening(
         self,
         members: Mapping[str, Member],
-        methods: Sequence[Method],
         aggregation: AggregationConfig,
         *,
         has_generator: bool,
@@ -404,8 +402,7 @@ class Algorithm(BaseConfig):
 
         Args:
             members: The clients.
-            methods: The distillation methods.
-            aggregation: How they combine independent teachers.
+            aggregation: How independent teachers are combined.
             has_generator: Whether the clients' statistics give a classifier.
         """
         return Opening()

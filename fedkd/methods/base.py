@@ -53,6 +53,7 @@ from fedkd._utils.arrays import Float32Array, FloatArray
 from fedkd.aggregation.chunks import iter_chunks
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import Ensemble
+from fedkd.aggregation.means import mixture
 from fedkd.aggregation.weights import WeightingScheme
 from fedkd.config import BaseConfig
 from fedkd.errors import Notice, ScenarioError
@@ -190,6 +191,15 @@ class Method(BaseConfig):
         method = self.model_copy(update={"normalize_weights": True})
         return checked_targets(method, predictions, space).probs.numpy()
 
+    def combine_anchored(self, predictions: Ensemble, space: LabelSpace) -> Float32Array:
+        """Combine the teachers of an anchored round, into shape (num_samples, num_classes).
+
+        They are all close to the student. The default is :meth:`ensemble` or, if the method only
+        reads their mean, that mean.
+        """
+        own = None if self.requirements.predictions == "mean" else self.ensemble(predictions, space)
+        return mixture(predictions, self.weights) if own is None else own
+
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
         """Compute the scalar loss of a batch. The default is cross-entropy to ``targets.probs``.
 
@@ -205,6 +215,13 @@ class Method(BaseConfig):
         """If :meth:`loss` has kinks, a method whose smooth loss has about the same minimum.
 
         L-BFGS crawls along kinks, so on a fixed schedule it first minimizes that loss.
+        """
+        return None
+
+    def starting_targets(self, predictions: Ensemble, space: LabelSpace) -> Tensor | None:
+        """Return any soft labels, shape (num_samples, num_classes), to fit before :meth:`loss`.
+
+        Cross-entropy to them gives a start to a loss whose gradient can vanish.
         """
         return None
 

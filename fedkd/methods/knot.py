@@ -22,9 +22,17 @@ from fedkd.config import PositiveFloat, PositiveInt
 from fedkd.errors import ArgumentError, Notice, ScenarioError, rescope_error_key
 from fedkd.losses.kd import soften, tempered_cross_entropy
 from fedkd.losses.knot import default_ce_weight
-from fedkd.methods.base import Method, Requirements, Targets, TunableMixin, cross_entropy
+from fedkd.methods.base import (
+    Method,
+    Requirements,
+    Targets,
+    TunableMixin,
+    concat_chunks,
+    cross_entropy,
+)
 from fedkd.methods.kd import KD
 from fedkd.models.inputs import take_rows
+from fedkd.transport.barycenter import closed_form_barycenter
 from fedkd.transport.base import Transport
 from fedkd.transport.ground_cost import Geometry, LabelSpace
 from fedkd.transport.solver import EntropicTransport, Solver, build_transport
@@ -32,6 +40,7 @@ from fedkd.transport.solver import EntropicTransport, Solver, build_transport
 MAX_IN_MEMORY_FLOATS = 2**26  # 256 MiB of float32; larger targets are memory-mapped
 TEMPERATURE_GRID = (2.0, 1.0, 4.0)  # the first is used if tuning is skipped
 MIN_TEACHERS_FOR_MAJORITY = 3
+MIN_START_REG = 0.01  # Unlike the loss, the barycenter has no solver in the log domain.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,9 +86,10 @@ class KNOT(Method, TunableMixin):
 
     For student probabilities s and teacher probabilities p_k, ``objective`` selects the loss:
 
-    - ``sum``: Σ_k w_k OT(s, p_k), as in the reference implementation
+    - ``sum``: Σ_k w_k OT(s, p_k), as in the reference implementation. The student starts from a
+      cross-entropy fit to the barycenter, or it could collapse to one class.
     - ``mixture``: OT(s, Σ_k w_k p_k), as in the paper's abstract (default)
-    - ``barycenter``: cross-entropy to the teachers' debiased Wasserstein barycenter
+    - ``barycenter``: cross-entropy to the teachers' Wasserstein barycenter
 
     ``ce_weight`` adds a cross-entropy term, whose gradient does not vanish as s_c → 0. That term
     is standard distillation at a ``temperature``, which is selected without labels on held-out
@@ -224,6 +234,30 @@ class KNOT(Method, TunableMixin):
             ce_weight=self._ce_weight,
         )
 
+    def starting_targets(self, predictions: Ensemble, space: LabelSpace) -> Tensor | None:
+        """For `sum`, return its minimum: the barycenters, shape (num_samples, num_classes)."""
+        if self.objective != "sum":
+            return None
+        symmetric = replace(space, cost=(space.cost + space.cost.T) / 2)
+        changes = {"normalize_weights": True, "relative_reg": max(self.relative_reg, MIN_START_REG)}
+        return self.model_copy(update=changes)._barycenters(predictions, symmetric).probs
+
+    def ensemble(self, predictions: Ensemble, space: LabelSpace) -> Float32Array | None:
+        """Return the teachers' mean for `mixture`, and their barycenter for the other two."""
+        barycenters = self.starting_targets(predictions, space)
+        return super().ensemble(predictions, space) if barycenters is None else barycenters.numpy()
+
+    def combine_anchored(self, predictions: Ensemble, space: LabelSpace) -> Float32Array:
+        """Use an exact barycenter if there is a closed form, since blur would average small steps.
+
+        Independent teachers keep the regularized one, which is better calibrated.
+        """
+        exact = closed_form_barycenter(torch.as_tensor(space.cost))
+        if self.objective == "mixture" or self.solver != "auto" or exact is None:
+            return super().combine_anchored(predictions, space)
+        chunks = iter_chunks(predictions, self.weights)
+        return concat_chunks(exact(p.swapaxes(0, 1), weights.T) for p, weights in chunks).numpy()
+
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
         """Return the KNOT distillation loss, averaged over the batch.
 
@@ -272,6 +306,8 @@ class KNOT(Method, TunableMixin):
     def _barycenters(self, predictions: Ensemble, space: LabelSpace) -> Targets:
         if not np.allclose(space.cost, space.cost.T, atol=1e-3 * space.cost.max()):
             raise ArgumentError("$key must be symmetric for barycenters.", key="cost")
+        if predictions.soft_labels is not None:  # The rounds have combined the teachers.
+            return Targets(torch.from_numpy(mixture(predictions)))
         cost = torch.as_tensor(space.cost, dtype=torch.float64)
         epsilon = 0.0 if self.solver == "pot" else self.relative_reg * (float(cost.max()) or 1.0)
         with rescope_error_key("epsilon", "relative_reg"):

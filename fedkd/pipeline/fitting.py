@@ -20,6 +20,7 @@ from fedkd.calibration.scaling import Calibration
 from fedkd.data.samples import Samples
 from fedkd.errors import ScenarioError
 from fedkd.methods.base import Method, Targets, checked_targets
+from fedkd.methods.baselines import CrossEntropy
 from fedkd.methods.feature_distillation import FeatureMethod
 from fedkd.methods.transfer import StudentSamples
 from fedkd.metrics.calibration import negative_log_likelihood
@@ -190,6 +191,8 @@ def fit_student(
         loss: LossFunction,
         title: str,
         val_loss_fn: Callable[[], float] | None = labeled_loss,
+        *,
+        retry: bool = setup.init_from is None,
     ) -> History:
         if val_loss_fn is None and len(val):
             inputs = setup.transfer_inputs(student, val)
@@ -206,10 +209,14 @@ def fit_student(
             settings,
             seed=setup.seed,
             progress=title,
-            retry=setup.init_from is None,
+            retry=retry,
             val_loss_fn=val_loss_fn,
         )
 
+    start = method.starting_targets(predictions, space) if setup.model.uses_gradients else None
+    if start is not None:
+        first = fit_stage(student, _checked_loss(CrossEntropy(), Targets(start.to(device))), title)
+        return result, _continued(first, fit_stage(student, loss, title, retry=False))
     smooth = method.smooth_part
     if smooth and isinstance(settings, ShallowModel) and settings.uses_lbfgs and settings.max_steps:
         settings = settings.model_copy(update={"max_steps": math.ceil(settings.max_steps / 2)})
@@ -224,6 +231,11 @@ def fit_student(
         return result, fit_stage(wrapper, wrapper.with_auxiliary(loss), title)
     fit_stage(wrapper, wrapper.auxiliary_loss, f"{title}, hints", None)
     return result, fit_stage(student, loss, title)
+
+
+def _continued(first: History, second: History) -> History:
+    """Return the history of the stage that the student's weights are from."""
+    return second if second.best_epoch else first
 
 
 def _checked_loss(method: Method, targets: Targets) -> LossFunction:

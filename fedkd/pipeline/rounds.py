@@ -11,6 +11,8 @@ from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.calibration.validation import VALIDATION_FRACTION
 from fedkd.data.types.base import Inputs
+from fedkd.methods.base import Method
+from fedkd.transport.ground_cost import LabelSpace
 
 MIN_HELD_OUT_SAMPLES = 20  # over all clients; with fewer, validation would pick rounds at random
 UNANSWERED = "discarded: too few replies"
@@ -80,11 +82,15 @@ class Distiller:
             "independent" teachers, or both in that order.
         refit: Trains and saves one student. A resumed run gets the saved one.
         queries: The samples that students learn on.
+        method: The method, which also combines the teachers of each round.
+        space: Its classes and ground cost.
     """
 
     starts: Mapping[Teachers, Ensemble]
     refit: Refit
     queries: Inputs
+    method: Method
+    space: LabelSpace
 
 
 class Rounds(Protocol):

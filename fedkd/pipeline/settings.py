@@ -49,9 +49,3 @@ class PipelineSettings:
     positive: int | None = None
     soft_labels: Float32Array | None = None
     kept_student: Path | None = None
-
-
-def needs_independent_teachers(methods: Sequence[Method]) -> bool:
-    """Return whether any method reads the teachers one by one, which statistics cannot replace."""
-    requirements = (method.requirements for method in methods)
-    return any(needs.follow_ups or needs.predictions == "individual" for needs in requirements)

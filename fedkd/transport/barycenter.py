@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
+
+import numpy as np
 import torch
 from torch import Tensor
 
+from fedkd._utils.arrays import Float64Array, FloatArray, median_by_weight
 from fedkd.errors import ScenarioError
 from fedkd.transport.exact import exact_barycenter
 from fedkd.transport.kernel import RANGE_FLOAT64
+from fedkd.transport.solver import l1_embedding, line_positions
 
+LEVEL_BITS = 20  # the precision of a quantile's level, below which weights tie
 CHECK_EVERY = 5
 UNACCELERATED_STEPS = 4  # before over-relaxation, which is safe only near the solution
 FLOAT32_TOLERANCE = 1e-5  # smallest tolerance attainable in float32
@@ -76,6 +83,75 @@ def barycenter(
         r[finite] = r32[finite].double()
     q, _, _, unconverged = _iterate([p, w, kernel, inverse], d, r, iterations, tolerance)
     return q / q.sum(dim=1, keepdim=True), unconverged
+
+
+def barycenter_on_line(
+    probs: FloatArray, weights: FloatArray, positions: FloatArray
+) -> Float64Array:
+    """Return the exact Wasserstein-1 barycenter of ordered classes: the median of their CDFs.
+
+    The distance is the area between two CDFs (Peyré and Cuturi, 2019, section 2.6), whose weighted
+    sum the median minimizes at every point.
+
+    Args:
+        probs: Distributions, shape (num_samples, num_teachers, num_classes).
+        weights: Teacher weights, shape (num_samples, num_teachers).
+        positions: Where each class is on the line, shape (num_classes,).
+
+    Returns:
+        Barycenters of shape (num_samples, num_classes).
+
+    Example:
+        >>> barycenter_on_line(np.eye(3)[None], np.ones((1, 3)), np.arange(3.0))
+        array([[0., 1., 0.]])
+    """
+    order = np.argsort(positions)
+    cumulative = probs[..., order].cumsum(axis=2, dtype=np.float64)
+    median = median_by_weight(weights[:, None], cumulative.swapaxes(1, 2))
+    return np.asarray(np.diff(median, axis=1, prepend=0).clip(min=0)[:, np.argsort(order)])
+
+
+def barycenter_of_unordered(probs: FloatArray, weights: FloatArray) -> Float64Array:
+    """Return an exact barycenter for a uniform cost, under which transport is total variation.
+
+    Raising a class's probability costs more the more weight lies below it. All classes therefore
+    get the same quantile of the teachers, at the level where these add up to 1.
+
+    Args:
+        probs: Distributions, shape (num_samples, num_teachers, num_classes).
+        weights: Teacher weights that sum to 1, shape (num_samples, num_teachers).
+
+    Returns:
+        Barycenters of shape (num_samples, num_classes). Classes that tie share the mass.
+
+    Example:
+        >>> barycenter_of_unordered(np.eye(3)[None], np.array([[0.4, 0.2, 0.4]]))
+        array([[0.5, 0. , 0.5]])
+    """
+    order = probs.argsort(axis=1)
+    values = np.take_along_axis(probs, order, axis=1).astype(np.float64)
+    gaps = np.diff(values, axis=1)
+    below = np.take_along_axis(weights[..., None], order, axis=1).cumsum(axis=1, dtype=np.float64)
+    levels = np.rint(below[:, :-1] * (2**LEVEL_BITS - 1))
+
+    def quantiles(level: Float64Array) -> Float64Array:
+        return np.asarray(values[:, 0] + (gaps * (levels < level[:, None, None])).sum(axis=1))
+
+    level = np.zeros(len(probs))
+    for bit in reversed(range(LEVEL_BITS)):
+        level += 2**bit * (quantiles(level + 2**bit).sum(axis=1) <= 1)
+    lower = quantiles(level)
+    room = quantiles(level + 1) - lower
+    fraction = (1 - lower.sum(axis=1)) / room.sum(axis=1).clip(MIN_MASS)
+    return np.asarray(lower + fraction.clip(0, 1)[:, None] * room)
+
+
+def closed_form_barycenter(cost: Tensor) -> Callable[[FloatArray, FloatArray], Float64Array] | None:
+    """Return the one of those two that fits a cost, shape (num_classes, num_classes), if any."""
+    positions = line_positions(cost)
+    if positions is not None:
+        return partial(barycenter_on_line, positions=positions.numpy())
+    return None if l1_embedding(cost) is None else barycenter_of_unordered
 
 
 def _iterate(

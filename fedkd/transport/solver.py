@@ -230,10 +230,16 @@ def l1_embedding(cost: Tensor) -> Tensor | None:
     eye = torch.eye(num_classes, dtype=torch.float64)
     if bool(((cost - max_cost * (1 - eye)).abs() <= CLOSED_FORM_TOLERANCE * max_cost).all()):
         return cost.new_tensor(max_cost / 2)
+    positions = line_positions(cost)
+    return None if positions is None else _line_embedding(positions)
+
+
+def line_positions(cost: Tensor) -> Tensor | None:
+    """Return points on a line, shape (num_classes,), whose distances are ``cost``, if any are."""
     end_of_line = int(cost.max(dim=1).values.argmax())
     positions = cost[end_of_line]
     error = float(((positions[:, None] - positions).abs() - cost).abs().max())
-    return _line_embedding(positions) if error <= CLOSED_FORM_TOLERANCE * max_cost else None
+    return positions if error <= CLOSED_FORM_TOLERANCE * float(cost.max()) else None
 
 
 def _line_embedding(positions: Tensor) -> Tensor:

@@ -85,7 +85,7 @@ def run_pipeline(
     if federated is not None:
         refit = partial(trainer.refit, main, spaces[main.key])
         starts = _first_targets(views[main.key], queries, settings)
-        rounds = federated.run(Distiller(starts, refit, queries.samples))
+        rounds = federated.run(Distiller(starts, refit, queries.samples, main, spaces[main.key]))
         soft_labels = rounds.soft_labels
         kept = rounds.history[rounds.best].student.folder if rounds.history else None
 

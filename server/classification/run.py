@@ -31,7 +31,6 @@ from fedkd.models import parse_model
 from fedkd.models.standalone import make_standalone
 from fedkd.pipeline.queries import Queries, QuerySource
 from fedkd.pipeline.rounds import Distiller, RoundsResult, RoundStudent
-from fedkd.pipeline.settings import needs_independent_teachers
 from fedkd.pipeline.targets import add_server_teacher
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -82,7 +81,7 @@ class ClassificationServer:
             if not context.folder.kept_student.is_dir():
                 text = "The soft labels are shared: they come from the original run's rounds."
                 context.folder.warn(Notice(text, code="shared_soft_labels"))
-            if not needs_independent_teachers(plan.methods):
+            if not any(method.requirements.follow_ups for method in plan.methods):
                 self.pipeline = replace(self.pipeline, has_teachers=False)
         self.methods = tuple(self.pipeline.methods)
         own = resolve_label_sets(plan.labels, manifest, context.clients)

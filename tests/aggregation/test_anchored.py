@@ -11,6 +11,7 @@ import pytest
 from fedkd.aggregation.anchored import anchored_targets, bound_change
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.algorithms.anchored import AnchoredRounds, Roster, _Rounds
+from fedkd.methods.knot import KNOT
 from fedkd.pipeline.rounds import Round, RoundStudent
 
 
@@ -67,8 +68,14 @@ def test_client_cannot_escape_the_bound_by_answering_only_once(bounded):
     probs = np.stack([student, np.eye(5)[np.zeros(300, int)]], axis=1)
     view = ArrayEnsemble(300, 5, np.array([9.0, 1.0]), probs=probs)
     start = RoundStudent(Path(), np.log(student))
-    federation = SimpleNamespace(distiller=SimpleNamespace(starts={"independent": view}))
+    distiller = SimpleNamespace(starts={"independent": view}, method=KNOT(), space=None)
+    members = {"0": SimpleNamespace(num_samples=9), "1": SimpleNamespace(num_samples=1)}
+    federation = SimpleNamespace(distiller=distiller, members=members)
     history = [Round(start, None, "independent")]
-    rounds = _Rounds(AnchoredRounds(bounded=bounded), federation, Roster({}), history)
-    change = rounds._pull_toward(view.teacher_names[1:])
-    assert (np.abs(change).sum(axis=1).max() <= 0.05 + 1e-9) == bounded
+    settings = AnchoredRounds(bounded=bounded, count=3)
+    rounds = _Rounds(settings, federation, Roster({"0": 9}, ["1"]), history)
+    (pull,) = rounds._pulls(["1"], range(300))
+    for change in (pull.probs, rounds._with_unheard_clients(student) - student):
+        assert (np.abs(change).sum(axis=1).max() <= 0.05 + 1e-9) == bounded
+    if not bounded:
+        np.testing.assert_allclose(change, 0.1 * (probs[:, 1] - student), atol=1e-5)

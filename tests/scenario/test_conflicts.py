@@ -173,6 +173,7 @@ EXPECTED = {
     "secure median": ["aggregation.robust"],
     "secure agreement": ["aggregation.robust"],
     "secure own-median": ["method.0.aggregation.robust"],
+    "anchored secure bias-weights": ["rounds.protocol"],
     "secure unnormalized": ["method.0.normalize_weights"],
     "secure bias-weights": [],
     "secure two-weights": [],  # Each has its own run.
@@ -315,7 +316,7 @@ EXPECTED = {
     "votes": ["rounds.protocol"],
     "synthetic table epsilon teachers sklearn": [],
     "synthetic table epsilon teachers sklearn-teacher": [],
-    "synthetic table epsilon bounded": ["rounds.bounded"],
+    "synthetic table epsilon bounded secure": ["rounds.bounded"],
     "prototypes teachers": ["privacy.statistics_only"],
     "synthetic statistics-only lelp": ["privacy.statistics_only"],
     "synthetic dp-sgd": [],

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 import fedkd
+from fedkd.algorithms.votes import VOTES
 from fedkd.app.audit.attacks.canary import audit_canaries
 from fedkd.app.experiment.redistill import redistill_run
 from fedkd.app.report.page import render_report
@@ -23,7 +24,9 @@ from tests.classification.scenarios import build, hospitals, shops
 from tests.deploy.reviews import write_csv
 from tests.errors import codes, raises
 from tests.patients import patients
+from tests.system.anchored import FaultyClient
 from tests.system.dropouts import DropoutClients
+from tests.system.hostile import edit_array
 from tests.system.small import PowerCutError, run
 
 QUICK = {
@@ -205,7 +208,8 @@ def test_check_refuses_rounds_that_cannot_be_had(tmp_path):
     with raises(PolicyError, key="privacy.allow"):
         make_plan(hospitals(tmp_path, **FORCED, **{"privacy.allow": ["defaults", "-votes"]}))
     with raises(ScenarioError, key="rounds.bounded"):
-        make_plan(hospitals(tmp_path, **{"privacy.epsilon": 8, "rounds.bounded": True}))
+        masked = {"epsilon": 8, "secure_aggregation": True}
+        make_plan(hospitals(tmp_path, privacy=masked, rounds={"bounded": True}))
     with raises(ScenarioError, key="rounds.protocol"):
         make_plan(hospitals(tmp_path, **{"rounds.protocol": "votes"}))
     with raises(ModelError, key="student.hidden_size"):
@@ -230,3 +234,15 @@ def test_method_without_a_loss_does_not_inherit_the_student_of_the_rounds(tmp_pa
     first, second = read_result(folder).methods.values()
     assert second["nll"] > 1.5 * first["nll"]
     assert "student_untrained" in codes(folder.warnings())
+
+
+@pytest.mark.slow
+def test_bound_limits_a_client_that_inverts_and_inflates_its_votes(tmp_path):
+    def attacked(bounded):
+        liar = FaultyClient(0, lambda stage, _: stage == VOTES, edit_array(lambda v: -5 * v, VOTES))
+        changes = QUICK | {"privacy.epsilon": 8, "rounds": {"count": 5, "bounded": bounded}}
+        (folder := tmp_path / str(bounded)).mkdir()
+        return accuracy(run(hospitals(folder, interaction(3000), **changes), client_app=liar))
+
+    assert attacked(False) < 0.6
+    assert attacked(True) > 0.85

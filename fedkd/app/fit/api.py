@@ -43,6 +43,7 @@ def fit(
     student: Any = None,
     teachers: Any = None,
     training_step: Callable[..., Any] | None = None,
+    method: str | Mapping[str, Any] | None = None,
     epsilon: float | None = None,
     schema: DataSchema | Mapping[str, Any] | str | Path | None = None,
     text: str | Literal[False] | None = None,
@@ -66,6 +67,9 @@ def fit(
             ``nn.Module``, as in :func:`run`. The default suits the inputs.
         teachers: One such model for all sites, a list with one per site, or a dict by site name.
         training_step: A function ``(module, inputs, loss_fn) -> loss`` that trains your modules.
+        method: The distillation method's name, or its ``[[method]]`` table, such as
+            ``{"name": "knot", "objective": "barycenter"}``. The default is KNOT, to which an
+            ordered categorical or a binned label gives an ordinal ground cost.
         epsilon: Each site's differential privacy budget for this call, or None for no guarantee.
             The noise derives from the seed, so the student shows what the budget costs but is not
             a private release. That needs a deployment, whose clients draw secret noise.
@@ -97,7 +101,7 @@ def fit(
     if isinstance(teachers, Mapping) and isinstance(sites, Mapping):  # Numbers are names here.
         teachers = {str(name): model for name, model in teachers.items()}
     overrides = with_models(
-        overrides, student=student, teachers=teachers, training_step=training_step
+        overrides, student=student, teachers=teachers, training_step=training_step, method=method
     )
     paths: dict[str, str] = {}  # the argument behind each saved file
     with reword_errors(paths):

@@ -401,7 +401,8 @@ def _choose_rounds(draft: _Draft[ClassificationTables]) -> None:
     if obstacle and not asks_for_several:
         draft.choices.append(Choice("teachers", "answer one round, without validation", obstacle))
         return
-    if tables.rounds is None and (reason := _reason_for_one_round(tables)):
+    if tables.rounds is None and not any(_anchoring_by_table(tables.teacher).values()):
+        reason = f"each teacher is {_CANNOT_ANCHOR}"
         rounds = RoundsTable(count=1)
         draft.choices.append(Choice("rounds.count", 1, reason))
     draft.set("rounds", rounds)
@@ -409,6 +410,9 @@ def _choose_rounds(draft: _Draft[ClassificationTables]) -> None:
     if rounds.count == 1:
         reason = "the clients' held-out loss can calibrate the student of one round"
     draft.choose("rounds.protocol", "anchored", reason, "rounds.count")
+    if rounds.count > 1 and (key := _key_for_independent_teachers(tables)):
+        reason = f"`{key}` needs them"
+        draft.choices.append(Choice("independent teachers", "answer the first round", reason))
 
 
 def _obstacle_to_anchoring(tables: ClassificationTables) -> str:
@@ -420,18 +424,21 @@ def _obstacle_to_anchoring(tables: ClassificationTables) -> str:
     return f"`{ruling_out[0]}` rules out anchored rounds" if ruling_out else ""
 
 
-def _reason_for_one_round(tables: ClassificationTables) -> str:
-    """Return why a scenario that does not ask for rounds is better off with one, or ""."""
-    teacher = tables.teacher
-    if not any(_anchoring_by_table(teacher).values()):
-        return f"each teacher is {_CANNOT_ANCHOR}"
-    # A default or a cap on the weights means the same in anchored rounds.
-    changed = tables.aggregation.model_dump(exclude_defaults=True, exclude={"max_client_weight"})
-    written = [f"aggregation.{key}" for key in changed]
-    written += [f"teacher.{key}" for key in ("loss", "num_subclasses") if key in teacher.settings]
-    if parse_methods(tables.method)[0].combines_teachers:
-        written.append("method.0")
-    return f"`{written[0]}` configures independent teachers" if written else ""
+def _key_for_independent_teachers(tables: ClassificationTables) -> str:
+    """Return a setting that only independent teachers read, or ""."""
+    method = parse_methods(tables.method)[0]
+    # A default or a cap on the weights means the same in anchored rounds. A robust rule does not
+    # start from the statistics, which one client can falsify.
+    aggregation = tables.aggregation.for_method(method.aggregation)
+    changed = aggregation.model_dump(exclude_defaults=True, exclude={"max_client_weight"})
+    is_set = {
+        **{f"aggregation.{key}": True for key in changed},
+        **{f"teacher.{key}": key in tables.teacher.settings for key in ("loss", "num_subclasses")},
+        "method.0.name": bool(method.requirements.follow_ups),
+        "method.0.weights": method.weights == "bias",
+        "method.0.normalize_weights": not method.normalize_weights,
+    }
+    return next(filter(is_set.get, is_set), "")
 
 
 def _teacher_tables(teacher: TeacherSpec) -> dict[str, ModelSpec]:
@@ -575,11 +582,15 @@ def _built_in_algorithm(draft: _Draft[ClassificationTables]) -> Algorithm:
         return OneShot()
     teachers = _teacher_requests(draft)
     if rounds and draft.is_anchored:
+        num_teachers = rounds.num_sampled(tables.clients.count)
+        by_size = parse_methods(tables.method)[0].weights == "size"
         return AnchoredRounds(
             teachers=teachers,
             count=rounds.count,
             bounded=bool(rounds.bounded),
-            clients_per_round=rounds.num_sampled(tables.clients.count),
+            clients_per_round=num_teachers,
+            starts_independent=bool(_key_for_independent_teachers(tables)),
+            equal_share=None if by_size else 1 / num_teachers,
         )
     if rounds and rounds.count > 1:
         has_test_set = tables.data.has_test_set
@@ -630,7 +641,9 @@ def _private_votes(draft: _Draft[ClassificationTables]) -> PrivateVotes:
     kind = draft.privacy.generator
     has_embeddings = kind is not None and kind.reads_features
     on_words = input_type(tables.data, tables.student) == "text" and not has_embeddings
-    return PrivateVotes(count=tables.rounds.count, on_words=on_words)
+    return PrivateVotes(
+        count=tables.rounds.count, on_words=on_words, bounded=bool(tables.rounds.bounded)
+    )
 
 
 def _sampling(draft: _Draft[ClassificationTables]) -> Sampling | None:

@@ -29,7 +29,7 @@ class RoundsTable(RoundsConfig):
     )
     bounded: bool | None = Field(
         None,
-        description="Strictly limit each client's influence on anchored rounds, which stops "
+        description="Strictly limit each client's influence on rounds or votes, which stops "
         "backdoors but slows learning. It is off in simulations by default, and a job with "
         "unmasked anchored rounds must state it.",
     )

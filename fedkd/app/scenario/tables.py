@@ -260,7 +260,9 @@ class ClassificationTables(BaseScenario):
 
     @model_validator(mode="before")
     @classmethod
-    def _default_to_models_for_input_type(cls, values: Any) -> Any:
+    def _default_method_and_models(cls, values: Any) -> Any:
+        if isinstance(values, dict) and not values.get("algorithm"):
+            values = {"method": [{"name": "knot"}], **values}
         data = _given_keys(values.get("data")) if isinstance(values, dict) else None
         name = (data or {}).get("input_type")
         if data and name is None and data.get("source") in GENERATED_TABLES:
@@ -276,13 +278,6 @@ class ClassificationTables(BaseScenario):
     def main_model(self) -> ModelSpec:
         """The model that the queries must suit: the student or, without one, ``[teacher]``."""
         return self.student if self.method else self.teacher.for_client(-1, "")
-
-    @model_validator(mode="after")
-    def _check_method(self) -> Self:
-        if not (self.method or self.algorithm):
-            hint = "Add a [[method]] table, such as one with `name = 'kd'`."
-            raise ScenarioError("$key is required.", key="method", code="missing_key", hint=hint)
-        return self
 
     @model_validator(mode="after")
     def _check_domain_column(self) -> Self:

@@ -188,6 +188,11 @@ BIAS_WEIGHTS = Feature(
     is_purpose=True,
     works_locally=True,
 )
+MASKED_CONFIDENCE_WEIGHTS = Feature(
+    "confidence weights in a secure sum",
+    finders.masked_confidence_weights,
+    remedy="Use 'size' or 'uniform', or set `rounds.protocol = 'one-shot'`.",
+)
 ORACLE_SPLITTER = Feature(
     "the 'oracle' splitter", keys("method.*.splitter", where=lambda value: value == "oracle")
 )
@@ -239,7 +244,7 @@ UNMET_TEACHERS = Feature(
 )
 ANY_MECHANISM = Feature("a privacy mechanism", mechanisms(lambda mechanism: mechanism.protection))
 CONSENSUS_OPTIONS = Feature("options of consensus rounds", finders.consensus_options)
-BOUNDED_ROUNDS = Feature("a strict bound on anchored rounds", keys("rounds.bounded"))
+BOUNDED_ROUNDS = Feature("a strict bound on each client", keys("rounds.bounded"))
 ROUNDS = Feature(
     "consensus rounds",
     keys("rounds.count", given=_has_rounds),

@@ -146,6 +146,12 @@ def unprotected_statistics(settings: Settings) -> Iterator[Use]:
         yield from mechanisms(is_unlisted, if_needed=True)(settings)
 
 
+def masked_confidence_weights(settings: Settings) -> Iterator[Use]:
+    """Find the teacher weights that depend on predictions, if the server only sees their sum."""
+    if settings.privacy.secure_aggregation:
+        yield from methods(lambda method: method.weights in ("norm", "bias"), "weights")(settings)
+
+
 def consensus_options(settings: Settings) -> Iterator[Use]:
     """Find the keys in ``[rounds]`` that only apply to a consensus."""
     rounds = settings.scenario.rounds

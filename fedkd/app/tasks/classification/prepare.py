@@ -219,7 +219,7 @@ def build_federation(scenario: Scenario, seed: int, split: Federation | None = N
     has_server_teacher = scenario.server is not None and scenario.server.use_as_teacher
     num_teachers = (len(names) if scenario.plan.has_teachers else 1) + has_server_teacher
     for method in methods:
-        notes += check_student_loss(method, student)
+        notes += check_student_loss(method, student, has_cost=scenario.labels.geometry != "onehot")
         notes += method.limitations(
             num_classes=num_classes,
             num_teachers=num_teachers,

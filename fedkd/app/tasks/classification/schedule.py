@@ -47,8 +47,9 @@ class RoundsForecast:
         }
         if plan.privacy.secure_aggregation:
             members = common_steps(members)
+        own = plan.methods[0].aggregation if plan.methods else None
         opening = plan.algorithm.opening(
-            members, plan.methods, plan.aggregation, has_generator=plan.generator is not None
+            members, plan.aggregation.for_method(own), has_generator=plan.generator is not None
         )
         if not opening.runs:
             return cls(opening.asks_teachers, warnings=opening.notices)

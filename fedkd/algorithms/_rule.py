@@ -1,0 +1,121 @@
+"""How a method combines the clients in anchored rounds: their changes, and their validation."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import partial, reduce
+from typing import NamedTuple
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array, FloatArray, softmax
+from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE, aggregate_steps
+from fedkd.aggregation.ensemble import PROB_FLOOR, ArrayEnsemble, Ensemble
+from fedkd.calibration.validation import ValidationSums
+from fedkd.errors import Notice
+from fedkd.methods.base import Method
+from fedkd.transport.ground_cost import LabelSpace
+
+Validation = Mapping[tuple[str, ...], ValidationSums]
+"""The sums of each client, or of all clients in a secure sum."""
+
+
+class Change(NamedTuple):
+    """How a ``client`` with this ``share`` moves ``probs``, shape (num_queries, num_classes)."""
+
+    client: str
+    share: float
+    probs: Float64Array
+
+
+@dataclass(frozen=True)
+class Rule:
+    """A method with its aggregation settings.
+
+    Attributes:
+        method: The distillation method.
+        space: Its classes and ground cost.
+        first: The teachers of the first round, with their biases and any robust rule.
+        sizes: The number of samples of each client.
+    """
+
+    method: Method
+    space: LabelSpace
+    first: Ensemble
+    sizes: Mapping[str, int]
+
+    @property
+    def follows_majority(self) -> bool:
+        """Whether it departs from the mean on purpose, to outvote some clients."""
+        return self.first.robust == "median" or self.method.requirements.predictions == "individual"
+
+    def check_majority(self) -> Iterator[Notice]:
+        """Warn if one client decides a median alone."""
+        largest = max(self.sizes, key=self.sizes.__getitem__)
+        if self.follows_majority and 2 * self.weight([largest]) > self.weight(self.sizes):
+            text = (
+                f"{largest} has over half of the weight, so {self.method.key!r} follows it alone. "
+                "To give each client one vote, set the method's `weights = 'uniform'`."
+            )
+            yield Notice(text, code="dominant_client", clients=[largest])
+
+    def trusted(self, clients: Iterable[str]) -> list[str]:
+        """Return those of the clients whose first teachers `agreement` has kept, if it applies."""
+        trust = self.first.trust_weights
+        if trust is None:
+            return list(clients)
+        weights = dict(zip(self.first.teacher_names, trust, strict=True))
+        return [name for name in clients if weights.get(name)]
+
+    def weight(self, clients: Iterable[str]) -> int:
+        """Return the total weight of some clients, before any that depends on the query."""
+        return sum(self.sizes[name] if self.method.weights == "size" else 1 for name in clients)
+
+    def combine(self, anchor: Float64Array, changes: Iterable[Change]) -> Float64Array:
+        """Aggregate the changes to the ``anchor``, shape (num_queries, num_classes), into one."""
+        if self._is_sum:  # This holds one reply at a time, and is all that a secure sum allows.
+            return reduce(np.add, (change.probs for change in changes))
+        listed = list(changes)
+        steps = np.stack([change.probs / change.share for change in listed], axis=1)
+        aggregate = partial(self._ensemble, tuple(change.client for change in listed))
+        return sum(change.share for change in listed) * aggregate_steps(anchor, steps, aggregate)
+
+    def total(self, validation: Validation) -> ValidationSums:
+        """Combine the clients' losses. Their sum would side with the outvoted clients again."""
+        if not self.follows_majority:
+            return ValidationSums.total(validation.values())
+        weights = np.array(list(map(self.weight, validation)), np.float64)
+        return ValidationSums.median(list(validation.values()), weights)
+
+    @property
+    def _is_sum(self) -> bool:
+        """Whether the rule is a mean, with the weights that the teachers were trained with."""
+        is_mean = self.method.requirements.predictions == "mean" and not self.follows_majority
+        return is_mean and self.method.weights in ("size", "uniform")
+
+    def _ensemble(self, clients: tuple[str, ...], probs: Float64Array) -> FloatArray:
+        num_samples, _, num_classes = probs.shape
+        teachers = ArrayEnsemble(
+            num_samples,
+            num_classes,
+            np.array([self.sizes[name] for name in clients], np.float64),
+            self._biases(clients),
+            robust=self.first.robust,
+            statistics=self.first.statistics,
+            probs=probs,
+            names=clients,
+        )
+        return self.method.combine_anchored(teachers, self.space)
+
+    def _biases(self, clients: tuple[str, ...]) -> Float64Array | None:
+        """Return the first teachers' biases at the anchor's temperature, or uniform for none."""
+        if self.first.bias is None:
+            return None
+        logits = dict(
+            zip(self.first.teacher_names, np.log(self.first.bias + PROB_FLOOR), strict=True)
+        )
+        uniform = np.zeros(self.first.num_classes)
+        return softmax(
+            np.stack([logits.get(name, uniform) for name in clients]), ANCHOR_TEMPERATURE
+        )
