@@ -68,7 +68,7 @@ def test_init_infers_columns_and_generates_a_runnable_scenario(tmp_path):
         results = run_scenario(load_scenario("reviews.toml", overrides))
         result = json.loads(results.seeds[0].result.read_text())
     assert set(result["clients"]) == set(shops)
-    assert {"cross-entropy", "knot/mixture/size"} <= set(result["methods"])
+    assert list(result["methods"]) == ["knot/mixture/size"]
 
 
 def test_init_detects_the_label_column_by_its_suffix(tmp_path):
