@@ -45,6 +45,7 @@ from fedkd.federation.protocol.release import RowRange
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 from fedkd.federation.run_directory import ROUNDS_DIR, RunDirectory, run_name
 from fedkd.federation.schedule import Schedule
+from fedkd.federation.splits import EARLIER_SPLIT_FILE, Splits
 from fedkd.generators.perturbation import Perturbation
 from fedkd.models import is_pretrained, is_trainable, parse_model, parse_teacher
 from fedkd.models.architecture import has_same_architecture
@@ -375,14 +376,20 @@ class Client:
         assert perturbation is not None, "a client with DP declines steps that see all samples"
         labels = np.array(data["label"], np.int64)
         groups = data.get("group", ())
-        return LocalData(
+        earlier = self.folder / EARLIER_SPLIT_FILE
+        local = LocalData(
             data["inputs"],
             labels,
             perturbation,
             groups,
             self.min_document_frequency,
             holds_out=self.schedule.holds_out,
+            earlier=read_arrays(earlier) if earlier.is_file() else None,
         )
+        if self.config.deployed:
+            _, held_out = local.split
+            Splits(self.root).record_held_out(self.folder.parent.name, held_out)
+        return local
 
     def public_inputs(self, name: str) -> Inputs:
         """Return the samples of a public set, "transfer" or "test"."""

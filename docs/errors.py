@@ -177,7 +177,8 @@ EXAMPLES = (
         _read_tampered_ledger,
         "A ledger was edited, truncated or replaced.",
         "Restore it from a backup. If that is impossible, start a new "
-        "[privacy budget](privacy.md#budgets-across-runs) with `fedkd deploy new-budget`.",
+        "[privacy budget](privacy.md#budgets-across-runs) with "
+        "`fedkd deploy refresh --new-budget`.",
     ),
     ErrorExample(
         errors.QuorumError,

@@ -88,7 +88,7 @@ def test_saved_models_with_incompatible_format_version_are_refused(version, tmp_
 def test_incompatible_deployment_is_refused_but_can_be_stopped(version, tmp_path):
     write_incompatible_run(tmp_path, version)
     (tmp_path / "state").mkdir()
-    for command in ("up", "up --foreground", "status", "new-budget --reason=new"):
+    for command in ("up", "up --foreground", "status", "refresh --new-budget"):
         with raises(DeployError, key=VERSION_KEY):
             run_cli("deploy", *command.split(), tmp_path)
     with raises(DeployError, key=VERSION_KEY):

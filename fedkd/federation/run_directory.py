@@ -191,6 +191,16 @@ class RunDirectory:
         return self.root / "kept_student"
 
     @property
+    def parent_student(self) -> Path:
+        """Directory of the earlier job's student, if the run starts from one."""
+        return self.root / "parent_student"
+
+    @property
+    def ancestors(self) -> Path:
+        """File with the releases of the jobs that this student has learned from."""
+        return self.root / "ancestors.json"
+
+    @property
     def origin(self) -> Path:
         """File with the source run and the excluded clients, written by ``fedkd redistill``."""
         return self.root / "origin.json"

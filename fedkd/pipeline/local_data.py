@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, Int64Array, softmax
+from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array, softmax
 from fedkd._utils.seeds import make_rng
 from fedkd.calibration.validation import VALIDATION_FRACTION, ValidationSums, held_out_losses
 from fedkd.generators.perturbation import Perturbation, sample_weight
@@ -33,6 +33,8 @@ class LocalData:
         groups: The ID of each sample's person. If empty, each sample is another person.
         min_frequency: Number of people who must have a word or category for a model to see it.
         holds_out: Whether any samples are kept for validation.
+        earlier: If the run starts from a student, masks of the samples that its jobs ``used`` and
+            ``trained`` on, each of shape (num_samples,). They stay on their side of the split.
     """
 
     inputs: Any
@@ -41,14 +43,20 @@ class LocalData:
     groups: Sequence[str]
     min_frequency: int
     holds_out: bool = True
+    earlier: Mapping[str, AnyArray] | None = None
 
     @cached_property
     def split(self) -> tuple[Int64Array, Int64Array]:
         """The indices of the training samples and of the held-out ones. No person is in both."""
         if not self.holds_out:
             return np.arange(len(self.labels)), np.arange(0)
-        people = self._people(np.arange(len(self.labels)))
-        is_held_out = self.perturbation.held_out(self.labels, people, VALIDATION_FRACTION)
+        new = np.arange(len(self.labels))
+        is_held_out = np.zeros(len(self.labels), bool)
+        if self.earlier:
+            new = np.flatnonzero(~self.earlier["used"])
+            is_held_out = self.earlier["used"] & ~self.earlier["trained"]
+        people = self._people(new)
+        is_held_out[new] = self.perturbation.held_out(self.labels[new], people, VALIDATION_FRACTION)
         return np.flatnonzero(~is_held_out), np.flatnonzero(is_held_out)
 
     @property

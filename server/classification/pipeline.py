@@ -28,6 +28,7 @@ from fedkd.pipeline.targets import Replies, aggregate, check_views
 
 from .collector import RoundCollector
 from .distill import StudentTrainer
+from .parent import Parent
 
 
 @dataclass(frozen=True)
@@ -53,6 +54,8 @@ def run_pipeline(
     collector: RoundCollector,
     trainer: StudentTrainer,
     federated: Rounds | None,
+    *,
+    parent: Parent | None = None,
 ) -> Outcome:
     """Run predictions, targets, rounds, students and calibration.
 
@@ -62,6 +65,7 @@ def run_pipeline(
         collector: The connection to the clients.
         trainer: Where the students are trained.
         federated: The rounds that follow the first predictions, if any.
+        parent: The earlier student to start from, if any.
 
     Raises:
         FedkdError: If the collector gets too few valid replies, or a student cannot be trained.
@@ -76,6 +80,8 @@ def run_pipeline(
         collector.warn(notice)
     main = methods[0]
     positive = settings.positive
+    if positive is None and parent is not None:  # The sites' thresholds must keep their meaning.
+        positive = parent.student.rule.positive
     if positive is None:  # All students share it, so that their metrics are comparable.
         positive = default_positive(views[main.key], setup.samples)
 
@@ -85,6 +91,10 @@ def run_pipeline(
     if federated is not None:
         refit = partial(trainer.refit, main, spaces[main.key])
         starts = _first_targets(views[main.key], queries, settings)
+        if parent is not None:
+            probs = smooth_probs(parent.predict(queries.samples)).astype(np.float32)
+            starts.pop("none", None)
+            starts = {"none": views[main.key].with_soft_labels(probs), **starts}
         rounds = federated.run(Distiller(starts, refit, queries.samples, main, spaces[main.key]))
         soft_labels = rounds.soft_labels
         kept = rounds.history[rounds.best].student.folder if rounds.history else None
@@ -92,6 +102,8 @@ def run_pipeline(
     targets: Mapping[str, TeacherPredictions] = views
     if soft_labels is not None:
         targets = {key: view.with_soft_labels(soft_labels) for key, view in views.items()}
+    if parent is not None and kept is None:  # No validation has weighed it against the new data.
+        targets = {m.key: parent.pool(queries, m, targets[m.key], spaces[m.key]) for m in methods}
     follow_ups = [q for m in methods for q in follow_up_queries(m, targets[m.key], spaces[m.key])]
     if follow_ups and rounds is not None and not settings.has_teachers:
         collector.answer_follow_ups(refit(0, targets[main.key], None, None), follow_ups)
@@ -99,7 +111,8 @@ def run_pipeline(
     targets = collector.follow_up(targets, follow_ups)
     start = kept or start_from_prototypes(setup, queries)
     students = trainer.train(methods, targets, spaces, positive=positive, start=start)
-    return Outcome(replies, targets if soft_labels is None else views, students, rounds)
+    learned_from_teachers = soft_labels is None and parent is None
+    return Outcome(replies, targets if learned_from_teachers else views, students, rounds)
 
 
 def _first_targets(

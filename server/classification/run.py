@@ -43,6 +43,7 @@ from .collector import RoundCollector
 from .custom import distill_once_error, run_custom, store_soft_labels
 from .distill import StudentTrainer
 from .experiments import add_rows, link_students
+from .parent import Parent, count_private
 from .pipeline import run_pipeline
 from .protocol import ProtocolSettings
 from .result import evaluate_classifiers
@@ -59,6 +60,7 @@ class ClassificationServer:
         plan = context.plan
         manifest = context.manifest
         self.context = context
+        self.parent = Parent.load(context.folder)
         self.queries = StatisticStore(context).draw_queries(query_source(context))
         self.settings = protocol_settings(context, self.queries)
 
@@ -112,7 +114,17 @@ class ClassificationServer:
         if not self.history:
             raise distill_once_error(self.context)
         self.context.dispatcher.title_prefix = ""
-        return self.evaluate(self.history)
+        return self._with_lineage(self.evaluate(self.history))
+
+    def _with_lineage(self, result: SeedResult) -> SeedResult:
+        """Add the student's weight in a later job, and its comparison with any parent."""
+        last = self.history[-1]
+        result = replace(result, num_private=count_private(self.queries, last.replies.transfer))
+        if self.parent is None:
+            return result
+        has_test_set = self.context.plan.data.has_test_set
+        test_probs = last.students[self.methods[0].key] if has_test_set else None
+        return replace(result, comparison=self.parent.compare(test_probs, last.rounds))
 
     def fit(self, index: int, soft_labels: FloatArray) -> RoundStudent:
         """Train the student of a round on soft labels. The main student continues from the last."""
@@ -170,7 +182,7 @@ class ClassificationServer:
         collector = RoundCollector(self.context, settings, source, self.label_sets, self.teacher)
         federated = _Rounds(self.federation, rounds) if rounds else None
         pipeline = replace(self.pipeline, has_teachers=source is not None)
-        outcome = run_pipeline(queries, pipeline, collector, trainer, federated)
+        outcome = run_pipeline(queries, pipeline, collector, trainer, federated, parent=self.parent)
         if outcome.rounds is not None:
             write_array(folder.soft_labels, outcome.rounds.soft_labels)
 

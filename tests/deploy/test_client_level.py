@@ -8,7 +8,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fedkd.app.deploy.approval.decisions import receive_job, start_new_budget
+from fedkd.app.deploy.approval.decisions import receive_job
+from fedkd.app.deploy.approval.new_budget import start_new_budget
 from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.errors import BudgetError, PolicyError, ScenarioError
 from fedkd.federation.privacy.config import PrivacyPolicy
@@ -143,7 +144,7 @@ def test_client_with_an_old_job_keeps_its_unit_and_spent_budget(tmp_path, monkey
         approve(client, submit_job(root, unit="client"))
 
     renewed = shutil.copytree(client, tmp_path / "copy")
-    assert start_new_budget(renewed, "same records").code == "budget_carried_over"
+    assert start_new_budget(renewed, "same records", print).code == "budget_carried_over"
 
     set_policy(client, "epsilon = 30")
     with raises(BudgetError, key="unit"):
@@ -163,4 +164,4 @@ def test_new_budget_reads_an_old_job_that_sets_its_noise(tmp_path):
     privacy = {"mechanism": GAUSSIAN | {"name": "client-gaussian"}}
     old_job = job.model_copy(update={"scenario": job.scenario | {"privacy": privacy}})
     assert not receive_job(client, old_job.to_bytes())
-    assert start_new_budget(client, "new records")
+    assert start_new_budget(client, "new records", print)

@@ -13,8 +13,8 @@ from fedkd.app.deploy.approval.decisions import (
     approve_job,
     pending_jobs,
     review_job,
-    start_new_budget,
 )
+from fedkd.app.deploy.approval.new_budget import start_new_budget
 from fedkd.errors import DeployError, PolicyError
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.protocol.client_config import AGREEMENT_FILE
@@ -109,18 +109,18 @@ def rename_file(client):
     data = tomllib.loads((client / "client.toml").read_text())["data"]
     configure(client, data=data | {"path": "other.csv"})
     refresh_data(client)
-    start_new_budget(client, "another file")
+    start_new_budget(client, "another file", print)
 
 
 def delete_hashes(client):
     shutil.rmtree(client / "state/rows")
-    start_new_budget(client, "the same patients")
+    start_new_budget(client, "the same patients", print)
 
 
 def damage_ledger(client):
     file = client / "state/ledger.jsonl"
     file.write_text("".join(file.read_text().splitlines(keepends=True)[1:]))
-    start_new_budget(client, "a broken disk")
+    start_new_budget(client, "a broken disk", print)
 
 
 def lose_ledger(client):
@@ -167,7 +167,7 @@ def test_only_data_that_is_all_new_gets_another_automatic_job(root, client):
     old = (client / "train.csv").read_text()
     patients(20, 99).assign(age=95).to_csv(client / "train.csv", index=False)
     refresh_data(client)
-    assert start_new_budget(client, "other patients").code == "budget_started"
+    assert start_new_budget(client, "other patients", print).code == "budget_started"
     assert deliver(root, statistics_job(root), "a")
     (client / "train.csv").write_text(old)
     refresh_data(client)
@@ -175,7 +175,7 @@ def test_only_data_that_is_all_new_gets_another_automatic_job(root, client):
     assert read_refusal(ask(client, job.runs[0], "query.describe")).code == (
         "samples_in_earlier_budget"
     )
-    start_new_budget(client, "the first patients again")
+    start_new_budget(client, "the first patients again", print)
     assert_needs_operator(root)
 
 
@@ -184,7 +184,7 @@ def test_exact_size_or_metric_is_a_release(tmp_path, message_type):
     client = deploy_reviews(root := tmp_path / "reviews", AUTOMATIC)
     assert deliver(root, job := submit(root), "a")
     assert not read_refusal(ask(client, job.runs[0], message_type))
-    assert start_new_budget(client, "the same texts").code == "budget_carried_over"
+    assert start_new_budget(client, "the same texts", print).code == "budget_carried_over"
     assert_needs_operator(root, submit(root))
 
 

@@ -20,7 +20,7 @@ from hypothesis.stateful import (
 )
 
 from fedkd.app.deploy.approval.data_version import refresh_data
-from fedkd.app.deploy.approval.decisions import start_new_budget
+from fedkd.app.deploy.approval.new_budget import start_new_budget
 from fedkd.federation.protocol.messages import ARRAYS
 from tests.deploy import hospitals
 from tests.deploy.federation import set_policy
@@ -117,7 +117,7 @@ class Coordinator(RuleBasedStateMachine):
         self.num_changes[name] += 1
         stored = list(client.glob("state/*/job.json"))
         if new_budget and stored:
-            start_new_budget(client, "one more patient")
+            start_new_budget(client, "one more patient", print)
         for file in stored if delete_jobs else ():
             shutil.rmtree(file.parent)
 

@@ -16,7 +16,7 @@ from clients.classification.client import ClassifierClient
 from clients.client import load_client
 from fedkd._utils.files import read_json, read_rows, write_json
 from fedkd.app.cli.app import app
-from fedkd.app.deploy.approval.decisions import start_new_budget
+from fedkd.app.deploy.approval.new_budget import start_new_budget
 from fedkd.app.deploy.layout import (
     check_deployable,
 )
@@ -210,10 +210,10 @@ def test_starting_a_new_privacy_budget_warns_if_ledger_is_lost(
 ) -> None:
     client = deployment / "clients" / CLIENTS[0]
     approve(client)
-    assert start_new_budget(client, "new dataset").code == "budget_started"
+    assert start_new_budget(client, "new dataset", print).code == "budget_started"
     # The client writes this file when the server has seen entries that its ledger lacks.
     (client / "state" / "seen.json").write_text("7")
-    assert start_new_budget(client, "disk failure").code == "ledger_lost"
+    assert start_new_budget(client, "disk failure", print).code == "ledger_lost"
 
 
 def test_client_still_operates_if_its_approved_job_has_removed_round_settings(
@@ -228,7 +228,7 @@ def test_client_still_operates_if_its_approved_job_has_removed_round_settings(
     write_json(job_file, job)
     write_json(config_file, read_json(config_file) | {"rounds": rounds})
     assert load_client(seed_dir(client)).config.rounds.count == 2
-    assert start_new_budget(client, "new dataset").code == "budget_started"
+    assert start_new_budget(client, "new dataset", print).code == "budget_started"
 
 
 def resolve_run(client: Path, run_folder: str) -> Path:
@@ -281,10 +281,13 @@ def test_default_policy_allows_only_required_requests(deployment: Path) -> None:
 def test_new_budget_command_records_reason_in_ledger(deployment: Path) -> None:
     client = deployment / "clients" / "food"
     approve(client)
-    command = ["deploy", "new-budget", str(client), "--reason", "other patients"]
-    assert CliRunner().invoke(app, command).exit_code == 0
-    _approval, entry = read_ledger(client / "state" / "ledger.jsonl")
-    assert (entry["client"], entry["processing"]) == ("food", "other patients")
+    command = ["deploy", "refresh", str(client), "--new-budget", "--by=Ann", "--reason=ticket 7"]
+    assert CliRunner().invoke(app, command, input="n\n").exit_code == 1
+    assert len(read_ledger(client / "state" / "ledger.jsonl")) == 1
+    assert CliRunner().invoke(app, command, input="y\n").exit_code == 0
+    _approval, entry, _revocation = read_ledger(client / "state" / "ledger.jsonl")
+    assert entry["client"] == "food"
+    assert "Ann" in entry["processing"] and "ticket 7" in entry["processing"]
 
 
 def test_transfer_set_below_minimum_size_is_rejected(deployment: Path) -> None:

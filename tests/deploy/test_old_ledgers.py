@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from fedkd.app.deploy.approval.decisions import receive_job, start_new_budget
+from fedkd.app.deploy.approval.decisions import receive_job
+from fedkd.app.deploy.approval.new_budget import start_new_budget
 from fedkd.errors import BudgetError
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.guarantee import compose_guarantee
@@ -75,7 +76,7 @@ def test_new_budget_reads_the_data_of_a_job_with_removed_settings(tmp_path):
     }
     old_job = job.model_copy(update={"scenario": job.scenario | removed})
     assert not receive_job(client, old_job.to_bytes())
-    assert start_new_budget(client, "new records")
+    assert start_new_budget(client, "new records", print)
 
 
 @pytest.mark.parametrize("stored_job", ["{}", "not JSON", None])
@@ -89,6 +90,6 @@ def test_new_budget_recognizes_samples_whatever_became_of_the_job(tmp_path, stor
         shutil.rmtree(directory)
     else:
         (directory / "job.json").write_text(stored_job)
-    assert start_new_budget(client, "the same records").code == "budget_carried_over"
+    assert start_new_budget(client, "the same records", print).code == "budget_carried_over"
     write_csv(client / "private.csv", reviews(50, "unseen"))
-    assert start_new_budget(client, "other records").code == "budget_started"
+    assert start_new_budget(client, "other records", print).code == "budget_started"

@@ -7,7 +7,8 @@ import json
 import pytest
 
 from fedkd.app.deploy.approval.data_version import refresh_data
-from fedkd.app.deploy.approval.decisions import check_client, review_job, start_new_budget
+from fedkd.app.deploy.approval.decisions import check_client, review_job
+from fedkd.app.deploy.approval.new_budget import start_new_budget
 from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, DataError, PolicyError
@@ -114,7 +115,7 @@ def test_new_records_of_the_same_people_get_no_new_budget(tmp_path, prefix, carr
     release(client)
     write_rows(client, "next year", prefix)
     refresh_data(client)
-    outcome = start_new_budget(client, "next year")
+    outcome = start_new_budget(client, "next year", print)
     assert (codes([outcome]) == ["budget_carried_over"]) == carries_over
 
 
@@ -159,4 +160,4 @@ def test_invalid_texts_of_one_person_do_not_decide_the_approval(tmp_path):
     assert list(plan.private.inputs) == [row["text"] for row in valid]
     assert "bad_rows" in codes(plan.notes)
     release(client)
-    assert codes([start_new_budget(client, "same data")]) == ["budget_carried_over"]
+    assert codes([start_new_budget(client, "same data", print)]) == ["budget_carried_over"]

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fedkd._utils.files import read_json
-from fedkd.app.deploy.approval.decisions import start_new_budget
+from fedkd.app.deploy.approval.new_budget import start_new_budget
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.protocol.messages import ARRAYS, read_refusal
@@ -30,9 +30,9 @@ def test_new_budget_remembers_spending_on_the_test_set(tmp_path):
     run_job(root, submit(root, *EVALUATE, *noisy))
     assert count_evaluations(client) == 1
     write_csv(client / "private.csv", [(f"{t} new", label) for t, label in reviews(40, "new")])
-    assert start_new_budget(client, "new training data").code == "budget_carried_over"
+    assert start_new_budget(client, "new training data", print).code == "budget_carried_over"
     write_csv(client / "test.csv", [(f"{t} newer", label) for t, label in reviews(20, "new")])
-    assert start_new_budget(client, "new test data too").code == "budget_started"
+    assert start_new_budget(client, "new test data too", print).code == "budget_started"
 
 
 @pytest.mark.slow

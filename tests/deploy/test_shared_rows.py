@@ -130,7 +130,9 @@ def test_topic_job_sends_only_the_declared_documents(test_size):
 
 def test_submit_names_the_rows_but_prints_only_the_id_to_stdout(monkeypatch):
     server = Path("server").resolve()
-    monkeypatch.setattr(JobClient, "submit", lambda _, job: prepare_job(server, dump_scenario(job)))
+    monkeypatch.setattr(
+        JobClient, "submit", lambda _, job, parent="": prepare_job(server, dump_scenario(job))
+    )
     file = init("a.csv b.csv --label label --text text --public-samples 60")
     result = CliRunner().invoke(
         app, f"deploy submit server {file} --set rounds.protocol=one-shot", catch_exceptions=False

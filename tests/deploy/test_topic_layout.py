@@ -11,8 +11,7 @@ import numpy as np
 import pytest
 
 from fedkd._utils.files import read_json, read_rows
-from fedkd.app.deploy.approval.decisions import start_new_budget
-from fedkd.app.deploy.approval.sample_keys import read_sample_keys
+from fedkd.app.deploy.approval.new_budget import read_samples, start_new_budget
 from fedkd.app.deploy.settings import read_client_settings
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.tasks.topics.prepare import baseline_warnings
@@ -220,7 +219,7 @@ def test_new_budget_recognizes_documents_without_a_valid_job(topic_deployment: P
     approve(client)
     open_budget(client / "state", "").bind_dataset(seed_dir(client) / "private.jsonl")
     (seed_dir(client).parent / "job.json").write_text('{"scenario": {"topics": {"removed": 1}}}')
-    assert start_new_budget(client, "the same documents").code == "budget_carried_over"
+    assert start_new_budget(client, "the same documents", print).code == "budget_carried_over"
 
 
 def test_new_budget_recognizes_documents_used_without_their_digit_words(
@@ -229,5 +228,5 @@ def test_new_budget_recognizes_documents_used_without_their_digit_words(
     client = topic_deployment / "clients" / NAMES[0]
     (client / "genes.csv").write_text("text\nthe brca1 gene study\n")
     set_data(client, path="genes.csv")
-    keys, _ = read_sample_keys(client, read_client_settings(client))
+    keys = read_samples(client, read_client_settings(client)).keys
     assert {"brca1 gene study", "gene study"} <= set(keys)

@@ -121,7 +121,7 @@ def test_each_experiment_is_deployed_as_its_own_job(tmp_path, monkeypatch):
     with raises(DeployError, key="method.1.name", code="several_experiments"):
         check_one_experiment(scenario)
 
-    def submit(_, experiment):
+    def submit(_, experiment, parent):
         check_one_experiment(experiment)
         return JobStatus.model_construct(id=experiment.method[0].name)
 

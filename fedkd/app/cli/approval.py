@@ -62,10 +62,30 @@ def reject(folder: Folder, job: JobId, by: By = "", reason: Reason = "") -> None
 
 
 @app.command()
-def refresh(folder: Folder) -> None:
+def refresh(
+    folder: Folder,
+    *,
+    new_budget: Annotated[
+        bool, typer.Option("--new-budget", help="Declare a new cohort, or replace a lost ledger.")
+    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Confirm that without a prompt.")] = False,
+    by: By = "",
+    reason: Reason = "",
+) -> None:
     """Switch to the current private data, deleting old teachers. Spent budget still counts."""
     from fedkd.app.deploy.approval.data_version import refresh_data
+    from fedkd.app.deploy.approval.new_budget import start_new_budget
 
+    def confirm(lines: Iterable[str]) -> None:
+        print_review(lines)
+        if not yes:
+            typer.confirm("Record this in the ledger?", abort=True)
+
+    if new_budget:
+        typer.echo(start_new_budget(folder, reason, confirm, by))
+        return
+    if yes or by or reason:
+        raise typer.BadParameter("--yes, --by and --reason need --new-budget.")
     typer.echo(f"Started data version {refresh_data(folder)}. The next job trains a new teacher.")
     typer.echo("Without DP, it could reveal the changed records together with an earlier job.")
 

@@ -21,6 +21,10 @@ Folder = Annotated[Path, typer.Argument(metavar="DIR", help="Server or client di
 NewFolder = Annotated[Path, typer.Argument(metavar="DIR", help="Directory to create.")]
 Server = Annotated[Path, typer.Argument(metavar="DIR", help="Server directory.")]
 Client = Annotated[Path, typer.Argument(metavar="DIR", help="Client directory.")]
+Parent = Annotated[
+    str,
+    typer.Option("--from", metavar="JOB", help="Start from this job's student, or the 'latest'."),
+]
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 _NOT_RUNNING = 3
 _OWNER_ONLY = 0o077
@@ -108,6 +112,7 @@ def submit(
     file: ScenarioFile,
     *,
     overrides: Overrides = None,
+    parent: Parent = "",
     then_wait: Annotated[bool, typer.Option("--wait", help="Follow it as `wait` does.")] = False,
 ) -> None:
     """Queue a job and print its ID. Each method that needs its own rounds gets its own job."""
@@ -115,7 +120,7 @@ def submit(
 
     queue = deploy.submit.JobClient.from_directory(folder)
     queued = []
-    for job in queue.submit_experiments(read_scenario(file, overrides or ())):
+    for job in queue.submit_experiments(read_scenario(file, overrides or ()), parent):
         typer.echo(job.disclosure, err=True)  # Scripts capture the ID.
         typer.echo(job.id)
         queued.append(job.id)
@@ -169,26 +174,19 @@ def resume(
 def fetch(
     folder: Client, job: Annotated[str, typer.Argument(help="ID of a completed job.")] = "latest"
 ) -> None:
-    """Download and check a job's student as DIR/student, and personalize it as DIR/model."""
+    """Download a student as DIR/student, compare it with any parent, and write DIR/model."""
     os.environ.setdefault("HF_HUB_OFFLINE", "1")  # A job must not trigger downloads.
+    from fedkd._utils.text import sanitize
     from fedkd.app.deploy.students.client_model import save_client_model
+    from fedkd.app.deploy.students.comparison import compare_with_parent
     from fedkd.app.deploy.students.fetch import fetch_students
 
     students = fetch_students(folder, job)
     for student in students:
         typer.echo(student)
+        if comparison := compare_with_parent(folder, student):
+            typer.echo(sanitize(comparison), err=True)  # Scripts capture the paths.
     save_client_model(folder, students[0])
-
-
-@app.command("new-budget")
-def new_budget(
-    folder: Folder,
-    reason: Annotated[str, typer.Option(help="Justification to record in the client's ledger.")],
-) -> None:
-    """Start a new privacy budget for new data. Budget spent on reused samples still counts."""
-    from fedkd.app.deploy.approval.decisions import start_new_budget
-
-    typer.echo(start_new_budget(folder, reason))
 
 
 @app.command()

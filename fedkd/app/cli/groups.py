@@ -65,13 +65,14 @@ class DeployCommands(_GroupedCommands):
         "serve": "`fedkd deploy serve DIR` is now `fedkd deploy up --foreground DIR`.",
         "roster": "`fedkd deploy trust DIR FILE` now shows a new roster before installing it, and "
         "`fedkd check DIR` shows the installed one.",
+        "new-budget": "`fedkd deploy new-budget` is now `fedkd deploy refresh DIR --new-budget`.",
         "rotate-key": "`fedkd deploy rotate-key DIR` is now `fedkd deploy renew DIR`.",
     }
     PANELS: ClassVar = {
         "Try it on one machine": ("demo",),
         "Coordinator: server and clients": ("invite", "admit", "remove"),
         "Coordinator: jobs": ("submit", "jobs", "wait", "cancel", "resume"),
-        "Client: keys and data": ("join", "trust", "refresh", "new-budget"),
+        "Client: keys and data": ("join", "trust", "refresh"),
         "Client: jobs": ("review", "approve", "reject", "fetch"),
         "Any machine": ("up", "status", "down", "renew"),
     }

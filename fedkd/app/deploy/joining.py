@@ -18,7 +18,7 @@ import tomli_w
 
 from fedkd._utils.files import read_text_or_none, write_text
 from fedkd._utils.toml_files import validate_file
-from fedkd.app.deploy.approval.client_check import check_setup
+from fedkd.app.deploy.approval.client_check import check_setup, public_size
 from fedkd.app.deploy.approval.consent import record_consent
 from fedkd.app.deploy.approval.data_version import load_settings
 from fedkd.app.deploy.approval.decisions import review_plan
@@ -54,7 +54,6 @@ _PROPOSABLE_TEACHERS = (
     "module",
 )
 _SCHEMA_FILE = "schema.json"
-_DECLARED_DIGITS = 2
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -251,19 +250,14 @@ def _measure_data(
     own = read_client_policy(folder)
     schema = job_schema(job)
     if own.epsilon or own.protected_unit or scenario.plan.privacy.uses_dp:
-        values["data"].setdefault("num_samples", _rounded(len(table.inputs)))
+        values["data"].setdefault("num_samples", public_size(len(table.inputs)))
         if data.group_column:
-            values["data"].setdefault("num_people", _rounded(len(set(table.group or ()))))
+            values["data"].setdefault("num_people", public_size(len(set(table.group or ()))))
     if schema and isinstance(table.inputs, TableRows):
         check_shared_columns(table.inputs, schema, data.path)
         # An approval skips this for a pinned schema, which it takes for the operator's own.
         if checks_categories and not own.epsilon:
             check_categories(table.inputs, schema)
-
-
-def _rounded(count: int) -> int:
-    """Keep two significant digits, but never the last one."""
-    return max(10, round(count, min(-1, _DECLARED_DIGITS - len(str(count)))))
 
 
 def _describe_client(plan: JobPlan, values: Table, size: int) -> Iterator[str]:

@@ -15,7 +15,8 @@ import numpy as np
 
 from fedkd._utils.files import write_json, write_text
 from fedkd.app.deploy.settings import STATE_DIR, WORK_DIR
-from fedkd.app.deploy.status import describe_disclosure
+from fedkd.app.deploy.status import JobStatus, describe_disclosure
+from fedkd.app.deploy.students.parent import ParentJob
 from fedkd.app.experiment.prepare import write_scenario, write_server_files
 from fedkd.app.scenario.bound import check_bound_choice
 from fedkd.app.scenario.config import AnyScenario, TopicScenario
@@ -73,11 +74,11 @@ def check_one_experiment(scenario: AnyScenario) -> None:
         )
 
 
-def create_job(folder: Path, scenario: AnyScenario) -> Job:
+def create_job(folder: Path, scenario: AnyScenario, parent: JobStatus | None = None) -> Job:
     """Load a scenario's public data, and write ``job.json`` and the run directories in ``work``.
 
     Every call creates a new job, since only the clients know whether their data has changed. They
-    replay unchanged releases at no privacy cost.
+    replay unchanged releases at no privacy cost. It starts from the student of any ``parent``.
 
     Raises:
         FedkdError: If the scenario cannot be deployed, or its data or student is invalid.
@@ -85,6 +86,11 @@ def create_job(folder: Path, scenario: AnyScenario) -> Job:
     roster = read_roster(folder)
     folder = folder.resolve()
     job, setups = draft_job(folder, scenario, tuple(roster.active), datetime.now(UTC).isoformat())
+    if parent is not None:
+        earlier = ParentJob.read(folder, parent)
+        job = earlier.adopt(job, as_remote(scenario))
+        for seed, run in job.runs.items():
+            earlier.copy_to(RunDirectory(folder / WORK_DIR / run), seed)
     write_job(folder, job, setups, roster)
     return job
 

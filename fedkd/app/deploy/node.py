@@ -27,12 +27,12 @@ from fedkd.app.deploy.settings import (
     split_address,
 )
 from fedkd.app.deploy.status import Monitor
-from fedkd.app.deploy.students.listing import JobId
 from fedkd.app.deploy.worker import ForkedCall, Worker, repeat
 from fedkd.errors import DeployError, FedkdError, ReleaseError
 from fedkd.federation._flower.serde import content_bytes
 from fedkd.federation.protocol.client_config import is_approved
 from fedkd.federation.protocol.compression import decompress_request
+from fedkd.federation.protocol.job import JobId
 from fedkd.federation.protocol.messages import Failure, read_refusal, refusal_content
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 

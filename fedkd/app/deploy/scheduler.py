@@ -17,7 +17,7 @@ from pathlib import Path
 from flwr.app import Context, RecordDict
 
 from fedkd._utils.disk import DISK_FULL, disk_full_error, is_disk_error
-from fedkd._utils.files import read_json, write_json, write_text
+from fedkd._utils.files import read_json, read_json_or_none, write_json, write_text
 from fedkd._utils.logs import printable
 from fedkd.app.deploy.node import APPROVED, PENDING, REJECTED, Heartbeat
 from fedkd.app.deploy.settings import (
@@ -232,6 +232,8 @@ class Scheduler:
         else:
             job.error = ""
             job.shortfall = describe_shortfall({run.root.name: run.warnings() for run in runs})
+            results = (read_json_or_none(run.result) or {} for run in runs)
+            job.comparisons = [text for result in results if (text := result.get("comparison"))]
             self.update(job, "completed")
 
     def _can_retry(self, job: JobStatus, error: FedkdError, clients: Heartbeats) -> bool:
@@ -336,7 +338,7 @@ def _readiness(job: str, heartbeat: Heartbeat | None) -> str:
     return _BUSY if heartbeat.busy else printable(heartbeat.jobs.get(job, _LOADING), 200)
 
 
-def prepare_job(folder: Path, text: str) -> JobStatus:
+def prepare_job(folder: Path, text: str, parent: JobStatus | None = None) -> JobStatus:
     """Validate a submitted scenario, given as TOML, and prepare its public data."""
     from fedkd.app.deploy import layout  # noqa: PLC0415  # imports PyTorch
 
@@ -349,7 +351,7 @@ def prepare_job(folder: Path, text: str) -> JobStatus:
         hint = "Enroll them with `fedkd deploy invite`."
         raise DeployError("The roster has no clients.", code="no_clients", hint=hint)
     scenario = parse_scenario(values)
-    job = layout.create_job(folder, scenario)
+    job = layout.create_job(folder, scenario, parent)
     return JobStatus(
         id=job.id,
         name=scenario.name,

@@ -151,9 +151,10 @@ class ServerService:
     def _student_chunk(self, job: str, run: str, file: str, start: int) -> Response:
         return Response(read_chunk(self.folder, self.scheduler.find(job), run, file, start))
 
-    def _submit(self, scenario: Annotated[str, Body()]) -> JobStatus:
+    def _submit(self, scenario: Annotated[str, Body()], parent: str = "") -> JobStatus:
+        earlier = self._find_completed(parent) if parent else None
         self.monitor.reserve(len(scenario))
-        job = ForkedCall("server", prepare_job, self.folder, scenario).result()
+        job = ForkedCall("server", prepare_job, self.folder, scenario, earlier).result()
         with self._lock:
             return self._saved(self.scheduler.update(job, "waiting"))
 

@@ -79,6 +79,7 @@ class JobStatus(BaseModel):
         stopped: When the last attempt ended.
         finish: Whether the next attempt does without a quorum.
         rounds: The rounds that have ended, of all seeds in order.
+        comparisons: How each seed's student compares with the one that it started from.
         shared: Number of distinct samples that every client receives, by the key of their dataset.
         indirect: The settings through which clients learn about other rows.
     """
@@ -102,6 +103,7 @@ class JobStatus(BaseModel):
     stopped: datetime | None = None
     finish: bool = False
     rounds: list[RoundMetrics] = []
+    comparisons: list[str] = []
     shared: dict[str, int] = {}
     indirect: list[str] = []
 
@@ -129,7 +131,7 @@ class JobStatus(BaseModel):
         title = f"job {self.id}  {self.submitted:%F %R}  {self.state:9}  {self.name}"
         lines = [*self.round_lines[-_SHOWN_ROUNDS:], *self.detail.splitlines()]
         if self.state == "completed":
-            lines = self.runs
+            lines = [*self.comparisons, *self.runs]
         return "\n  ".join([title, *self.shortfall_lines, *lines])
 
 

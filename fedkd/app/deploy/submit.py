@@ -51,17 +51,20 @@ class JobClient:
         address = settings.local_address if is_local else join_address(settings.host, settings.port)
         return cls(address, folder / "ca.crt", folder / TOKEN_FILE)
 
-    def submit(self, scenario: AnyScenario) -> JobStatus:
-        """Queue a scenario, whose data files must exist on the server."""
-        return JobStatus(**self._call("POST", "", dump_scenario(scenario)))
+    def submit(self, scenario: AnyScenario, parent: str = "") -> JobStatus:
+        """Queue a scenario, whose data files must exist on the server.
 
-    def submit_experiments(self, scenario: AnyScenario) -> list[JobStatus]:
+        ``parent`` is the ID of a completed job whose student it starts from, or "latest".
+        """
+        return JobStatus(**self._call("POST", f"?parent={parent}", dump_scenario(scenario)))
+
+    def submit_experiments(self, scenario: AnyScenario, parent: str = "") -> list[JobStatus]:
         """Queue a job for each experiment, or none. Clients approve and pay for each separately."""
         check_settings_are_used(scenario)
         with ExitStack() as undo:
             jobs = []
             for experiment in scenario.experiments:
-                jobs.append(self.submit(experiment))
+                jobs.append(self.submit(experiment, parent))
                 undo.callback(self.cancel, jobs[-1].id)
             undo.pop_all()
         return jobs

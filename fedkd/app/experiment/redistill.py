@@ -42,7 +42,8 @@ _SERVER_SIDE = re.compile(
 _COPIED = (
     "federation.json deployment.json round*.json ledger.jsonl wire.jsonl reference.jsonl *.npz "
     "public/*.* nodes/* server/*.jsonl server/*.inputs *_predictions/*/* clients/*/ledger.jsonl "
-    "statistics/*.npz private_details.jsonl budget_split.json"
+    "statistics/*.npz private_details.jsonl budget_split.json ancestors.json "
+    "parent_student/**/*.*"
 )
 
 

@@ -11,6 +11,7 @@ import numpy as np
 from fedkd._utils.files import read_jsonl
 from fedkd.app.report.results import SeedResult
 from fedkd.data.server_config import GENERATOR_BASELINE, SERVER_LABELS_BASELINE, SERVER_MODEL
+from fedkd.federation.ancestors import inherited_guarantees
 from fedkd.federation.privacy.guarantee import Guarantee, guarantees_by_client, weakest_guarantee
 from fedkd.federation.privacy.ledger import LEDGER_FILE
 
@@ -43,7 +44,8 @@ def _epsilon(name: str, result: SeedResult, clients: dict[str, Guarantee]) -> fl
         return float(result.baselines.get(name, {}).get("epsilon", math.inf))
     if not clients:
         return math.nan
-    guarantee = weakest_guarantee(clients.values())
+    inherited = (guarantee for _, guarantee in inherited_guarantees(result.folder))
+    guarantee = weakest_guarantee([*clients.values(), *inherited])
     if is_teacher:
         guarantee = clients.get(name.removeprefix("teacher/"), guarantee)
     return math.inf if guarantee.epsilon is None else guarantee.epsilon

@@ -20,6 +20,7 @@ from fedkd._utils.files import read_json_or_none, read_jsonl, read_text_or_none,
 from fedkd._utils.format_version import FORMAT_VERSION
 from fedkd.data.types.storage import serialized_size
 from fedkd.errors import DataError, Notice
+from fedkd.federation.ancestors import inherited_guarantees
 from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.privacy.guarantee import Guarantee, guarantees_by_client, weakest_guarantee
 from fedkd.federation.run_directory import (
@@ -66,6 +67,8 @@ class SeedResult:
             The rest went to private votes.
         positive: Index of the students' positive class, if there are two classes.
         unread_steps: For each method, the steps of a shared run that only others asked for.
+        num_private: The total size of the clients that the students learned from.
+        comparison: How the student compares with the earlier one that it started from, if any.
     """
 
     folder: RunDirectory
@@ -99,6 +102,8 @@ class SeedResult:
     statistics_share: float = 1.0
     positive: int = 1
     unread_steps: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    num_private: int = 0
+    comparison: str = ""
 
     def write(self) -> None:
         """Write ``result.json``."""
@@ -299,9 +304,10 @@ def mean_bytes_sent(results: Iterable[SeedResult]) -> float:
 
 
 def seed_guarantee(folder: RunDirectory) -> Guarantee:
-    """Return the weakest differential privacy guarantee of any client in a seed's ledger."""
+    """Return the weakest DP guarantee of any client in a seed's ledger, or in its ancestors."""
     entries = read_jsonl(folder.root / "ledger.jsonl")
-    return weakest_guarantee(guarantees_by_client(entries).values())
+    clients = [*guarantees_by_client(entries).items(), *inherited_guarantees(folder)]
+    return weakest_guarantee(guarantee for _, guarantee in clients)
 
 
 def read_result(folder: RunDirectory) -> SeedResult:

@@ -4,19 +4,15 @@ A hash chain cannot detect truncation, so deployments keep two independent recor
 the latest entry: ``spent.json``, and the server, which cites it in each request. If either knows
 an entry that the ledger lacks, the client refuses all requests.
 
-A budget is tied to a private dataset through keyed hashes of its samples and its people's IDs. It
-can only be reset for data that overlaps with no earlier budget, and the ledger records the reason.
+A budget covers one cohort of people; see :mod:`.cohorts`. The ledger records why a new one starts.
 """
 
 from __future__ import annotations
 
-import hmac
 import math
-import unicodedata
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 from pydantic import ValidationError
 
@@ -26,6 +22,7 @@ from fedkd._utils.files import (
     hash_file,
     read_json_or_none,
     read_rows,
+    read_text_or_none,
     write_json,
     write_text,
 )
@@ -40,6 +37,14 @@ from fedkd.federation.privacy.accountant import (
     count_events,
     threshold_delta,
 )
+from fedkd.federation.privacy.cohorts import (
+    EQUAL_FILE,
+    HASH_DIR,
+    compare_cohort,
+    earlier_datasets,
+    hash_people,
+    hash_samples,
+)
 from fedkd.federation.privacy.config import MAX_COORDINATOR_EPSILON, PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.guarantee import (
     UNPROTECTED,
@@ -47,7 +52,7 @@ from fedkd.federation.privacy.guarantee import (
     mixes_client_level,
     weakest_unit,
 )
-from fedkd.federation.privacy.keystream import KEY_FILE, load_noise_secret
+from fedkd.federation.privacy.keystream import KEY_FILE
 from fedkd.federation.privacy.ledger import (
     INCOMPATIBLE_HINT,
     LEDGER_FILE,
@@ -65,10 +70,9 @@ SPENT_FILE = "spent.json"
 SEEN_FILE = "seen.json"
 LOCK_FILE = "budget.lock"
 _RELATIVE_TOLERANCE = 1e-9
-_HASH_DIR = "rows"
 _WITH_PEOPLE = "+people"  # Hash files without this suffix are older, and only cover samples.
 _MAX_ENTRIES = 2**40  # Stops a malicious server from exhausting the entry numbers.
-_NEW_BUDGET_COMMAND = "`fedkd deploy new-budget DIR --reason ...`"
+_NEW_BUDGET_COMMAND = "`fedkd deploy refresh DIR --new-budget`"
 
 
 class BudgetSnapshot(BaseConfig):
@@ -147,16 +151,35 @@ class Budget:
             return
         root = self.ledger.path.parent
         prefix = f"{self.ledger.budget_start}-"
-        file = root / _HASH_DIR / f"{prefix}{hash_file(private)[:16]}{_WITH_PEOPLE}.txt"
+        file = root / HASH_DIR / f"{prefix}{hash_file(private)[:16]}{_WITH_PEOPLE}.txt"
         if not file.is_file():
-            hashes = _hash_samples(root, read_keys(private), read_rows(private).get("group", ()))
-            if hashes & _used_hashes(root, skip=prefix):
+            earlier = self._earlier_hashes()
+            people = hash_people(root, read_rows(private).get("group", ()))
+            hashes = {*hash_samples(root, read_keys(private)), *people}
+            confirmed = read_text_or_none(root / HASH_DIR / f"{prefix}{EQUAL_FILE}") or ""
+            if hashes.difference(confirmed.split()) & earlier:
                 raise BudgetError(
                     "Private samples or people were already used under an earlier privacy budget.",
                     code="samples_in_earlier_budget",
                     hint=f"Run {_NEW_BUDGET_COMMAND} to carry their cost over.",
                 )
             write_text(file, "\n".join(sorted(hashes)) + "\n")
+
+    def cohort_rows(self, groups: Sequence[str]) -> list[int]:
+        """Return the indices of the IDs that no earlier budget covers."""
+        earlier = self._earlier_hashes()
+        if not earlier:
+            return list(range(len(groups)))
+        people = hash_people(self.ledger.path.parent, groups)
+        return [index for index, person in enumerate(people) if person not in earlier]
+
+    def _earlier_hashes(self) -> set[str]:
+        datasets = earlier_datasets(self.ledger.path.parent, without=self.ledger.budget_start)
+        if datasets and not self.ledger.path.with_name(KEY_FILE).is_file():
+            message = "$key is lost, so the people of earlier budgets cannot be recognized."
+            hint = f"Restore it, or run {_NEW_BUDGET_COMMAND} to carry their cost over."
+            raise BudgetError(message, key=KEY_FILE, hint=hint)
+        return set[str]().union(*datasets)
 
 
 def open_budget(root: Path, run: str | None) -> Budget:
@@ -177,7 +200,7 @@ def check_protected(ledger: Ledger, epsilon: float) -> None:
         raise BudgetError(
             f"Epsilon {epsilon:g} cannot be guaranteed after earlier non-DP releases.",
             code="unprotected_releases",
-            hint="Switch to new data and run `fedkd deploy new-budget`, or unset `epsilon`.",
+            hint=f"Switch to new data and run {_NEW_BUDGET_COMMAND}, or unset `epsilon`.",
         )
 
 
@@ -316,23 +339,23 @@ def describe_budget(root: Path, policy: PrivacyPolicy) -> str:
 
 def is_ledger_lost(root: Path) -> bool:
     """Return whether a client's privacy ledger is gone although the server has received replies."""
-    return (root / SEEN_FILE).is_file() and not _used_hashes(root)
+    return (root / SEEN_FILE).is_file() and not earlier_datasets(root)
 
 
 def start_new_budget(
-    root: Path, client: str, reason: str, inputs: Iterable[Any], groups: Iterable[str] = ()
+    root: Path, client: str, reason: str, inputs: Sequence[str], groups: Sequence[str] = ()
 ) -> bool:
     """Start a new privacy budget for a deployed client whose private data is now ``inputs``.
 
-    Usage resets to zero only if the texts verifiably overlap with no earlier budget. Otherwise all
+    Usage resets to zero only if they are a new cohort by :func:`compare_cohort`. Otherwise all
     usage found in ``spent.json`` and the readable ledger entries carries over.
 
     Args:
         root: The client's state directory.
         client: Name of the client.
         reason: The operator's explanation, for the ledger.
-        inputs: The client's private samples.
-        groups: The IDs of their people, if known. New records of an earlier person are an overlap.
+        inputs: The content keys of the client's private samples.
+        groups: The ID of each one's person, if known. Earlier people stay in their own budget.
 
     Returns:
         Whether usage was reset to zero.
@@ -346,10 +369,8 @@ def start_new_budget(
         witnessed = [-1 if spent is None else spent.number, seen if isinstance(seen, int) else -1]
         number = max(*witnessed, *(stored.get("number", -1) for stored in entries), -1) + 1
         totals = Totals(events=[], units=[], num_samples=0, bytes=0)
-        used_hashes = _used_hashes(root)
-        # Without the hashing key, overlap with earlier data cannot be ruled out.
-        key_missing = bool(used_hashes) and not (root / KEY_FILE).is_file()
-        carry_over = key_missing or bool(_hash_samples(root, inputs, groups) & used_hashes)
+        cohort = compare_cohort(root, inputs, groups)
+        carry_over = not cohort.is_new
         if carry_over:
             totals = _total_usage(entries, totals if spent is None else spent.totals)
         try:
@@ -358,12 +379,15 @@ def start_new_budget(
             path.replace(path.with_name(f"ledger-until-{number}.jsonl"))
             ledger = open_ledger(path).refresh()
         entry = new_budget_entry(client, reason, totals, number)
-        ledger.append(entry if used_hashes else {**entry, "unverified": True})
+        ledger.append(entry if earlier_datasets(root) else {**entry, "unverified": True})
         fsync(path)
         _write_spent(ledger)
         if carry_over:  # The new budget now covers all earlier samples.
-            for file in (root / _HASH_DIR).glob("*.txt"):
+            for file in (root / HASH_DIR).glob("*.txt"):
                 file.replace(file.with_name(f"{number}-{file.name.partition('-')[2]}"))
+        elif cohort.equal:
+            hashes = hash_samples(root, (inputs[index] for index in cohort.equal))
+            write_text(root / HASH_DIR / f"{number}-{EQUAL_FILE}", "\n".join(hashes))
         (root / SEEN_FILE).unlink(missing_ok=True)
     return not carry_over
 
@@ -390,23 +414,6 @@ def _max_totals(a: Totals, b: Totals) -> Totals:
         num_samples=max(a["num_samples"], b["num_samples"]),
         bytes=max(a["bytes"], b["bytes"]),
     )
-
-
-def _hash_samples(root: Path, inputs: Iterable[Any], groups: Iterable[str]) -> set[str]:
-    """Return HMACs of people's IDs, and of private texts without their case and whitespace."""
-    secret = load_noise_secret(root)
-    inputs = list(inputs) or [""]  # A model without data always overlaps with its predecessor.
-    # Not `normalize_text`: any change to these stored hashes would forget spent budgets.
-    words = (unicodedata.normalize("NFKC", text).lower().split() for text in inputs)
-    messages = [b"row\x1f" + " ".join(row).encode() for row in words]
-    messages += [b"person\x1f" + group.encode() for group in set(groups)]
-    return {hmac.digest(secret, message, "sha256").hex()[:32] for message in messages}
-
-
-def _used_hashes(root: Path, skip: str = "-") -> set[str]:
-    """Return hashes of the samples covered by any privacy budget, ignoring ``skip*`` files."""
-    files = [file for file in (root / _HASH_DIR).glob("*.txt") if not file.name.startswith(skip)]
-    return {value for file in files for value in file.read_text(encoding="utf-8").split()}
 
 
 def _refuse_per_run_ledgers(root: Path) -> None:

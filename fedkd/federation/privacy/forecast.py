@@ -145,7 +145,7 @@ def plan_spending(
             f"$key is $value and {spent:.4g} is spent, which leaves too little for a new teacher.",
             key="epsilon",
             value=policy.epsilon,
-            hint="Raise it, or run `fedkd deploy new-budget` if all of the data is new.",
+            hint="Raise it, or run `fedkd deploy refresh DIR --new-budget` for other people.",
         )
     cost = compute_epsilon([job_event(noise)], policy.delta)
     if job_epsilon is not None and cost > job_epsilon:

@@ -27,6 +27,7 @@ JOB_FILE = "job.json"
 MAX_SEEDS = 100
 MAX_SAMPLED = 100_000  # transfer samples, which cost a coordinator nothing to ask for
 MAX_CLASSES = 10_000
+JobId = Annotated[str, Field(pattern="^[0-9a-f]{16}$")]
 JobInputs = Annotated[Inputs, PlainValidator(decode_inputs), PlainSerializer(encode_inputs)]
 
 
@@ -74,12 +75,16 @@ class PublicData(BaseConfig):
 
 
 class Job(BaseConfig):
-    """One submission of a scenario, with its participants and the public data of each seed."""
+    """One submission of a scenario, with its participants and the public data of each seed.
+
+    Its ``ancestors`` are the job whose student it starts from, and then that job's own.
+    """
 
     submitted: str = Field(max_length=40)
     scenario: dict[str, Any]
     clients: tuple[ClientName, ...]
     public: Annotated[dict[NonNegativeInt, PublicData], Field(min_length=1, max_length=MAX_SEEDS)]
+    ancestors: tuple[JobId, ...] = Field((), max_length=1000)
 
     @cached_property
     def id(self) -> str:
@@ -93,7 +98,8 @@ class Job(BaseConfig):
 
     def to_bytes(self) -> bytes:
         """Serialize the job as JSON."""
-        return self.model_dump_json(indent=1).encode()
+        omitted = None if self.ancestors else {"ancestors"}  # Stored jobs must keep their IDs.
+        return self.model_dump_json(indent=1, exclude=omitted).encode()
 
     @classmethod
     def from_bytes(cls, data: bytes) -> Job:

@@ -28,6 +28,11 @@ def size_key(policy: PrivacyPolicy) -> str:
     return "num_people" if policy.protected_unit == "person" else "num_samples"
 
 
+def public_size(count: int) -> int:
+    """Round a size that a client declares. Keep two significant digits, but never the last one."""
+    return max(10, round(count, min(-1, 2 - len(str(count)))))
+
+
 def check_declarations(data: ClientDataConfig, policy: PrivacyPolicy, *, labeled: bool) -> None:
     """Raise :class:`DataError` unless ``client.toml`` declares the facts that DP treats as public.
 

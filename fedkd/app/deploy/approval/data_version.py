@@ -71,6 +71,12 @@ def current_version(folder: Path, settings: ClientSettings) -> tuple[int, str]:
     return number + (actual != recorded), actual
 
 
+def has_changed(folder: Path) -> bool:
+    """Return whether the client's files differ from those of its current data version."""
+    _, recorded = read_json_or_none(folder / STATE_DIR / VERSION_FILE) or (0, "")
+    return bool(_hash_inputs(folder, load_settings(folder)) != recorded)
+
+
 def refresh_data(folder: Path) -> int:
     """Start a new data version and return its number. The spent privacy budget still counts.
 

@@ -34,7 +34,6 @@ from fedkd.app.deploy.approval.ledger_entries import (
 )
 from fedkd.app.deploy.approval.plan import JobPlan, parse_job, student_models
 from fedkd.app.deploy.approval.review import describe_changes, describe_plan
-from fedkd.app.deploy.approval.sample_keys import read_sample_keys
 from fedkd.app.deploy.approval.schema import check_routine_schema, job_schema
 from fedkd.app.deploy.reply_times import coarse_approval_time
 from fedkd.app.deploy.settings import (
@@ -145,6 +144,8 @@ def review_job(folder: Path, job_id: str, *, attack: bool = True) -> list[str]:
     earlier = [other for other, yes in _decisions(folder).items() if yes and other != job_id]
     lines = [f"Job {job_id}, submitted {job.submitted}"]
     lines += [f"  Its public data is in {STATE_DIR}/{job_id}/{JOB_FILE}."]
+    if job.ancestors:
+        lines += [f"  It starts from the student of job {job.ancestors[0]}."]
     lines += describe_changes(job, _read_job(folder, earlier[-1]) if earlier else None)
     try:
         lines.extend(review_plan(JobPlan(folder, job), attack=attack))
@@ -253,30 +254,6 @@ def check_client(folder: Path) -> list[str]:
         budget.describe_budget(folder / STATE_DIR, policy),
         f"jobs to review: {', '.join(pending_jobs(folder)) or 'none'}",
     ]
-
-
-def start_new_budget(folder: Path, reason: str) -> str:
-    """Start a new privacy budget for the client's current data and describe the outcome.
-
-    Raises:
-        DataError: If the client's data cannot be read.
-    """
-    settings = load_settings(folder)
-    texts, groups = read_sample_keys(folder, settings)
-    is_lost = budget.is_ledger_lost(folder / STATE_DIR)
-    if not budget.start_new_budget(folder / STATE_DIR, settings.name, reason, texts, groups):
-        return Notice(
-            "An earlier privacy budget covered some of these samples or people, so its spending "
-            "still counts. To allow more, raise epsilon in policy.toml.",
-            code="budget_carried_over",
-        )
-    if is_lost:
-        return Notice(
-            "Started a new privacy budget. The ledger is missing, so earlier releases are not "
-            "counted. If they used these samples, subtract their cost from epsilon in policy.toml.",
-            code="ledger_lost",
-        )
-    return Notice("Started a new privacy budget with nothing spent.", code="budget_started")
 
 
 def _prepare_job(folder: Path, job: Job, *, automatic: bool) -> tuple[JobPlan, JobScope]:

@@ -18,7 +18,7 @@ from pathlib import Path
 import numpy as np
 
 from fedkd._utils.cache.keys import digest
-from fedkd._utils.files import read_json, read_text_or_none, write_json
+from fedkd._utils.files import read_json, read_text_or_none, write_arrays, write_json
 from fedkd.algorithms import client_admission, client_schedule, full_job_schedule, job_schedule
 from fedkd.app.deploy.approval.classes import accept_classes, check_pinned_classes, unknown_classes
 from fedkd.app.deploy.approval.client_check import check_declarations, size_key
@@ -88,6 +88,7 @@ from fedkd.federation.releases.steps import ClippedSums, Sums
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.federation.run_directory import run_name
 from fedkd.federation.schedule import Schedule
+from fedkd.federation.splits import EARLIER_SPLIT_FILE, Splits
 from fedkd.models import is_pretrained
 from fedkd.models.base import TrainableModel
 
@@ -278,6 +279,7 @@ class JobPlan:
             update = {"mechanism": MechanismSpec(**read_json(file))}
             policies.write_policy(run_dir, self.policy.model_copy(update=update))
             config.write(run_dir)
+        self._record_split()
         if self.schema:
             accept_schema(self.schema, self.state)
         accept_classes(self.unknown_classes, self.state)
@@ -409,6 +411,7 @@ class JobPlan:
     def _read_file(self, setup: ClientSetup[AnyScenario], file: PrivateFile, name: str) -> Samples:
         samples, notes = setup.read_private(file)
         self.notes += notes
+        samples = self._current_cohort(samples, file)
         # Privacy budgets recognize samples by these keys, so a job's schema must not affect them.
         self._keys[name] = samples.inputs.content_keys()
         inputs = samples.inputs
@@ -423,6 +426,31 @@ class JobPlan:
             )
             self.notes += notes
         return replace(samples, inputs=InputSpec.of(public).conform(inputs, file.raw_path))
+
+    def _current_cohort(self, samples: Samples, file: PrivateFile) -> Samples:
+        """Leave out the people whose privacy budget is an earlier one."""
+        rows = open_budget(self.state, "").cohort_rows(samples.group)
+        count = len(samples.group) - len(rows)
+        if not count:
+            return samples
+        if not rows and file.raw_path == self.settings.data.path:
+            message = "Everyone in $value belongs to an earlier privacy budget."
+            hint = "Add other people, and run `fedkd deploy refresh DIR`."
+            code = "samples_in_earlier_budget"
+            raise DataError(message, key="data.path", value=file.raw_path, code=code, hint=hint)
+        text = f"{file.raw_path}: {count:,} samples of people in an earlier budget are left out."
+        self.notes.append(Notice(text, code="known_people", count=count))
+        return samples.select(rows)
+
+    def _record_split(self) -> None:
+        """Remember the job's samples, and tell each seed which ones its ancestors have used."""
+        splits = Splits(self.state)
+        dataset = self.seeds[0].run_dir / "private.jsonl"
+        splits.record_samples(self.job.id, dataset)
+        for seed in self.seeds:
+            file = seed.run_dir / EARLIER_SPLIT_FILE
+            if self.job.ancestors and not file.is_file():  # A job's split must never change.
+                write_arrays(file, splits.look_up(self.job.ancestors, dataset))
 
     def _link_dataset(self, link: Path, dataset: Samples) -> None:
         """Point ``link`` to the client's single copy of a private dataset."""
@@ -504,7 +532,7 @@ class JobPlan:
         if not mechanism.unit:
             inputs.append(self.policy.min_document_frequency)
         if client_schedule(config, self.policy).holds_out:
-            inputs.append("holds out samples")
+            inputs += ["holds out samples", *self.job.ancestors]
         if self.policy.protected_unit != mechanism.unit:  # Never replay under another unit.
             inputs.append(self.policy.protected_unit)
         if self.policy.statistics:

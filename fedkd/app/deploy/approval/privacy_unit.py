@@ -56,7 +56,7 @@ def check_budget_unit(own: PrivacyPolicy, state: Path) -> None:
             value=own.unit,
             code="weaker_releases",
             hint="Remove the key to continue with a total that holds per record, or switch to "
-            "other people's data and run `fedkd deploy new-budget`.",
+            "other people's data and run `fedkd deploy refresh --new-budget`.",
         )
 
 

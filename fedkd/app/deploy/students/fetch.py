@@ -97,7 +97,7 @@ def _check_size(folder: Path, listing: Listing, job: ApprovedJob | None, limit: 
         if isinstance(scenario, Scenario):  # Half-precision weights can double in size.
             base = list_files(parse_model(scenario.student, "student").files())
             size += 2 * sum(file.stat().st_size for file in base.values())
-        limit = min(limit, size * len(scenario.seeds) * len(scenario.method))
+        limit = min(limit, size * len(scenario.seeds))
     total = sum(file.size for files in listing.students.values() for file in files.values())
     if total > limit:
         message = f"The students have $value bytes, but this client accepts {limit:,.0f}."

@@ -10,6 +10,7 @@ from pydantic import BaseModel, Field, NonNegativeInt
 from fedkd._utils.files import hash_file
 from fedkd.app.deploy.status import JobStatus
 from fedkd.errors import DeployError
+from fedkd.federation.protocol.job import JobId
 from fedkd.federation.run_directory import MODEL_DIR, RunDirectory
 
 LATEST = "latest"  # in place of a job's ID
@@ -18,7 +19,6 @@ CHUNK_BYTES = 4_000_000  # This fits the smallest `max_message_mb`.
 _NAME = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}"
 _SUFFIXES = ("safetensors", "skops", "json", "md", "txt", "model", "spm", "codes", "jinja")
 FileName = Annotated[str, Field(pattern=rf"^({_NAME}/){{0,4}}{_NAME}\.({'|'.join(_SUFFIXES)})$")]
-JobId = Annotated[str, Field(pattern="^[0-9a-f]{16}$")]
 RunName = Annotated[str, Field(pattern=f"^{_NAME}$")]
 
 

@@ -15,6 +15,7 @@ from safetensors.torch import load_file
 
 from fedkd._utils.disk import is_disk_error
 from fedkd._utils.files import read_json, write_json
+from fedkd._utils.user_code import short_name
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.tasks.classification.label_spaces import declared_positive
 from fedkd.app.tasks.task_type import task_from_student
@@ -26,6 +27,7 @@ from fedkd.errors import ReleaseError
 from fedkd.federation.protocol.job import PublicData
 from fedkd.models import parse_model
 from fedkd.models.hf.encoder import MODULES_DIR
+from fedkd.models.modules.model import ModuleModel
 from fedkd.models.serialization import METADATA_FILE, README_FILE
 from fedkd.topics.model.settings import resolve_student
 
@@ -80,6 +82,8 @@ def _adopt_approved_model(folder: Path, scenario: AnyScenario) -> None:
         model = parse_model(scenario.student, "student")
         kind = model.model
         name = dict(model).get("name")
+        if isinstance(model, ModuleModel):
+            _require("factory", short_name(metadata["factory"]), short_name(model.factory))
     else:
         kind = "topics"
         name = resolve_student(scenario.plan.topics).encoder

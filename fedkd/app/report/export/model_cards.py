@@ -6,6 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import tomli_w
@@ -19,13 +20,19 @@ from fedkd.app.report.summary import AGREEMENT_CAVEAT, Summary
 from fedkd.app.scenario.sharing import PathMask
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import LedgerError
+from fedkd.federation.ancestors import Ancestor, inherited_guarantees, read_ancestors
 from fedkd.federation.privacy.description import (
     DRAFTED_SCHEMA,
     SEEDED_NOISE,
     describe_collusion,
     describe_disclosure,
 )
-from fedkd.federation.privacy.guarantee import UNPROTECTED, max_unmasked_epsilon, weakest_guarantee
+from fedkd.federation.privacy.guarantee import (
+    UNPROTECTED,
+    Guarantee,
+    max_unmasked_epsilon,
+    weakest_guarantee,
+)
 from fedkd.federation.privacy.ledger import LedgerEntry
 from fedkd.federation.privacy.ledger_comparison import ClientTotals, compare_ledgers
 from fedkd.models.serialization import README_FILE, update_readme
@@ -71,13 +78,9 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
             metrics = by_method.get(key, {})
             is_evaluated_by_clients = key == result.client_evaluation.get("method")
             lead = federated_headline([result]) if is_evaluated_by_clients else ()
-            is_drafted = InputSpec.load(result.folder.student(key)).schema_origin == "drafted"
             is_private = any(total.guarantee.unit for total in totals or ())
-            caveats = [DRAFTED_SCHEMA] if is_drafted and is_private else []
-            if worst_epsilon and is_private:
-                caveats.append(describe_collusion(worst_epsilon))
-            if result.num_disclosed:
-                caveats.append(describe_disclosure(result.num_disclosed))
+            student = result.folder.student(key)
+            caveats = _caveats(result, student, worst_epsilon, is_private=is_private)
             has_seeded_noise = is_private and not result.folder.deployment.is_file()
             if has_seeded_noise:
                 caveats += [SEEDED_NOISE, _SIMULATION_CAVEAT]
@@ -85,19 +88,26 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
             values: dict[str, dict[str, Any]] = {
                 "Data": {"sources": sources, "server": scenario.get("server")},
                 "Training": {"method": key, "settings": tomli_w.dumps(tables)},
-                "Evaluation": {"lead": lead, "metrics": metrics, "caveat": AGREEMENT_CAVEAT},
+                "Evaluation": {
+                    "method": key,
+                    "lead": lead,
+                    "metrics": metrics,
+                    "caveat": AGREEMENT_CAVEAT,
+                },
                 "Privacy": {
                     "totals": totals,
                     "released": released,
                     "unprotected": UNPROTECTED,
                     "caveats": caveats,
+                    "ancestors": read_ancestors(result.folder),
                 },
                 "Private values": {"found": private_values.values()},
             }
             sections = {name: render(section=name, **values[name]).strip() for name in values}
             metadata = card_metadata(result, sources, metrics, index)
+            inherited = inherited_guarantees(result.folder)
             # None removes a guarantee that the ledger no longer supports.
-            metadata[PRIVACY_KEY] = privacy_metadata(totals) if totals else None
+            metadata[PRIVACY_KEY] = privacy_metadata(totals, inherited) if totals else None
             metadata[SEEDED_NOISE_KEY] = has_seeded_noise or None
             metadata[DISCLOSED_KEY] = result.num_disclosed or None
             metadata[PRIVATE_VALUES_KEY] = list(private_values) or None
@@ -109,6 +119,42 @@ def _experiments(results: Sequence[SeedResult]) -> Iterator[tuple[int, SeedResul
     for index, result in enumerate(results):
         yield index, result
         yield from ((index, read_result(other)) for other in result.folder.other_experiments())
+
+
+def _caveats(
+    result: SeedResult, student: Path, worst_epsilon: float | None, *, is_private: bool
+) -> list[str]:
+    """Say what the guarantee in a run's ledger does not cover."""
+    is_drafted = InputSpec.load(student).schema_origin == "drafted"
+    caveats = [DRAFTED_SCHEMA] if is_drafted and is_private else []
+    if worst_epsilon and is_private:
+        caveats.append(describe_collusion(worst_epsilon))
+    if result.num_disclosed:
+        caveats.append(describe_disclosure(result.num_disclosed))
+    return caveats
+
+
+def describe_ancestor(job: str, result: SeedResult) -> Ancestor:
+    """Return what the cards of a student's descendants must say about its job.
+
+    Raises:
+        LedgerError: If the job's ledger is missing or unreadable.
+    """
+    ledgers = compare_ledgers(result.folder.root)
+    guarantees = {total.client: total.guarantee for total in ledgers.totals}
+    released = describe_released(ledgers.entries)
+    is_private = any(guarantee.unit for guarantee in guarantees.values())
+    worst_epsilon = max_unmasked_epsilon(ledgers.entries)
+    caveats = _caveats(result, result.folder.root / "student", worst_epsilon, is_private=is_private)
+    if result.folder.server.is_dir():
+        caveats.append("No guarantee covers the server's labeled samples in an earlier job.")
+    return Ancestor(
+        job=job,
+        num_samples=result.num_private,
+        released={client: released[client] for client in guarantees},
+        guarantees=guarantees,
+        caveats=tuple(caveats),
+    )
 
 
 def describe_released(entries: Sequence[LedgerEntry]) -> Mapping[str, str]:
@@ -127,20 +173,24 @@ def describe_released(entries: Sequence[LedgerEntry]) -> Mapping[str, str]:
     return texts
 
 
-def privacy_metadata(totals: Sequence[ClientTotals]) -> dict[str, Any]:
+def privacy_metadata(
+    totals: Sequence[ClientTotals], inherited: Sequence[tuple[str, Guarantee]] = ()
+) -> dict[str, Any]:
     """Return the privacy guarantee of a student, as model card metadata.
 
     Args:
         totals: Ledger summary of each client.
+        inherited: The names and guarantees of the clients in the student's ancestors.
 
     Returns:
         The ``unit``, ``epsilon`` and ``delta`` that hold for every client. If there is no such
         guarantee, ``unprotected_clients`` instead, which names up to 30 clients that have none.
     """
-    unprotected = [total.client for total in totals if total.guarantee.unit is None]
+    clients = [*((total.client, total.guarantee) for total in totals), *inherited]
+    unprotected = list(dict.fromkeys(name for name, guarantee in clients if guarantee.unit is None))
     if unprotected:
         return {"unprotected_clients": unprotected[:_MAX_NAMED_CLIENTS]}
-    return asdict(weakest_guarantee(total.guarantee for total in totals))
+    return asdict(weakest_guarantee(guarantee for _, guarantee in clients))
 
 
 def source_names(scenario: Mapping[str, Any]) -> tuple[str, ...]:

@@ -9,6 +9,7 @@ from fedkd._utils.files import read_jsonl
 from fedkd.app.report.formatting import format_bytes
 from fedkd.app.report.results import SeedResult, mean_bytes_sent, seed_guarantee
 from fedkd.errors import Notice
+from fedkd.federation.ancestors import read_ancestors
 from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.privacy.description import (
     SEEDED_NOISE,
@@ -62,6 +63,7 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
     has_custom_labels = results[0].custom_algorithm and "student" in results[0].hashes
     return (
         f"Clients sent {format_bytes(sent)} in total, with {privacy}.",
+        *_describe_ancestors(results[0]),
         *([describe_collusion(worst)] if worst and guarantee.unit else []),
         *([] if results[0].has_teachers else [NO_TEACHERS]),
         *([NOISY_VOTES] if results[0].has_private_rounds else []),
@@ -71,6 +73,17 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
         *_describe_split(results),
         *describe_audit(results),
     )
+
+
+def _describe_ancestors(result: SeedResult) -> list[str]:
+    """Name the earlier jobs that the guarantee includes, and compare the students."""
+    ancestors = read_ancestors(result.folder)
+    if not ancestors:
+        return []
+    jobs = ", ".join(ancestor.job for ancestor in ancestors)
+    text = f"That privacy statement includes the releases of the student's ancestors: {jobs}."
+    caveats = dict.fromkeys(caveat for ancestor in ancestors for caveat in ancestor.caveats)
+    return [Notice(text, code="ancestors"), *caveats, result.comparison]
 
 
 def _describe_split(results: Sequence[SeedResult]) -> list[Notice]:

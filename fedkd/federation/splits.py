@@ -1,0 +1,74 @@
+"""A deployed client's memory of the samples that each job trained on or held out.
+
+A job that starts from an earlier student must validate on samples that this student has not seen,
+however the file has grown or been reordered since. Only keyed hashes are kept, and none is sent.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+from fedkd._utils.arrays import BoolArray, Int64Array
+from fedkd._utils.files import read_json_or_none, read_rows, write_json
+from fedkd.data.types.storage import read_keys
+from fedkd.federation.privacy.cohorts import keyed_hashes
+from fedkd.federation.privacy.keystream import load_noise_secret
+
+EARLIER_SPLIT_FILE = "earlier_split.npz"  # in a run's directory: the result of `Splits.look_up`
+_KEY_FILE = "splits.key"
+
+
+@dataclass(frozen=True)
+class Splits:
+    """The splits of all jobs in a client's ``state`` directory."""
+
+    state: Path
+
+    def record_samples(self, job: str, dataset: Path) -> None:
+        """Remember a job's people, or else its samples, from the file of its training set."""
+        rows, people = self._identify(dataset)
+        write_json(self._file(job, "samples"), people or rows)
+
+    def record_held_out(self, job: str, indices: Int64Array) -> None:
+        """Remember which of those samples, shape (num_held_out,), the job never trains on."""
+        if not self._file(job, "held-out").is_file():
+            write_json(self._file(job, "held-out"), indices.tolist())
+
+    def look_up(self, jobs: Iterable[str], dataset: Path) -> dict[str, BoolArray]:
+        """Return which samples any of the jobs ``used`` and ``trained`` on, each (num_samples,)."""
+        used: set[str] = set()
+        trained: set[str] = set()
+        for job in jobs:
+            samples = read_json_or_none(self._file(job, "samples")) or ()
+            held_out = set(read_json_or_none(self._file(job, "held-out")) or ())
+            used.update(samples)
+            trained.update(name for index, name in enumerate(samples) if index not in held_out)
+        rows, people = self._identify(dataset)
+        people = people or rows
+
+        def find(names: set[str]) -> BoolArray:
+            found = {p for row, p in zip(rows, people, strict=True) if row in names or p in names}
+            return np.array([person in found for person in people], bool)
+
+        return {"used": find(used), "trained": find(trained)}
+
+    def _identify(self, dataset: Path) -> tuple[list[str], list[str]]:
+        """Hash each sample, with a number that tells equal ones apart, and any person's ID."""
+        columns = read_rows(dataset)
+        keys = read_keys(dataset)
+        copies: Counter[tuple[str, int]] = Counter()
+        names = []
+        for sample in zip(keys, columns.get("label", [0] * len(keys)), strict=True):
+            copies[sample] += 1
+            names.append(repr((*sample, copies[sample])))
+        secret = load_noise_secret(self.state, _KEY_FILE)
+        people = keyed_hashes(secret, "person", columns.get("group", ()))
+        return keyed_hashes(secret, "row", names), people
+
+    def _file(self, job: str, kind: str) -> Path:
+        return self.state / "splits" / f"{job}.{kind}.json"
