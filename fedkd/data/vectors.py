@@ -18,8 +18,11 @@ from fedkd.data.types.array import Arrays
 from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError
 
-CLASS_NAMES = ("even", "odd")
-DATASET_NAMES = ("digits", "clusters", "round-clusters")
+CLASS_NAMES = {
+    **dict.fromkeys(("digits", "clusters", "round-clusters"), ("even", "odd")),
+    "ratings": ("1", "2", "3", "4", "5"),
+}
+DATASET_NAMES = tuple(CLASS_NAMES)
 GENERATED_TABLES = tuple(f"generated:{name}" for name in DATASET_NAMES)
 NUM_CLUSTERS = 20
 NUM_FEATURES = 20
@@ -37,12 +40,14 @@ def generate_vectors(name: str, columns: ColumnNames, seed: int) -> dict[str, Ta
     - ``clusters``: 20 randomly rotated Gaussian clusters in 20 dimensions, with noise 0.48. Centers
       are drawn from N(0, 1), scaled by 0.75^j along axis j, and rescaled to a mean norm of 3.2.
     - ``round-clusters``: The isotropic variant, with mean norm 4.4 and noise 1.
+    - ``ratings``: 20 Gaussian features, labeled with the quintile of a noisy linear score.
 
-    The label is the parity of the digit or cluster, so each class has five or ten subclasses.
+    The other labels are the parity of the digit or cluster, so a class has five or ten subclasses.
     Raises :class:`DataError` for columns that the dataset does not have.
     """
     columns.check_generated(f"generated:{name}")
     rng = make_rng(seed, "vectors", 0, name)
+    names = CLASS_NAMES[name]
     sizes = DIGIT_SPLITS if name == "digits" else CLUSTER_SPLITS
     if name == "digits":
         from sklearn.datasets import load_digits  # noqa: PLC0415  # slow import
@@ -51,6 +56,8 @@ def generate_vectors(name: str, columns: ColumnNames, seed: int) -> dict[str, Ta
         order = rng.permutation(len(digits))
         rows = pixels[order] / 16.0
         subclasses = digits[order]
+    elif name == "ratings":
+        rows, subclasses = _ratings(rng, num_levels=len(names), noise=0.3)
     elif name == "round-clusters":
         rows, subclasses = _clusters(rng, decay=1.0, norm=4.4, noise=1.0)
     else:
@@ -63,7 +70,7 @@ def generate_vectors(name: str, columns: ColumnNames, seed: int) -> dict[str, Ta
         tables[split] = Table(
             origin=f"generated:{name} {split}",
             inputs=TableRows.from_python(rows[part], name),
-            label=tuple(CLASS_NAMES[subclass % 2] for subclass in split_subclasses),
+            label=tuple(names[subclass % len(names)] for subclass in split_subclasses),
             domain=tuple(map(str, split_subclasses)),
             row_numbers=tuple(range(1, size + 1)),
             columns=("label", "domain"),
@@ -147,3 +154,14 @@ def _clusters(
     subclasses = rng.integers(NUM_CLUSTERS, size=count)
     rows = (centers[subclasses] + noise * rng.normal(size=(count, NUM_FEATURES))) @ rotation
     return rows, subclasses.astype(np.int64)
+
+
+def _ratings(
+    rng: np.random.Generator, *, num_levels: int, noise: float
+) -> tuple[Float64Array, Int64Array]:
+    count = sum(CLUSTER_SPLITS.values())
+    rows = rng.normal(size=(count, NUM_FEATURES))
+    direction = rng.normal(size=NUM_FEATURES)
+    scores = rows @ direction / np.linalg.norm(direction) + noise * rng.normal(size=count)
+    ranks = scores.argsort().argsort()
+    return rows, (ranks * num_levels // count).astype(np.int64)

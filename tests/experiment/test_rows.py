@@ -159,3 +159,14 @@ def test_setting_that_one_row_reads_is_accepted(tmp_path):
     plan = make_plan(tiny(tmp_path, methods, public=True, release={"num_bias_inputs": 7}))
     (biased,) = plan.others
     assert biased.clients[0].sent_bytes > plan.clients[0].sent_bytes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "metric", "sign"), [("knot", "min_cost", -1), ("lelp", "accuracy", 1)]
+)
+def test_offline_paper_example_beats_its_control(tmp_path, name, metric, sign):
+    scenario = fedkd.load_scenario(f"{name}-synthetic", [f"run.output_dir={tmp_path}"])
+    scenario = scenario.model_copy(update={"method": scenario.method[:2]})
+    paper, control, *_ = read_result(run(scenario)).methods.values()
+    assert sign * (paper[metric] - control[metric]) > 0

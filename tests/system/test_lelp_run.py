@@ -14,7 +14,7 @@ from fedkd._utils import registry
 from fedkd._utils.files import read_json, read_jsonl, read_rows
 from fedkd.app.experiment.predictions import predict_arguments
 from fedkd.app.experiment.runner import run_scenario
-from fedkd.app.scenario.load import example_scenarios, load_scenario
+from fedkd.app.scenario.load import load_scenario
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ReleaseError
@@ -237,10 +237,10 @@ def test_plan_estimates_upload_size_of_lelp_pseudo_subclass_probabilities(traffi
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "name", ["lelp-digits", "lelp-synthetic", "lelp-federated", "lelp-feature-distillation"]
+    "name", ["lelp-digits", "lelp-ablations", "lelp-federated", "lelp-feature-distillation"]
 )
 def test_lelp_scenarios_run(name, tmp_path):
-    file = example_scenarios().get(name, Path(__file__).with_name("scenarios") / f"{name}.toml")
+    file = Path(__file__).with_name("scenarios") / f"{name}.toml"
     changes = [
         f"run.output_dir={tmp_path}",
         "seeds=[0]",

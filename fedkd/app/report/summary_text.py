@@ -42,6 +42,7 @@ from fedkd.errors import Notice
 from fedkd.metrics.sharpness import CONTROL_PREFIX
 
 _MAX_NAMES = 10
+_MAX_COMPARED = 2  # further methods in the headline
 ECE_WARNING_THRESHOLD = 0.1
 _RISK_METRICS = ("auroc", "brier", "predicted_observed", "calibration_slope")
 _REFERENCES = (
@@ -100,15 +101,18 @@ def _score_sentence(summary: Summary, student: SummaryRow) -> str:
 
 
 def _requested_sentence(summary: Summary, student: SummaryRow) -> str:
-    """State the scenario's own main metric, beside the student's entropy-matched control."""
+    """State the scenario's own main metric, beside the other methods and the student's control."""
     metric = summary.titles[summary.primary_metric]
 
     def score(row: SummaryRow) -> str:
         return format_interval(row.metrics[summary.primary_metric].interval, metric.decimals)
 
-    text = f"The federated model has a test {metric.noun} of {score(student)}"
+    text = f"The {student.name} student has a test {metric.noun} of {score(student)}"
+    others = [f"{score(row)} for {row.name}" for row in summary.students[1:][:_MAX_COMPARED]]
     if control := summary.row(CONTROL_PREFIX + student.name):
-        text += f", against {score(control)} for an equally confident cross-entropy student"
+        others.append(f"{score(control)} for an equally confident cross-entropy student")
+    if others:
+        text += f", against {join_words(others)}"
     return Notice(f"{text}.", code="requested_metric", metric=summary.primary_metric)
 
 

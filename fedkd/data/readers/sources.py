@@ -179,7 +179,7 @@ def read_source(
         return Source(resolved.name, tables, labels, None, coordinates, (), tuple(tables))
     if resolved.spec.startswith("generated:"):
         sets = generate_vectors(resolved.name, columns, seed)
-        return Source(resolved.name, sets, CLASS_NAMES, None, None, (), tuple(sets))
+        return Source(resolved.name, sets, CLASS_NAMES[resolved.name], None, None, (), tuple(sets))
     if resolved.spec.startswith("hub:"):
         from fedkd.data.readers.hub import read_hub  # noqa: PLC0415  # imports datasets
 

@@ -100,5 +100,7 @@ def print_topic_table(folder: Path) -> None:
     results = load_results(folder)
     summary = summarize_topics(results)
     titles = {name: summary.titles[name] for name in summary.table_metrics or _PRINTED}
-    print_metrics(replace(summary, titles=titles))
+    repeats = (BEST_TEACHERS, MEAN_TEACHERS) if len(summary.teachers) == 1 else ()
+    baselines = tuple(row for row in summary.baselines if row.name not in repeats)
+    print_metrics(replace(summary, titles=titles, baselines=baselines))
     print_notes("", *headline(summary), *describe_disclosed(results))
