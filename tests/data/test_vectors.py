@@ -18,7 +18,8 @@ def test_synthetic_vectors_are_determined_by_name_and_seed(name):
     first, again, other = (generate_vectors(name, ALL, seed) for seed in (0, 0, 1))
     assert list(first["train"].inputs) == list(again["train"].inputs) != list(other["train"].inputs)
     for table in first.values():
-        assert [("even", "odd")[int(d) % 2] for d in table.domain] == list(table.label)
+        names = "12345" if name == "ratings" else ("even", "odd")
+        assert [names[int(d) % len(names)] for d in table.domain] == list(table.label)
     texts = [text for table in first.values() for text in table.inputs]
     assert len(set(texts)) == len(texts)
 
