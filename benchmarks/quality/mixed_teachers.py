@@ -1,6 +1,8 @@
 """Weak, mixed and strong teachers for a bag-of-words student, with and without public texts."""
 
 from __future__ import annotations
+import tomllib
+from pathlib import Path
 
 from collections.abc import Sequence
 from statistics import fmean
@@ -10,6 +12,7 @@ import fedkd
 from benchmarks.evidence import Record, command_line, grid, measure_or_exit, read_results
 from benchmarks.quality.settings import BOW, MINILM
 
+SCENARIO = Path(__file__).parents[2] / "scenarios" / "examples" / "strong-teachers.toml"
 TEACHERS: dict[str, dict[str, Any]] = {
     "Bag of words": {"teacher": BOW},
     "Two of each": {},
@@ -21,8 +24,9 @@ COLUMNS = ("Alone", "Student", "Client models", "Pooled")
 
 def measure(teachers: str, public: bool, seed: int) -> Record:
     """Return each column's mean accuracy on a client's own test data, and on all test data."""
-    overrides = {"seeds": [seed]} | TEACHERS[teachers] | ({} if public else NO_PUBLIC_DATA)
-    metrics = fedkd.run("strong-teachers", overrides).metrics[["own_accuracy", "accuracy"]]
+    tables = tomllib.loads(SCENARIO.read_text("utf-8")) | {"seeds": [seed]}
+    tables |= TEACHERS[teachers] | ({} if public else NO_PUBLIC_DATA)
+    metrics = fedkd.run(tables).metrics[["own_accuracy", "accuracy"]]
     alone = metrics.filter(like="teacher/", axis="index").mean()
     rows = (alone, metrics.iloc[0], metrics.loc["client-models"], metrics.loc["centralized"])
     return {name: row.round(4).tolist() for name, row in zip(COLUMNS, rows, strict=True)}

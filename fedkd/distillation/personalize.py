@@ -142,7 +142,7 @@ def fit_personalized(
     if recipe and queries and blend.intercept:
         with single_thread():
             own_probs = None if own is None else predict_proba(own, queries)
-            soft_labels = blend.apply(predict_proba(student.model, queries), own_probs)
+            soft_labels = blend.soft_labels(predict_proba(student.model, queries), own_probs)
         model = recipe.distill(data, queries, soft_labels)
     values = {part.name: getattr(student, part.name) for part in fields(TrainedClassifier)}
     values["model"] = model

@@ -58,6 +58,22 @@ class Blend:
         probs: Float64Array = scipy.special.softmax(logits, axis=1)
         return probs
 
+    def soft_labels(self, student: FloatArray, own: FloatArray | None = None) -> Float64Array:
+        """Like :meth:`apply`, but average probabilities, shape (num_samples, num_classes).
+
+        A transfer set also has classes that the site lacks, which its model's logits would veto.
+
+        Args:
+            student: The student's probabilities, shape (num_samples, num_classes).
+            own: Those of the site's own model, if it has a weight, of the same shape.
+
+        Example:
+            >>> Blend((0.0, 0.0), 0.25).soft_labels(np.array([[0.2, 0.8]]), np.array([[1.0, 0]]))
+            array([[0.4, 0.6]])
+        """
+        probs = Blend(self.intercept).apply(student)
+        return probs if own is None else (1 - self.weight) * probs + self.weight * own
+
     def describe(self) -> str:
         """Say in one sentence what the personalized model is."""
         if not self.intercept:

@@ -337,7 +337,7 @@ def _personalize(
     shared = {"test": site.predict(student, site.test.inputs), "pooled": pooled_probs}
     recipe = site.own_model
     if recipe and site.queries and blend.intercept:
-        soft_labels = blend.apply(site.predict(student, site.queries), own["queries"])
+        soft_labels = blend.soft_labels(site.predict(student, site.queries), own["queries"])
         model = recipe.distill(site.train, site.queries, soft_labels)
         probs = {name: site.predict(model, test.inputs) for name, test in tests.items()}
     else:
