@@ -14,7 +14,10 @@ from benchmarks.quality.settings import BOW, MINILM
 
 SCENARIO = Path(__file__).parents[2] / "scenarios" / "examples" / "strong-teachers.toml"
 TEACHERS: dict[str, dict[str, Any]] = {
-    "Bag of words": {"teacher": BOW},
+    "Bag of words": {
+        "teacher": BOW,
+        "baseline": [{"name": "client-models"}, {"name": "local-only"}],
+    },
     "Two of each": {},
     "MiniLM": {"teacher": MINILM},
 }
@@ -27,7 +30,9 @@ def measure(teachers: str, public: bool, seed: int) -> Record:
     tables = tomllib.loads(SCENARIO.read_text("utf-8")) | {"seeds": [seed]}
     tables |= TEACHERS[teachers] | ({} if public else NO_PUBLIC_DATA)
     metrics = fedkd.run(tables).metrics[["own_accuracy", "accuracy"]]
-    alone = metrics.filter(like="teacher/", axis="index").mean()
+    # Without public texts, teachers that copy the student are never trained alone.
+    pattern = "local-only" if "local-only" in metrics.index else "teacher/"
+    alone = metrics.filter(like=pattern, axis="index").mean()
     rows = (alone, metrics.iloc[0], metrics.loc["client-models"], metrics.loc["centralized"])
     return {name: row.round(4).tolist() for name, row in zip(COLUMNS, rows, strict=True)}
 
