@@ -1,10 +1,10 @@
 """Weak, mixed and strong teachers for a bag-of-words student, with and without public texts."""
 
 from __future__ import annotations
-import tomllib
-from pathlib import Path
 
+import tomllib
 from collections.abc import Sequence
+from pathlib import Path
 from statistics import fmean
 from typing import Any
 

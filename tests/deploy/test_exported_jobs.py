@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pandas as pd
 import pytest
+from typer.main import get_command
 from typer.testing import CliRunner
 
 import fedkd
@@ -112,6 +113,10 @@ def deploy(job: Job, names=SITES):
     grid = InlineGrid(deployed_client_app(Path.cwd(), job.clients), len(SITES), config)
     run_seed(grid, read_scenario(run.scenario).plan, 0, run)
     return run
+
+
+def test_deploy_has_at_most_twenty_commands():
+    assert len(get_command(app).commands["deploy"].commands) <= 20
 
 
 def test_export_lists_every_drafted_column_and_has_no_path(result):

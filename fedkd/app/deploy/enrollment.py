@@ -37,7 +37,7 @@ from fedkd.app.deploy.settings import (
     split_address,
 )
 from fedkd.config import PositiveInt
-from fedkd.errors import DeployError, closest
+from fedkd.errors import DeployError, FedkdError, closest
 from fedkd.federation.client_settings import CLIENT_NAME_PATTERN, ClientName
 from fedkd.federation.protocol.roster import (
     ROSTER_FILE,
@@ -57,6 +57,10 @@ from fedkd.federation.protocol.signatures import (
 
 APPLICATION_FILE = "application.json"
 _NEW_KEY_FILE = "new-node.key"
+_INVITE_AGAIN = (
+    "The coordinator can issue another with `fedkd deploy invite`. A client that has already "
+    "joined answers it with `fedkd deploy renew DIR --invitation FINGERPRINT`."
+)
 
 
 class Invitation(Document):
@@ -83,8 +87,7 @@ class Invitation(Document):
         if self.expires < datetime.now(UTC):
             message = "The invitation expired at $value."
             date = f"{self.expires:%F %R %Z}"
-            hint = "The coordinator can issue a new one with `fedkd deploy invite`."
-            raise DeployError(message, key="expires", value=date, hint=hint)
+            raise DeployError(message, key="expires", value=date, hint=_INVITE_AGAIN)
 
 
 class Application(Document):
@@ -228,9 +231,24 @@ def join(
     ) as new:
         write_text(new / "ca.crt", invitation.ca)
         certificates.read_certificate(new / "ca.crt")
-        size = set_up(new, invitation) if set_up else None
+        try:
+            size = set_up(new, invitation) if set_up else None
+        except FedkdError as error:
+            _point_to_options(error)
+            raise
         _apply(new / NODE_KEY_FILE, invitation.name, invitation.fingerprint, size)
     return folder / APPLICATION_FILE
+
+
+def _point_to_options(error: FedkdError) -> None:
+    """Complete a remedy that names a setting, since a failed ``join`` leaves no file to edit."""
+    if isinstance(error, DeployError) or (error.key or "").startswith("--"):
+        return
+    options = (
+        "Nothing was created. To change a setting, join again with `--set KEY=VALUE` for "
+        "client.toml, or with `--policy FILE`."
+    )
+    error.hint = f"{error.hint or ''} {options}".strip()
 
 
 def rotate_key(folder: Path, invitation: str = "") -> Path:
@@ -336,8 +354,7 @@ def _check_application(folder: Path, application: Application, current: Member |
         is_backed = invitation.fingerprint == application.invitation
     if not (is_backed and application.is_signed_by(application.key)):
         message = "The application of $value was altered or matches no open invitation."
-        hint = "Issue a new invitation with `fedkd deploy invite`."
-        raise DeployError(message, code="not_invited", value=application.name, hint=hint)
+        raise DeployError(message, code="not_invited", value=application.name, hint=_INVITE_AGAIN)
 
 
 def _invitation_file(folder: Path, name: str) -> Path:
