@@ -122,8 +122,8 @@ def set_up_client(
     """
     choices.check()
     job = Job.from_bytes(json.dumps(invitation.job).encode())
-    if invitation.name not in job.clients:
-        message = "The invitation's job does not include $value."
+    if invitation.name not in job.clients or job.ancestors:
+        message = "The invitation's job lacks $value, or starts from an earlier job."
         hint = "Ask the coordinator for a new invitation."
         raise DeployError(message, value=invitation.name, code="malformed_job", hint=hint)
     scenario = parse_job(job, folder)
