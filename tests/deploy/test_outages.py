@@ -196,5 +196,6 @@ def test_paid_statistics_keep_their_plan_if_a_client_arrives_during_a_restart(
         return None
 
     federation.fault = fault
+    federation.queue.resume(federation.job, federation.names, start=True)
     assert federation.work(steps=8) == "completed", federation.job.detail
     assert not federation.offline
