@@ -53,6 +53,11 @@ def short_name(reference: str) -> str:
     return reference.partition("@")[0]
 
 
+def is_fingerprinted(reference: str) -> bool:
+    """Return whether a name has the fingerprint of this process's code, unlike one from a job."""
+    return reference != short_name(reference) and reference in _functions
+
+
 def find_function(reference: str, key: str) -> Function:
     """Return a registered or installed function, or raise ``ScenarioError`` for setting ``key``."""
     name = short_name(reference)

@@ -236,6 +236,11 @@ def test_client_models_are_not_trained_with_a_factory_that_has_changed():
     assert result.client_models["client-0"].module_[1].out_features == 3
 
 
+def test_cache_key_of_an_exported_name_covers_the_local_source():
+    fedkd.register(linear)
+    assert Path(__file__) in ModuleModel(factory="linear@0123456789ab").files()
+
+
 def test_clients_do_not_share_the_layers_of_a_factory():
     shared = linear()
     before = shared[1].weight.clone()

@@ -20,7 +20,7 @@ from fedkd._utils.arrays import Int64Array
 from fedkd._utils.cache.keys import source_files
 from fedkd._utils.runtime import default_device
 from fedkd._utils.seeds import derive_seed
-from fedkd._utils.user_code import Function, find_function, short_name
+from fedkd._utils.user_code import Function, find_function, is_fingerprinted, short_name
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ArgumentError, ModelError, Notice, ScenarioError, StructuredError
 from fedkd.models.base import Classifier, Epochs, LearningRate, StepConfig, TrainableModel
@@ -94,7 +94,7 @@ class ModuleModel(TrainableModel):
     def files(self) -> Iterator[Path]:
         """Yield the source files of the functions whose names have no fingerprint."""
         for key, name in self._names().items():
-            if name == short_name(name):
+            if not is_fingerprinted(name):
                 module = inspect.getmodule(find_function(name, key))
                 yield from source_files(module) if module else ()
 
@@ -180,7 +180,7 @@ class ModuleModel(TrainableModel):
         # The clients' models are trained on first use, perhaps after a variable has changed.
         layers = classifier.layer_types, _shapes(classifier.weights)
         first = _first_layers.setdefault((self.factory, num_classes, batches.shape), layers)
-        if layers != first and self.factory != short_name(self.factory):
+        if layers != first and is_fingerprinted(self.factory):
             raise ModelError(
                 "The $key $value now builds other layers than at the start of the run.",
                 key="factory",
