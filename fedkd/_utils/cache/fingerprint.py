@@ -94,7 +94,7 @@ def _code_parts(value: CodeType | FunctionType | ModuleType | type) -> list[Any]
         version = str(vars(package).get("__version__"))
         return [value.__name__, version, file.is_file() and hash_file(file)]
     module = sys.modules.get(value.__module__)
-    if module and _is_library(module) and "<locals>" not in value.__qualname__:
+    if module and _is_library(module) and "<" not in value.__qualname__:  # not local, no lambda
         return [module, value.__qualname__]
     if isinstance(value, type):
         members = [item for item in vars(value).items() if item[0] not in _BOOKKEEPING]
