@@ -486,6 +486,12 @@ class _Rounds:
                 for group, part in sums.items()
                 if group in self.first_sums
             }
+        if self._rule.follows_majority:
+            earlier = {group: part for past in self.validations for group, part in past.items()}
+            sums = {
+                group: part.consistent_with(earlier.get(group, part))
+                for group, part in sums.items()
+            }
         self.validations.append(sums)
         self.history.append(Round(student, self._loss(sums, among=sums), teachers))
         return sums

@@ -136,6 +136,15 @@ class ValidationSums:
                 message = "$key is impossible for the number of samples."
                 raise ReleaseError(message, key=name, code="impossible_sums")
 
+    def consistent_with(self, earlier: ValidationSums) -> ValidationSums:
+        """Keep the gains, but take the count and student 0's loss from the client's earlier sums.
+
+        An honest client changes neither. One that did could move :meth:`median` from one honest
+        client's loss to another's, and so decide alone whether a round is kept.
+        """
+        shift = earlier.losses[0, _UNIT_SCALE] - self.losses[0, _UNIT_SCALE]
+        return replace(self, count=earlier.count, losses=self.losses + shift)
+
     def bounded(self, first: ValidationSums, num_samples: int) -> ValidationSums:
         """Limit how strongly one client can favor or oppose a blend.
 

@@ -322,12 +322,15 @@ def checked_targets(method: Method, predictions: Ensemble, space: LabelSpace) ->
         problem = "some values are negative or not finite"
     else:
         return targets
+    hint = "Return `Targets(concat_chunks(chunks))`, with rows that sum to 1."
+    if predictions.num_teachers == 1:
+        hint += " This must work for one teacher, such as the soft labels of a round."
     raise ScenarioError(
         f"`build_targets` of $key $value must return `Targets` with a probability tensor of shape "
         f"{shape}, but {problem}.",
         key="method",
         value=method.key,
-        hint="Return `Targets(concat_chunks(chunks))`, with rows that sum to 1.",
+        hint=hint,
     )
 
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -11,6 +13,7 @@ import pytest
 from fedkd.aggregation.anchored import anchored_targets, bound_change
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.algorithms.anchored import AnchoredRounds, Roster, _Rounds
+from fedkd.calibration.validation import SCALES, ValidationSums
 from fedkd.methods.knot import KNOT
 from fedkd.pipeline.rounds import Round, RoundStudent
 
@@ -79,3 +82,32 @@ def test_client_cannot_escape_the_bound_by_answering_only_once(bounded):
         assert (np.abs(change).sum(axis=1).max() <= 0.05 + 1e-9) == bounded
     if not bounded:
         np.testing.assert_allclose(change, 0.1 * (probs[:, 1] - student), atol=1e-5)
+
+
+def validation(client: str, loss: float, gain: float = 0, count: float = 100) -> SimpleNamespace:
+    """A reply with student 0's mean loss, which the current student lowers by ``gain``."""
+    losses = count * (loss - gain * np.outer(SCALES, np.ones_like(SCALES)))
+    sums = ValidationSums(np.array([count]), losses, np.ones(5), np.ones((2, 5)))
+    return SimpleNamespace(clients=(client,), arrays=asdict(sums))
+
+
+@pytest.mark.parametrize("bounded", [False, True])
+@pytest.mark.parametrize(
+    ("gain", "before", "after", "count"),
+    [(0.05, 0.5, 2, 100), (-0.1, 2, 0.5, 100), (0.05, 0.5, 0, 0)],
+)
+def test_liar_cannot_overrule_a_unanimous_validation(bounded, gain, before, after, count):
+    honest = {"a": 0.7, "b": 0.8, "c": 1.2, "d": 1.3}
+    sizes = dict.fromkeys([*honest, "liar"], 1000)
+    view = ArrayEnsemble(300, 5, np.ones(1), probs=distributions(0)[:, None])
+    federation = Mock(members={name: Mock(num_samples=size) for name, size in sizes.items()})
+    federation.distiller = Mock(starts={"generator": view}, method=KNOT(objective="barycenter"))
+    first = [validation(name, loss) for name, loss in honest.items()]
+    second = [validation(name, loss, gain) for name, loss in honest.items()]
+    federation.sum.side_effect = [
+        Mock(parts=[*first, validation("liar", before)]),
+        Mock(parts=[*second, validation("liar", after, count=count)]),
+    ]
+    rounds = _Rounds(AnchoredRounds(bounded=bounded), federation, Roster(sizes))
+    rounds.begin()
+    assert rounds.judge(Mock(), "anchored", asked=sizes) == (gain > 0)

@@ -21,6 +21,7 @@ from tests.errors import raises
 from tests.system.small import PowerCutError, power_cut, run, small
 
 KNOT = {"name": "knot", "display_name": "knot"}
+BARYCENTER = KNOT | {"objective": "barycenter"}
 PLAIN = {"name": "cross-entropy"}
 FEDDF = {"name": "feddf"}
 LELP = {"name": "lelp", "display_name": "lelp", "num_subclasses": 2, "temperature": 2}
@@ -146,12 +147,25 @@ def test_each_experiment_is_deployed_as_its_own_job(tmp_path, monkeypatch):
             "aggregation.prior_strength",
         ),
         (VOTES | {"method": [KNOT, PLAIN | {"weights": "norm"}]}, "method.1.weights"),
+        (VOTES | {"release": {"encoding": "uint8"}}, "release.encoding"),
+        (
+            {"privacy": {"epsilon": 8, "statistics_only": True}, "release": {"encoding": "uint8"}},
+            "release.encoding",
+        ),
+        ({"method": [PLAIN, BARYCENTER | {"ce_weight": 0.5}]}, "method.1.ce_weight"),
+        ({"method": [BARYCENTER | {"max_iter": 5}]}, "method.0.max_iter"),
+        ({"method": [KNOT | {"solver": "pot", "relative_reg": 0.2}]}, "method.0.relative_reg"),
     ],
 )
 def test_setting_that_no_row_reads_is_refused(tmp_path, changes, key):
     for command in (fedkd.plan, fedkd.run):
         with raises(ScenarioError, key=key, code="unused_key"):
             command(tiny(tmp_path, [KNOT], **changes))
+
+
+def test_barycenter_accepts_its_defaults_and_its_regularization(tmp_path):
+    method = BARYCENTER | {"ce_weight": 0, "max_iter": 200, "relative_reg": 0.2}
+    assert make_plan(tiny(tmp_path, [method])).clients
 
 
 def test_setting_that_one_row_reads_is_accepted(tmp_path):

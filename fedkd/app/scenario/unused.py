@@ -15,7 +15,9 @@ _SEVERAL_ROUNDS_KEYS = (
     *("rounds.digest_epochs", "rounds.revisit_epochs", "rounds.private_training"),
     "rounds.early_stopping",
 )
-_TEACHER_KEYS = ("teacher.loss", "teacher.num_subclasses", "release.top_k")
+# In every protocol, the sites' own models read the other keys of `[teacher]`, such as `epochs`.
+_TEACHER_KEYS = ("teacher.loss", "teacher.num_subclasses", "release.encoding", "release.top_k")
+_SINKHORN_KEYS = ("max_iter", "tolerance")
 _WEIGHTING_KEYS = ("weights", "normalize_weights")
 _BIAS_KEYS = ("release.bias_estimator", "release.num_bias_inputs")
 _NO_TEACHERS = "the clients send statistics or votes, and no teacher's predictions"
@@ -31,6 +33,7 @@ def check_settings_are_used(scenario: AnyScenario) -> None:
     first, *others = (_unread_keys(experiment.plan) for experiment in scenario.experiments)
     reasons = {key: text for key, text in first.items() if all(key in other for other in others)}
     reasons |= dict.fromkeys(_unread_weights(scenario), _NO_TEACHERS)
+    reasons |= _unread_knot_keys(scenario)
     written = scenario.model_dump(by_alias=True, exclude_unset=True, exclude_defaults=True)
     errors = [
         ScenarioError(
@@ -75,3 +78,20 @@ def _unread_weights(scenario: Scenario) -> Iterator[str]:
         for spec, method in zip(experiment.method, parse_methods(experiment.method), strict=True):
             for key in method.model_dump(include=set(_WEIGHTING_KEYS), exclude_defaults=True):
                 yield f"method.{scenario.method.index(spec)}.{key}"
+
+
+def _unread_knot_keys(scenario: Scenario) -> Iterator[tuple[str, str]]:
+    """Yield the keys that KNOT's objective or solver never reads, each with the reason."""
+    for index, method in enumerate(parse_methods(scenario.method)):
+        if method.name != "knot":
+            continue
+        changed = method.model_dump(exclude_defaults=True)
+        reasons: dict[str, str] = {}
+        if changed.get("solver") == "pot":
+            reasons |= dict.fromkeys(("relative_reg", *_SINKHORN_KEYS), "the solver 'pot' is exact")
+        if changed.get("objective") == "barycenter":
+            reason = "the loss of the objective 'barycenter' is cross-entropy alone"
+            reasons |= dict.fromkeys(("ce_weight", *_SINKHORN_KEYS), reason)
+        for key, reason in reasons.items():
+            if changed.get(key):  # A `ce_weight` of 0 is that objective's default.
+                yield f"method.{index}.{key}", reason

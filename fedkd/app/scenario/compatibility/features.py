@@ -21,7 +21,7 @@ from fedkd.models import MODELS, TrainableModel, is_pretrained, is_trainable
 from fedkd.topics.config import TopicUploadConfig
 
 _TEACHER_MODELS = ("teacher.model", "teacher.override.*.model")
-_OTHER_METHOD = "Use a method that only needs the mean probabilities, such as 'knot' or 'kd'."
+_OTHER_METHOD = "Use a method that only needs the mean: 'kd', or 'knot' with its default objective."
 
 
 def _is_simulated(settings: Settings) -> bool:
