@@ -26,6 +26,7 @@ from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import Metrics
 from fedkd.models import Classifier, TrainableModel, classifier, parse_model
 from fedkd.models.determinism import flush_denormals, single_thread
+from fedkd.models.modules.adapter import IsolatedClassifier, ModuleClassifier
 from fedkd.models.rowwise import RowwiseLinear
 from fedkd.models.safe_load import MAX_STUDENT_BYTES, check_architecture, load_untrusted_weights
 from fedkd.models.training import trainer
@@ -145,6 +146,8 @@ def _predict(student: Classifier, samples: Inputs, *, has_dp: bool) -> Float64Ar
     if not has_dp:
         return trainer.predict_proba(student, samples)
     inputs = student.featurize(samples)
+    if isinstance(student, ModuleClassifier):
+        student = IsolatedClassifier(student.num_classes, student.module)
     with RowwiseLinear():  # Convolutions, attention and padding also depend on the batch.
         return trainer.predict_proba(student, inputs, batch_size=1)
 

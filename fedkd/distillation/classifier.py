@@ -36,6 +36,8 @@ from fedkd.models.classifier import find_tokenizer, load_class_names, load_class
 from fedkd.models.coverage import TextUse, check_coverage, load_reference
 from fedkd.models.determinism import single_thread
 from fedkd.models.modules.adapter import ModuleClassifier
+from fedkd.models.personalization.classifier import PersonalizedClassifier
+from fedkd.models.subclass_head import class_module
 from fedkd.models.training.trainer import predict_proba
 
 _INSPECTION_MODULES = ("sklearn.inspection.", "shap.")
@@ -242,9 +244,13 @@ class TrainedClassifier:
     @property
     def module_(self) -> Any:
         """Your own trained ``nn.Module``, whose logits are in the order of ``class_names``."""
+        if isinstance(self.model, PersonalizedClassifier):
+            if (module := self.model.as_module()) is None:
+                raise AttributeError("This blend is not one PyTorch module. Use `predict_proba`.")
+            return module
         if not isinstance(self._unwrapped, ModuleClassifier):
             raise AttributeError("Only a model from your own PyTorch module has `module_`.")
-        return self._unwrapped.module
+        return class_module(self.model)
 
     @property
     def reference_class(self) -> int:

@@ -24,6 +24,25 @@ from fedkd.models.serialization import (
 LAYOUT_FILE = "subclasses.json"
 
 
+class ClassLogits(torch.nn.Module):
+    """A layer that merges the outputs for pseudo-subclasses."""
+
+    def __init__(self, layout: OutputLayout) -> None:
+        super().__init__()
+        self.layout = layout
+
+    def forward(self, outputs: Any) -> Tensor:
+        """Return logits, shape (batch_size, num_classes)."""
+        return self.layout.class_logits(getattr(outputs, "logits", outputs))
+
+
+def class_module(classifier: Classifier) -> torch.nn.Module:
+    """Return a classifier's module, followed by :class:`ClassLogits` if it has subclasses."""
+    if isinstance(classifier, MarginalizedClassifier):
+        return torch.nn.Sequential(classifier.module, ClassLogits(classifier.layout)).eval()
+    return classifier.module
+
+
 @dataclass(frozen=True)
 class MarginalizedClassifier:
     """Wrapper that converts ``inner``'s logits for within-class clusters to class logits."""

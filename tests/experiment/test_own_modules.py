@@ -18,14 +18,20 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import fedkd
+from clients.classification.student import _predict
 from fedkd._utils import registry, user_code
 from fedkd._utils.files import read_json, write_json
 from fedkd.app.experiment.python_inputs import open_scenario
 from fedkd.app.experiment.runner import run_scenario
+from fedkd.calibration import Calibration
 from fedkd.data.types.array import Arrays
 from fedkd.errors import DataError, ModelError, ScenarioError
 from fedkd.models.head import output_layer
 from fedkd.models.modules.model import ModuleModel
+from fedkd.models.personalization.blend import Blend
+from fedkd.models.personalization.classifier import PersonalizedClassifier
+from fedkd.models.training.calibration import fold_calibration
+from fedkd.models.training.trainer import predict_proba
 from tests.errors import raises
 from tests.system.anchored import held_out_losses
 
@@ -105,6 +111,8 @@ def test_fit_mixes_modules_estimators_and_built_in_models():
         result.student.predict(X[0])
     models = list(result.client_models.values())
     assert all(model.score(X, Y) > 0.9 for model in models)
+    probs = models[0].module_(torch.tensor(X)).softmax(dim=1).detach()
+    np.testing.assert_allclose(models[0].predict_proba(X), probs, atol=1e-5)
     assert isinstance(models[1].module_, HeadFirst)
     assert isinstance(models[2].estimator_, LogisticRegression)
 
@@ -306,6 +314,61 @@ def test_layers_are_found_in_the_order_of_their_calls():
     features = network.features(classifier.featurize(Arrays(X)), np.arange(len(X)))
     np.testing.assert_array_equal(features, X.reshape(-1, 10))
     torch.testing.assert_close(network.layers(features), classifier.module(torch.tensor(X)))
+
+
+def built(factory, num_classes=2, seed=0):
+    fedkd.register(factory, "net")
+    return ModuleModel(factory="net").build(num_classes, seed=seed, public_inputs=Arrays(X))
+
+
+class RunningPeak(HeadFirst):
+    def __init__(self):
+        super().__init__()
+        self.peak = nn.Parameter(torch.ones(()), requires_grad=False)
+
+    def forward(self, x):
+        return super().forward(x / self.peak.clamp_(min=x.max()))
+
+
+class AlwaysDropout(HeadFirst):
+    def forward(self, x):
+        return super().forward(nn.functional.dropout(x))
+
+
+@pytest.mark.parametrize("factory", [RunningPeak, AlwaysDropout, Centered])
+@pytest.mark.parametrize("release", ["training", "evaluation"])
+def test_one_record_does_not_affect_the_others_under_dp(factory, release):
+    def outputs(values):
+        model = built(factory)
+        torch.manual_seed(0)
+        if release == "evaluation":
+            return _predict(model, Arrays(values), has_dp=True)
+        return model.as_dense().features(model.featurize(Arrays(values)), np.arange(len(values)))
+
+    np.testing.assert_array_equal(outputs(np.concatenate([100 * X[:1], X]))[1:], outputs(X))
+
+
+def test_calibration_skips_a_hidden_layer_as_wide_as_the_output():
+    model = built(HeadFirst, num_classes=16)
+    calibration = Calibration(0.5, tuple(np.linspace(-1, 1, 16)))
+    expected = calibration.apply(predict_proba(model, Arrays(X)))
+    probs = predict_proba(fold_calibration(model, calibration), Arrays(X))
+    np.testing.assert_allclose(probs, expected, atol=1e-5)
+
+
+@pytest.mark.parametrize("blend", [Blend(), Blend((1.0, -1.0)), Blend((1.0, -1.0), 0.25)])
+def test_personalized_module_predicts_like_its_classifier(blend):
+    own = built(linear, seed=1) if blend.weight else None
+    model = PersonalizedClassifier(built(linear), own, blend)
+    values = 20 * X  # Some probabilities are below the blend's floor.
+    probs = model.as_module()(torch.tensor(values)).softmax(dim=1).detach()
+    np.testing.assert_allclose(probs, predict_proba(model, Arrays(values)), atol=1e-5)
+
+
+def test_lelp_module_returns_one_logit_per_class():
+    student = fedkd.run(BASE, ONE_SHOT | {"method": "lelp"}, student=HeadFirst).student
+    probs = student.module_(torch.tensor(X)).softmax(dim=1).detach()
+    np.testing.assert_allclose(probs, student.predict_proba(X), atol=1e-5)
 
 
 def too_wide():

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,11 +17,14 @@ from torch import Tensor, nn
 from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd._utils.files import write_json
 from fedkd.errors import ArgumentError, ArgumentTypeError
+from fedkd.models.determinism import fork_rng
 from fedkd.models.inputs import LazyRows
+from fedkd.models.runtime import module_device
 from fedkd.models.serialization import METADATA_FILE, WEIGHTS_FILE
 from fedkd.models.training.trainer import EVAL_BATCH_SIZE
 
 ModuleT = TypeVar("ModuleT", bound=nn.Module)
+MAX_COPIED_WEIGHTS = 2**20  # per parameter, since a large one is too slow to copy for each record
 TRANSFORMER_STUDENT = "`{'model': 'transformer', 'name': DIRECTORY_OR_HUB_ID}`"
 
 
@@ -44,9 +48,14 @@ class RawInputs:
         return [values[i] for i in indices] if isinstance(values, list) else values[indices]
 
 
-def copy_module(module: ModuleT) -> ModuleT:
-    """Copy a module, even with lazy buffers or derived weights, which ``deepcopy`` refuses."""
-    copies: dict[int, Any] = {}
+def copy_module(module: ModuleT, shared: Sequence[Tensor] = ()) -> ModuleT:
+    """Copy a module, even with lazy buffers or derived weights, which ``deepcopy`` refuses.
+
+    Args:
+        module: The module.
+        shared: Its tensors, of any shape, that both modules will use.
+    """
+    copies: dict[int, Any] = {id(tensor): tensor for tensor in shared}
     for layer in module.modules():
         for value in (*vars(layer).values(), *layer.buffers(recurse=False)):
             if isinstance(value, nn.UninitializedBuffer):
@@ -54,6 +63,17 @@ def copy_module(module: ModuleT) -> ModuleT:
             elif isinstance(value, Tensor) and not value.is_leaf:
                 copies[id(value)] = value.detach().clone()
     return deepcopy(module, copies)
+
+
+@contextmanager
+def isolated(module: ModuleT) -> Iterator[ModuleT]:
+    """Yield a copy for one private record, which then cannot affect the outputs for later ones.
+
+    Even in evaluation mode, ``forward`` may update running statistics or draw random numbers.
+    """
+    large = [weight for weight in module.parameters() if weight.numel() > MAX_COPIED_WEIGHTS]
+    with fork_rng(0, module_device(module)):
+        yield copy_module(module, shared=large)
 
 
 def to_batch(module: nn.Module, batch: Any, key: str) -> Any:
@@ -146,6 +166,15 @@ class ModuleClassifier:
         with self.module.register_state_dict_post_hook(_remove_compile_prefix):  # type: ignore[no-untyped-call]  # untyped in PyTorch
             save_model(self.module, str(folder / WEIGHTS_FILE))
         write_json(folder / "classes.json", {"class_names": list(class_names)})
+
+
+class IsolatedClassifier(ModuleClassifier):
+    """A module that remembers nothing from one batch to the next."""
+
+    def logits(self, inputs: RawInputs, indices: Int64Array) -> Tensor:
+        """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
+        with isolated(self.module) as module:
+            return forward(module, inputs.batch(indices), "student")
 
 
 def _remove_compile_prefix(module: nn.Module, weights: dict[str, Tensor], *_: object) -> None:

@@ -32,6 +32,7 @@ from fedkd.models.modules.adapter import (
     copy_module,
     eval_logits,
     forward,
+    isolated,
     to_batch,
 )
 from fedkd.models.modules.batches import BatchFormat
@@ -285,17 +286,17 @@ class LinearHeadClassifier(FactoryClassifier):
 
     def as_dense(self) -> DenseNetwork:
         """Return the head for DP training on the CPU. The layers before it stay frozen."""
-        # Only a copy sees private samples, so no buffer of the saved module can remember them.
-        body, first = copy_module(nn.Sequential(self.module, self.head[0])).eval()
+        frozen = copy_module(nn.Sequential(self.module, self.head[0])).eval()
         self.module.cpu()
 
         @torch.no_grad()
         def features(inputs: ModelInputs, rows: Int64Array) -> Tensor:
-            with capture_inputs(first) as captured:
-                for row in rows[:, None]:  # A sample must not affect the others.
+            vectors = [torch.empty(0, next(self.head.parameters()).shape[1])]
+            for row in rows[:, None]:  # A sample must not affect the others.
+                with isolated(frozen) as (body, first), capture_inputs(first) as captured:
                     forward(body, inputs.batch(row), "forward")
-            empty = torch.empty(0, next(first.parameters()).shape[1])
-            return torch.cat([empty, *(vector.cpu() for vector in captured)])
+                vectors += [vector.cpu() for vector in captured]
+            return torch.cat(vectors)
 
         return DenseNetwork(self.head, features)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -13,13 +14,39 @@ import torch
 from fedkd._utils.arrays import Int64Array
 from fedkd.models.base import Classifier
 from fedkd.models.inputs import VectorInputs
-from fedkd.models.personalization.blend import Blend
+from fedkd.models.modules.model import FactoryClassifier
+from fedkd.models.personalization.blend import MIN_PROBABILITY, Blend
+from fedkd.models.runtime import unwrap
 from fedkd.models.serialization import read_metadata, save_classifier
+from fedkd.models.subclass_head import class_module
 from fedkd.models.training.trainer import predict_proba
 
 KIND = "personalized"
 _STUDENT_DIR = "student"
 _OWN_DIR = "own"
+
+
+class BlendedModule(torch.nn.Module):
+    """:meth:`Blend.apply` on the logits of a user's modules, ``student`` and perhaps ``own``."""
+
+    def __init__(self, student: torch.nn.Module, own: torch.nn.Module | None, blend: Blend) -> None:
+        super().__init__()
+        self.student = student
+        self.own = own
+        self.blend = blend
+
+    def forward(self, batch: Any) -> torch.Tensor:
+        """Return the site's logits, shape (batch_size, num_classes)."""
+        logits = _log_probs(self.student(batch))
+        logits = logits + logits.new_tensor(self.blend.intercept)
+        if self.own is None:
+            return logits
+        return logits.lerp(_log_probs(self.own(batch)), self.blend.weight)
+
+
+def _log_probs(output: Any) -> torch.Tensor:
+    logits: torch.Tensor = getattr(output, "logits", output)
+    return logits.log_softmax(dim=1).clamp(min=math.log(MIN_PROBABILITY))
 
 
 @dataclass(frozen=True)
@@ -50,6 +77,19 @@ class PersonalizedClassifier:
             indices: The batch, as indices into ``inputs``, shape (batch_size,).
         """
         return torch.from_numpy(inputs.values[indices])
+
+    def as_module(self) -> torch.nn.Module | None:
+        """Return the blend as one module, if it has only a user's modules with the same inputs."""
+        student = unwrap(self.student)
+        own = unwrap(self.own or self.student)
+        if not (isinstance(student, FactoryClassifier) and isinstance(own, FactoryClassifier)):
+            return None
+        if own.format != student.format:
+            return None
+        if not self.blend.intercept:
+            return class_module(self.student)
+        own_module = None if self.own is None else class_module(self.own)
+        return BlendedModule(class_module(self.student), own_module, self.blend).eval()
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the blend, and both models in subdirectories."""

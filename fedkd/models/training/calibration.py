@@ -138,6 +138,7 @@ def _output_layer(classifier: Classifier) -> nn.Linear | SparseEmbeddingBag | No
         if (isinstance(layer, nn.Linear) and layer.out_features == classifier.num_classes)
         or (isinstance(layer, SparseEmbeddingBag) and len(layer.bias) == classifier.num_classes)
     ]
+    layers.sort(key=lambda layer: "is_output" in vars(layer))  # See `find_head`.
     return layers[-1] if layers else None
 
 
