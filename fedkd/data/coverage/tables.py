@@ -323,7 +323,10 @@ def _compare_public(
         # One absurd value matters, while a long tail is ordinary.
         is_absurd = (outside < low - 100 * margin) | (outside > high + 100 * margin)
         has_absurd = is_absurd.any() and public.quantiles[2] < public.quantiles[4]
-        is_remote = (outside < low - 4 * margin) | (outside > high + 4 * margin)
+        is_remote = outside < low - 4 * margin
+        _, lower, _, middle, _, upper, _ = public.quantiles
+        has_short_tail = upper - middle <= 3 * (middle - lower)
+        is_remote |= has_short_tail & (outside > high + 4 * margin)
         if is_positive and public.distinct > MAX_CODES:
             is_remote |= outside < low / 2
         if is_beyond_chance(len(outside)) or is_many(is_remote.sum()) or has_absurd:
