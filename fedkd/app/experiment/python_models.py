@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from sklearn.base import clone
 from torch import nn
 
 from fedkd._utils.cache.fingerprint import fingerprint
@@ -23,7 +24,7 @@ from fedkd.models.tabular.estimator import describe_estimator
 
 Table = dict[str, Any]
 FINGERPRINT_LENGTH = 12
-_CODE_KEYS = ("factory", "training_step")
+_CODE_KEYS = ("factory", "training_step", "estimator")
 
 
 def with_models(overrides: Any, **arguments: Any) -> Any:
@@ -103,7 +104,12 @@ def _is_estimator(value: object) -> bool:
 
 
 def _estimator_table(estimator: Any, table: Table, key: str) -> Table:
-    settings = describe_estimator(estimator, key)
+    try:
+        settings = describe_estimator(estimator, key)
+    except ArgumentError:
+        if key.startswith("student"):  # Others load it, so its file must be checked in full.
+            raise
+        return {"model": "sklearn", "estimator": partial(clone, clone(estimator))}
     return settings | {"params": settings["params"] | table.get("params", {})}
 
 
@@ -212,6 +218,8 @@ def _name(function: Any) -> str:
     if isinstance(function, str):
         return short_name(function)
     named = function.func if isinstance(function, partial) else function
+    if named is clone:
+        (named,) = function.args
     name = str(getattr(named, "__name__", type(named).__name__))
     if name != "<lambda>":
         return name

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import warnings
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from importlib import import_module
@@ -19,14 +19,17 @@ from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils.validation import has_fit_parameter
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
-from fedkd.errors import ArgumentError, ModelError, closest
+from fedkd._utils.user_code import find_function
+from fedkd.errors import ArgumentError, ModelError, ScenarioError, closest
 from fedkd.models.allocation import limit_to
 from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
 from fedkd.models.determinism import single_thread
 from fedkd.models.inputs import VectorInputs
+from fedkd.models.modules.model import ModuleModel
 from fedkd.models.serialization import read_metadata, read_weights, save_classifier
 from fedkd.models.tabular.estimator_file import read_estimator
 from fedkd.models.tabular.features import to_sparse
+from fedkd.models.tabular.own_estimator import OwnEstimator
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.models.tabular.regressors import REGRESSORS, fitted_values, make_regressor
 from fedkd.models.tabular.soft_labels import WeightedRows, fit_weighted_rows
@@ -80,7 +83,9 @@ class SklearnModel(EstimatorModel):
 
     model: Literal["sklearn"] = "sklearn"
     estimator: str = Field(
-        "HistGradientBoostingClassifier", description=f"One of {', '.join(ESTIMATORS)}."
+        "HistGradientBoostingClassifier",
+        description=f"One of {', '.join(ESTIMATORS)}. A teacher can also name a registered "
+        "function that returns any other estimator.",
     )
     params: dict[str, JsonValue] = Field(
         {}, description="Arguments of the estimator, as in { max_depth = 3 }."
@@ -93,7 +98,23 @@ class SklearnModel(EstimatorModel):
 
     def check_files(self) -> None:
         """Fit a toy dataset, since scikit-learn only validates its arguments in ``fit``."""
-        self.fit_estimator(np.eye(20), np.arange(20) % 2, seed=0)
+        if self.is_registered:  # It may need more rows or columns.
+            OwnEstimator(self.estimator, self.params).check_saving()
+        else:
+            self.fit_estimator(np.eye(20), np.arange(20) % 2, seed=0)
+
+    @property
+    def is_registered(self) -> bool:
+        """Whether ``estimator`` names one of the user's functions."""
+        try:
+            return self.estimator not in ESTIMATORS and bool(find_function(self.estimator, ""))
+        except ScenarioError:
+            return False
+
+    def files(self) -> Iterator[Path]:
+        """Yield the source files of a registered function whose name has no fingerprint."""
+        if self.is_registered:
+            yield from ModuleModel(factory=self.estimator).files()
 
     def fit(
         self, inputs: Any, label: Int64Array, num_classes: int, *, public: Any, seed: int
@@ -158,12 +179,19 @@ class SklearnModel(EstimatorModel):
             soft: For a student, each row's weight and the index of the sample that it repeats,
                 both of shape (num_samples,).
         """
-        if self.estimator not in ESTIMATORS:
+        is_own = soft is None and self.is_registered
+        if not (is_own or self.estimator in ESTIMATORS):
             message = f"$key must be one of {', '.join(ESTIMATORS)}, but it is $value."
             match = closest(self.estimator, ESTIMATORS)
-            raise ModelError(message, key="model.estimator", value=self.estimator, suggestion=match)
+            hint = "A teacher can be any other: `fedkd.register` a function that returns it."
+            raise ModelError(
+                message, key="model.estimator", value=self.estimator, suggestion=match, hint=hint
+            )
         if len(np.unique(label)) == 1:  # most estimators refuse a single class
             return dummy.DummyClassifier().fit(features, label)
+        if is_own:
+            with single_thread():
+                return OwnEstimator(self.estimator, self.params, seed).fit(features, label)
         estimator = ESTIMATORS[self.estimator]()
         is_student = soft is not None
         if is_student and not has_fit_parameter(estimator, "sample_weight"):
@@ -201,6 +229,9 @@ class SklearnModel(EstimatorModel):
         metadata = read_metadata(folder)
         encoder = TableEncoder.load(metadata.values)
         num_classes = len(metadata.class_names)
+        if record := metadata.values.get("own_estimator"):
+            own = OwnEstimator.load(folder / _FILE, record, encoder.dim)
+            return EstimatorClassifier(num_classes, encoder, own)
         estimator = read_estimator(folder / _FILE, encoder.dim, num_classes)
         if "student" not in metadata.values:
             return EstimatorClassifier(num_classes, encoder, estimator)
@@ -271,8 +302,13 @@ class EstimatorClassifier:
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the preprocessing as JSON and the estimator with skops."""
-        save_classifier(self, folder, class_names, "sklearn", **self.encoder.model_dump())
-        import_module("skops.io").dump(self.estimator, folder / _FILE)
+        values = self.encoder.model_dump()
+        estimator = self.estimator
+        if isinstance(estimator, OwnEstimator):
+            values["own_estimator"] = estimator.record
+            estimator = estimator.inner
+        save_classifier(self, folder, class_names, "sklearn", **values)
+        import_module("skops.io").dump(estimator, folder / _FILE)
 
 
 class EstimatorStudent:
@@ -388,5 +424,5 @@ def describe_estimator(estimator: Any, key: str) -> dict[str, Any]:
         if all(isinstance(value, str | float | int | list) for value in params.values()):
             return {"model": "sklearn", "estimator": kind.__name__, "params": params}
     message = f"$key must be one of {', '.join(ESTIMATORS)} with plain arguments, not $value."
-    hint = "Other estimators can be teachers of `fedkd.distill`, or be fit on its `soft_labels`."
+    hint = "Any other can be a teacher, and then learns from the student in `client_models`."
     raise ArgumentError(message, key=key, value=repr(estimator), hint=hint)

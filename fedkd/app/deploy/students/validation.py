@@ -67,6 +67,9 @@ def _check_files(folder: Path) -> None:
     card = (folder / README_FILE).read_text(encoding="utf-8")
     if any(unicodedata.category(char) == "Cc" for char in set(card) - set("\n\t")):
         raise ReleaseError("$key contains control characters.", key=README_FILE)
+    for file in folder.rglob(METADATA_FILE):
+        if "own_estimator" in read_json(file):  # Loading one does not check its arrays.
+            raise ReleaseError("$key names an estimator that only a teacher can be.", key=file.name)
     for file in folder.rglob("*.safetensors"):
         for name, tensor in load_file(file).items():
             if tensor.is_floating_point() and not tensor.isfinite().all():

@@ -132,7 +132,9 @@ def input_hashes(scenario: Scenario) -> dict[str, str]:
         with suppress(ModelError):  # reported when the teacher is checked
             files |= list_files(CallableTeacher(function=function).files())
     functions = (
-        model.settings.get(key) for model in models for key in ("factory", "training_step")
+        model.settings.get(key)
+        for model in models
+        for key in ("factory", "training_step", "estimator")
     )
     for function in filter(None, functions):
         with suppress(ScenarioError):  # reported when the model is checked

@@ -1,0 +1,85 @@
+"""Estimators that are not built in, as teachers."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import numpy as np
+import pytest
+import skops.io
+from sklearn.calibration import CalibratedClassifierCV
+from sklearn.datasets import load_wine
+from sklearn.decomposition import PCA
+from sklearn.discriminant_analysis import LinearDiscriminantAnalysis
+from sklearn.ensemble import BaggingClassifier
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import FunctionTransformer
+from sklearn.svm import SVC
+
+import fedkd
+from fedkd._utils import user_code
+from fedkd.app.deploy.students.validation import check_student
+from fedkd.app.experiment.python_inputs import open_scenario
+from fedkd.errors import FedkdError, ModelError
+from fedkd.models.tabular.own_estimator import OwnEstimator
+from tests.errors import raises
+
+X, Y = load_wine(return_X_y=True)
+BASE = {"data.source": (X, Y), "clients.count": 2}
+
+
+@pytest.fixture(autouse=True)
+def _isolated(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(user_code, "_functions", {})
+
+
+def pipeline(first=None):
+    return make_pipeline(first or PCA(5), LinearDiscriminantAnalysis())
+
+
+@pytest.mark.slow
+def test_any_estimator_teaches_and_comes_back_even_if_its_site_lacks_a_class():
+    sites = [(X[k::4], Y[k::4]) for k in range(3)]
+    sites[0] = tuple(part[Y[::4] != 0] for part in sites[0])
+    teachers = [pipeline(), CalibratedClassifierCV(SVC(), cv=2), BaggingClassifier()]
+    overrides = {"run.baselines": False, "data.transfer.max_samples": 500}
+    result = fedkd.fit(sites, teachers=teachers, overrides=overrides)
+    assert result.student.score(X[3::4], Y[3::4]) > 0.8
+    for (_, labels), model in zip(sites, result.client_models.values(), strict=True):
+        own = np.isin(Y[3::4], labels)
+        assert model.score(X[3::4][own], Y[3::4][own]) > 0.8
+    model = result.client_models["site-0"]
+    model.save("saved")
+    user_code._functions.clear()
+    with raises(FedkdError, value="Pipeline"):
+        fedkd.load_student("saved")
+    fedkd.register(pipeline, "Pipeline")
+    np.testing.assert_allclose(fedkd.load_student("saved").predict_proba(X), model.predict_proba(X))
+    with raises(FedkdError, key="fedkd.json"):
+        check_student(Path("saved"), None)
+
+
+def test_changed_step_of_a_pipeline_starts_a_new_run():
+    def folder(size):
+        with open_scenario(BASE, {"teachers": pipeline(PCA(size))}) as scenario:
+            return scenario.folder()
+
+    assert folder(3) == folder(3) != folder(4)
+
+
+def test_estimator_that_cannot_be_saved_is_refused_before_training():
+    with raises(FedkdError, key="teacher.estimator"):
+        fedkd.plan(BASE, teachers=pipeline(FunctionTransformer(lambda rows: rows)))
+
+
+def test_file_cannot_bring_types_that_the_registered_estimator_lacks(tmp_path):
+    fedkd.register(pipeline)
+    own = OwnEstimator("pipeline", {}).fit(X, Y)
+    skops.io.dump(own.inner, file := tmp_path / "model.skops")
+    loaded = OwnEstimator.load(file, own.record, X.shape[1])
+    np.testing.assert_array_equal(loaded.predict_proba(X), own.predict_proba(X))
+    skops.io.dump(pipeline(FunctionTransformer(os.getenv)), file)
+    with pytest.raises(ModelError):
+        OwnEstimator.load(file, own.record, X.shape[1])
