@@ -260,3 +260,39 @@ def test_invitation_cannot_install_code_as_the_teacher():
         join()
     join(f"{CONSENT} --set teacher.model=mlp")
     assert not Path("stolen").exists() and "evil" not in (EAST / "client.toml").read_text()
+
+
+def test_only_the_operator_says_who_the_people_are():
+    visits = range(len(SITES["east"]))
+    rows = SITES["east"].assign(visit=visits, patient=[visit % 50 for visit in visits])
+    rows.to_csv("east.csv", index=False)
+    Path("own.toml").write_text("epsilon = 1\nunit = 'person'\n")
+    invite("privacy.epsilon=1", "rounds={}", "data.group_column=visit")
+    for choice in ("--policy own.toml", "--epsilon 1"):
+        with raises(PolicyError, key="data.group_column", value="visit"):
+            join(f"{choice} --yes")
+    join("--epsilon 1 --yes --set data.group_column=patient")
+    assert tomllib.loads((EAST / "client.toml").read_text())["data"]["num_people"] == 50
+
+
+def test_only_the_operator_accepts_client_level_accounting():
+    patients(100, 9).drop(columns="outcome").to_csv("public.csv", index=False)
+    public = "data.source=public.csv", "data.labeled=false", "data.transfer={}"
+    invite(*public, "privacy.epsilon=1", "privacy.unit=client", "rounds={count=1}")
+    with raises(PolicyError, code="weaker_unit"):
+        join("--epsilon 1 --yes")
+    Path("own.toml").write_text("epsilon = 1\nunit = 'client'\n")
+    join("--policy own.toml --yes")
+
+
+def test_public_size_does_not_count_the_rows_that_the_invitation_selects():
+    invite("privacy.epsilon=1", "rounds={}", "data.label_column=secret")
+    for name, num_selected in (("east", 40), ("north", 251)):
+        secret = ["ill"] * num_selected + ["other"] * (253 - num_selected)
+        SITES[name].assign(secret=secret).to_csv(f"{name}.csv", index=False)
+    with raises(PolicyError, key="data.num_samples", value=40):
+        join("--epsilon 1 --yes")
+    join("--epsilon 1 --yes --set data.num_samples=250")
+    join("--epsilon 1 --yes", name="north")
+    for name in ("east", "north"):
+        assert read_json(Path("clients", name, "application.json"))["num_samples"] == 250

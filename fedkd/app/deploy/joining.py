@@ -2,6 +2,7 @@
 
 The invitation is untrusted, so it has no policy file to install. The client derives the policy from
 the job's schedule with its own code, and takes the budget or the waiver only from its operator.
+The same goes for the privacy unit, which decides what that budget means.
 """
 
 from __future__ import annotations
@@ -132,6 +133,7 @@ def set_up_client(
     _write_settings(folder, values)
     load_settings(folder)  # Imports the plugins that the policy may name.
     _write_policy(folder, job, scenario, choices, invitation.name)
+    _check_group_column(folder, values, choices.overrides)
     if isinstance(scenario, Scenario) and values["data"].get("path"):
         _measure_data(folder, values, job, scenario, checks_categories=is_pinned)
         _write_settings(folder, values)
@@ -187,7 +189,7 @@ def _client_settings(
 
 
 def _proposed_teacher(scenario: Scenario, name: str, overrides: Sequence[str]) -> Table:
-    if {"teacher", "teacher.model"} & {text.partition("=")[0].strip() for text in overrides}:
+    if {"teacher", "teacher.model"} & _keys(overrides):
         return {}
     teacher = scenario.teacher.for_client(-1, name)
     if teacher.model not in _PROPOSABLE_TEACHERS:
@@ -198,6 +200,27 @@ def _proposed_teacher(scenario: Scenario, name: str, overrides: Sequence[str]) -
             hint="Choose the teacher yourself, with `--set teacher.model=NAME` and its other keys.",
         )
     return filter_settings(teacher.model_dump(mode="json", exclude_none=True))
+
+
+def _keys(overrides: Sequence[str]) -> set[str]:
+    return {text.partition("=")[0].strip() for text in overrides}
+
+
+def _check_group_column(folder: Path, values: Table, overrides: Sequence[str]) -> None:
+    """Raise :class:`PolicyError` if the invitation would define the people of the client's own DP.
+
+    With the ID of a visit, a person would spend the budget once for each visit.
+    """
+    column = values["data"].get("group_column")
+    own = read_client_policy(folder)
+    is_own_choice = {"data", "data.group_column"} & _keys(overrides)
+    if column and (own.epsilon or own.protected_unit) and not is_own_choice:
+        raise PolicyError(
+            "The job proposes $value as $key, but only you can say whom your budget protects.",
+            key="data.group_column",
+            value=column,
+            hint="Name the column that identifies a person, with `--set data.group_column=NAME`.",
+        )
 
 
 def _pin_label_format(folder: Path, values: Table, invitation: Invitation) -> bool:
@@ -231,7 +254,6 @@ def _write_policy(
             "epsilon": choices.epsilon,
             "max_unmasked_epsilon": choices.max_unmasked_epsilon,
             "allow_without_dp": choices.without_dp or None,
-            "unit": "client" if requested.protected_unit == "client" else None,
             "allow": [DEFAULTS, *opt_ins],
         }
         for key, value in values.items():
@@ -246,18 +268,38 @@ def _measure_data(
 ) -> None:
     """Read the private file, and under DP declare its rounded size unless the operator has."""
     data = load_settings(folder).data
-    table, _ = read_labeled_file(PrivateFile.find(folder, "data.path", data.path), data)
+    table, warnings = read_labeled_file(PrivateFile.find(folder, "data.path", data.path), data)
     own = read_client_policy(folder)
     schema = job_schema(job)
     if own.epsilon or own.protected_unit or scenario.plan.privacy.uses_dp:
-        values["data"].setdefault("num_samples", public_size(len(table.inputs)))
+        dropped = [w for w in warnings if isinstance(w, Notice) and w.code == "bad_rows"]
+        _declare_size(values["data"], "num_samples", len(table.inputs), dropped)
         if data.group_column:
-            values["data"].setdefault("num_people", public_size(len(set(table.group or ()))))
+            _declare_size(values["data"], "num_people", len(set(table.group)), dropped)
     if schema and isinstance(table.inputs, TableRows):
         check_shared_columns(table.inputs, schema, data.path)
         # An approval skips this for a pinned schema, which it takes for the operator's own.
         if checks_categories and not own.epsilon:
             check_categories(table.inputs, schema)
+
+
+def _declare_size(data: Table, key: str, count: int, dropped: Sequence[Notice]) -> None:
+    """Round a size, or raise :class:`PolicyError` if it would reveal how many rows were dropped.
+
+    The invitation names the label column and its valid values. The size, which has no noise, could
+    thus count the rows with any value that the coordinator is curious about.
+    """
+    if key in data:
+        return
+    num_dropped = sum(warning.details["count"] for warning in dropped)
+    if public_size(count) != public_size(count + num_dropped):
+        raise PolicyError(
+            f"$key is public, and would show that the job can use about $value. {dropped[0]}",
+            key=f"data.{key}",
+            value=public_size(count),
+            hint=f"Fix the file, or declare a size yourself with `--set data.{key}=N`.",
+        )
+    data[key] = public_size(count)
 
 
 def _describe_client(plan: JobPlan, values: Table, size: int) -> Iterator[str]:

@@ -93,6 +93,7 @@ def clean_tables(
                     code="bad_rows",
                     shareable=shareable,
                     rows=rows[:MAX_LISTED],
+                    count=len(rows),
                 )
             )
     if problems and columns.on_bad_rows == "error":

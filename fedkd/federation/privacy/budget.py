@@ -42,6 +42,7 @@ from fedkd.federation.privacy.cohorts import (
     HASH_DIR,
     compare_cohort,
     earlier_datasets,
+    find_people,
     hash_people,
     hash_samples,
 )
@@ -154,10 +155,10 @@ class Budget:
         file = root / HASH_DIR / f"{prefix}{hash_file(private)[:16]}{_WITH_PEOPLE}.txt"
         if not file.is_file():
             earlier = self._earlier_hashes()
-            people = hash_people(root, read_rows(private).get("group", ()))
-            hashes = {*hash_samples(root, read_keys(private)), *people}
+            people = read_rows(private).get("group", ())
+            hashes = {*hash_samples(root, read_keys(private)), *hash_people(root, people)}
             confirmed = read_text_or_none(root / HASH_DIR / f"{prefix}{EQUAL_FILE}") or ""
-            if hashes.difference(confirmed.split()) & earlier:
+            if hashes.difference(confirmed.split()) & earlier or find_people(root, people, earlier):
                 raise BudgetError(
                     "Private samples or people were already used under an earlier privacy budget.",
                     code="samples_in_earlier_budget",
@@ -170,8 +171,8 @@ class Budget:
         earlier = self._earlier_hashes()
         if not earlier:
             return list(range(len(groups)))
-        people = hash_people(self.ledger.path.parent, groups)
-        return [index for index, person in enumerate(people) if person not in earlier]
+        known = find_people(self.ledger.path.parent, groups, earlier)
+        return [index for index in range(len(groups)) if index not in known]
 
     def _earlier_hashes(self) -> set[str]:
         datasets = earlier_datasets(self.ledger.path.parent, without=self.ledger.budget_start)

@@ -7,6 +7,7 @@ recognizes its earlier cohorts by keyed hashes of their samples and of their peo
 from __future__ import annotations
 
 import hmac
+import re
 import unicodedata
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -47,7 +48,7 @@ def compare_cohort(root: Path, keys: Sequence[str], groups: Sequence[str] = ()) 
     used = set[str]().union(*earlier)
     if used and not (root / KEY_FILE).is_file():  # An overlap cannot be ruled out.
         return Cohort()
-    known = {index for index, person in enumerate(hash_people(root, groups)) if person in used}
+    known = find_people(root, groups, used)
     rest = {index: row for index, row in enumerate(hash_samples(root, keys)) if index not in known}
     equal = tuple(index for index, row in rest.items() if row in used)
 
@@ -71,8 +72,17 @@ def hash_samples(root: Path, keys: Iterable[str]) -> list[str]:
 
 
 def hash_people(root: Path, groups: Iterable[str]) -> list[str]:
-    """Return the HMAC of each ID."""
-    return keyed_hashes(load_noise_secret(root), "person", groups)
+    """Return the HMAC of each ID, without its case and leading zeros, which exports often lose."""
+    folded = (unicodedata.normalize("NFKC", group).casefold() for group in groups)
+    unpadded = (re.sub(r"(?<!\d)0+(?=\d)", "", group) for group in folded)
+    return keyed_hashes(load_noise_secret(root), "person", unpadded)
+
+
+def find_people(root: Path, groups: Sequence[str], hashes: set[str]) -> set[int]:
+    """Return the indices of the IDs that are among the ``hashes`` of earlier budgets."""
+    as_written = keyed_hashes(load_noise_secret(root), "person", groups)  # as fedkd 0.4 stored them
+    spellings = zip(hash_people(root, groups), as_written, strict=True)
+    return {index for index, pair in enumerate(spellings) if not hashes.isdisjoint(pair)}
 
 
 def keyed_hashes(secret: bytes, kind: str, values: Iterable[str]) -> list[str]:
