@@ -99,13 +99,6 @@ CASES = {
         "Banking77, non-IID",
         _temperature_scenario("banking77", MINILM, count=10, partition=PARTITIONS["non-iid"]),
     ),
-    "knot/adult": Case(
-        "Adult, non-IID",
-        _temperature_scenario(
-            "adult", {"model": "mlp"}, count=5, partition={"by": "dirichlet", "alpha": 0.5}
-        ),
-        changes={"data.input_type": "table", "data.max_samples": 6000},
-    ),
     "lelp/clinc150": Case("CLINC150, 1 teacher", "lelp-clinc150"),
     "lelp/clients": Case("CLINC150, 5 teachers", "lelp-clinc150", changes={"clients.count": 5}),
     "lelp/images": Case("Fashion-MNIST, CNN", "lelp-fashion-mnist"),
@@ -114,7 +107,7 @@ CASES = {
 PAGES = {
     "knot": {
         "raters": ("knot/biased", "knot/unbiased"),
-        "temperature": ("knot/clinc150", "knot/tree", "knot/banking77", "knot/adult"),
+        "temperature": ("knot/clinc150", "knot/tree", "knot/banking77"),
     },
     "lelp": {"subclasses": ("lelp/clinc150", "lelp/clients", "lelp/images")},
 }

@@ -173,7 +173,7 @@ EXPECTED = {
     "secure median": ["aggregation.robust"],
     "secure agreement": ["aggregation.robust"],
     "secure own-median": ["method.0.aggregation.robust"],
-    "anchored secure bias-weights": ["rounds.protocol"],
+    "anchored secure bias-weights": ["method.0.weights"],
     "secure unnormalized": ["method.0.normalize_weights"],
     "secure bias-weights": [],
     "secure two-weights": [],  # Each has its own run.

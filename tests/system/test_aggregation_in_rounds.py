@@ -75,9 +75,8 @@ def test_secure_sum_allows_uniform_weights_but_no_confidence_weights(tmp_path):
     masked = predictions(run(rated(tmp_path / "masked", uniform, privacy=SECURE)))
     by_size = predictions(run(rated(tmp_path / "size", {}, privacy=SECURE)))
     assert np.abs(masked - plain).mean() < np.abs(by_size - plain).mean() / 2
-    with raises(ScenarioError, code="conflict"):
-        rounds = {"protocol": "anchored"}
-        make_plan(rated(tmp_path, {"weights": "norm"}, privacy=SECURE, rounds=rounds))
+    with raises(ScenarioError, key="method.0.weights"):
+        make_plan(rated(tmp_path, {"weights": "norm"}, privacy=SECURE))
 
 
 def test_client_that_agreement_excludes_neither_teaches_nor_validates(tmp_path):

@@ -55,6 +55,7 @@ def ten_clients(out: Path, chunk_size: int = 500, **changes):
         "teacher": {"model": "bow", "epochs": 2},
         "student": {"model": "bow", "epochs": 1},
         "method": METHODS,
+        "rounds": {"protocol": "one-shot"},
         # Tuning the correction on the aggregate would differ from tuning it without masking.
         "aggregation": {"prior_correction": "none", "instance_weights": "none"},
         "run": {"output_dir": str(out), "chunk_size": chunk_size, "max_retries": 0},

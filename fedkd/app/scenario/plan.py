@@ -420,7 +420,10 @@ def _obstacle_to_anchoring(tables: ClassificationTables) -> str:
     method = tables.method[0].name
     if method in PAPERS:
         return f"{method!r} is published with independent teachers"
-    ruling_out = keys_ruling_out(features.ANCHORED, tables)
+    # Weights that do not suit the rounds are refused, since they ask for no other protocol.
+    ruling_out = [
+        k for k in keys_ruling_out(features.ANCHORED, tables) if not k.endswith(".weights")
+    ]
     return f"`{ruling_out[0]}` rules out anchored rounds" if ruling_out else ""
 
 
