@@ -78,13 +78,17 @@ def test_job_that_reveals_nothing_is_within_the_limit_unless_it_is_partly_measur
     approve(client, rounds)
 
 
-def test_harmless_first_seed_does_not_get_the_others_approved(tmp_path):
+def test_harmless_first_seed_does_not_get_the_others_approved(tmp_path, monkeypatch):
     """Features are fitted to each seed's public texts, so useless ones hide the leak."""
     client = deploy(root := tmp_path / "d", f"allow = ['defaults', 'exact_statistics']\n{LIMIT}")
     job = submit(root, "privacy.statistics=[{name='class_sums'}]", "seeds=[0, 1]")
     decoy = job.public[0].model_copy(update={"transfer": Texts(["zz"] * 100)})
     job = Job(**job.model_dump() | {"public": {0: decoy, 1: job.public[1]}})
     assert not receive_job(client, job.to_bytes())
+    with raises(PolicyError, key="seeds"):
+        approve_job(client, job.id, automatic=True)
+    # The limit does not rely on that rule.
+    monkeypatch.setattr("fedkd.app.deploy.approval.decisions.job_scope", lambda *_, **__: None)
     with raises(PolicyError, code="partly_measured"):
         approve_job(client, job.id, automatic=True)
 
