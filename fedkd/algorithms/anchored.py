@@ -112,6 +112,11 @@ def teach(share: float | None, site: Site, student: ReceivedStudent) -> Values:
     return {"probs": probs}
 
 
+def is_teaching(step: Step) -> bool:
+    """Return whether a step trains an anchored teacher. A plugin's step could have its name."""
+    return isinstance(step.compute, partial) and step.compute.func is teach
+
+
 def _check_validation(arrays: Values, num_samples: int, num_clients: int) -> None:
     ValidationSums(**arrays).check(num_samples, COUNT_NOISE * num_clients**0.5)
 

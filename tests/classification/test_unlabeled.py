@@ -50,7 +50,7 @@ def test_metrics_match_the_saved_student_on_held_out_texts(run):
         "agreement": np.mean(teacher.argmax(1) == student.argmax(1)),
         "kl": entropy(teacher, student, axis=1).mean(),
     }
-    assert dict(run.metrics.loc["cross-entropy"].drop("epsilon")) == pytest.approx(
+    assert dict(run.metrics.loc["knot/mixture/size"].drop("epsilon")) == pytest.approx(
         expected, abs=1e-3
     )
     assert run.metrics["agreement"]["majority-class"] == np.mean(teacher.argmax(1) == 0)

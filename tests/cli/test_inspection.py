@@ -20,7 +20,7 @@ from fedkd.app.report.sections.risk import threshold_rows
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import DataError
 from fedkd.models.tabular.inspection import column_importance
-from tests.errors import raises
+from tests.errors import codes, raises
 
 pytestmark = pytest.mark.slow
 STUDENT = {"model": "sklearn", "estimator": "LogisticRegression"}
@@ -60,7 +60,10 @@ def test_student_of_a_csv_run_predicts_booleans_and_has_coefficients(run):
     assert run.student.predict(new).dtype == bool and run.student.score(new, new.died) > 0.75
     assert 0.06 < run.student.coefficients().loc["age", True] < 0.16
     assert run.metrics.accuracy["centralized"] > 0.75
-    assert any("knot" in warning for warning in run.warnings)
+    assert "loss_not_used" not in codes(run.warnings)  # There is no ground cost to lose.
+    ordered = {"labels.geometry": "ordinal", "labels.values": {"False": 0, "True": 1}}
+    with chdir(run.folder.parents[2]):
+        assert "loss_not_used" in codes(fedkd.plan(run.seeds[0].scenario, ordered).warnings)
 
 
 def test_report_fits_a_binary_table(run):

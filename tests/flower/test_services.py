@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import subprocess
 import sys
 import time
@@ -177,19 +178,22 @@ def test_full_disks_are_reported_and_refuse_work_until_they_are_freed(server, cl
     assert "arrays" in exchange(server, client, SMALL)
 
 
-def test_only_a_completed_jobs_own_clients_get_its_student(server, client, monkeypatch):
-    monkeypatch.setattr("fedkd.app.deploy.server.ForkedCall", lambda *_: Mock(result=dict))
+def test_members_get_only_the_students_of_completed_jobs(server, client, monkeypatch):
+    (student := server.folder / "work/0/student").mkdir(parents=True)
+    (student / "fedkd.json").write_text("{}")
+    student.with_name("DONE").touch()
     for state, clients, seed, status in (
         ("completed", ["a"], 0, 200),
         ("completed", ["a"], 1, 400),
-        ("completed", ["b"], 0, 400),
+        ("completed", ["b"], 0, 200),  # It joined later.
         ("canceled", ["a"], 0, 400),
     ):
         job = JobStatus(id="j", name="x", submitted=datetime.now(UTC), state=state, runs=["work/0"])
         job.clients = clients
         monkeypatch.setitem(server.scheduler.jobs, job.id, job)
-        reply = client.connection.http.get(f"{MEMBER_PATH}/j/{seed}/student/0")
-        assert reply.status_code == status
+        url = f"{MEMBER_PATH}/j/students/{seed}?file=fedkd.json&start=0"
+        assert client.connection.http.get(url).status_code == status
+    shutil.rmtree(student.parent)
     with raises(DeployError, code="missing_run"):
         JobClient.from_directory(server.folder).resume("j", finish=True)
 

@@ -19,7 +19,7 @@ from fedkd._utils.seeds import make_rng
 from fedkd._utils.text import tokenize
 from fedkd.aggregation.open_set import MAX_WEIGHT
 from fedkd.algorithms import client_schedule
-from fedkd.algorithms.anchored import teach, validate
+from fedkd.algorithms.anchored import is_teaching, validate
 from fedkd.app.audit.anchored import probe_anchored, probe_correction
 from fedkd.app.audit.attacks.forgery import (
     crafted_student_scores,
@@ -93,7 +93,7 @@ class ClientAudit:
     @property
     def num_anchored(self) -> int:
         """The number of anchored rounds in which the client would teach."""
-        return sum(step.compute is teach for step in client_schedule(self.config, self.policy))
+        return sum(map(is_teaching, client_schedule(self.config, self.policy)))
 
     @property
     def anchors(self) -> bool:
@@ -123,7 +123,7 @@ class ClientAudit:
         known = {*_STATISTICS, WORDS, EVALUATION}
         gaps = [f"the statistic {n!r}" for n in self.policy.released_statistics if n not in known]
         for name, step in client_schedule(config, self.policy).on_samples.kinds.items():
-            if step.release and step.compute not in (teach, validate):
+            if step.release and not (is_teaching(step) or step.compute is validate):
                 gaps.append(f"the step {name!r}")
         if self.anchors and not self.attacks_anchored_teachers:
             gaps.append("anchored rounds")
