@@ -83,3 +83,11 @@ def test_file_cannot_bring_types_that_the_registered_estimator_lacks(tmp_path):
     skops.io.dump(pipeline(FunctionTransformer(os.getenv)), file)
     with pytest.raises(ModelError):
         OwnEstimator.load(file, own.record, X.shape[1])
+
+
+def test_file_cannot_point_a_pipeline_at_a_cache_of_pickles(tmp_path):
+    fedkd.register(pipeline)
+    own = OwnEstimator("pipeline", {}).fit(X, Y)
+    skops.io.dump(own.inner, file := tmp_path / "model.skops")
+    OwnEstimator.load(file, own.record | {"params": {"memory": "planted"}}, X.shape[1])
+    assert not (tmp_path / "planted").exists()

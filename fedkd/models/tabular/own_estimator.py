@@ -86,7 +86,9 @@ class OwnEstimator:
         """
         skops = import_module("skops.io")
         find_function(record["name"], _KEY)  # Its error says how to register the function.
-        estimator = cls(record["name"], record["params"])
+        # A pipeline's `memory` is a directory from which the toy fit would read pickles.
+        params = {k: v for k, v in record["params"].items() if k.split("__")[-1] != "memory"}
+        estimator = cls(record["name"], params)
         classes = np.array(record["classes"], np.int64)
         label = np.resize(classes, _TOY_SAMPLES_PER_CLASS * len(classes) + num_features)
         rows = np.random.default_rng(0).random((len(label), num_features), np.float32)
