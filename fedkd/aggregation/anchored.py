@@ -15,6 +15,7 @@ from collections.abc import Callable
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, FloatArray
+from fedkd.aggregation.ensemble import PROB_FLOOR
 
 ANCHOR_TEMPERATURE = 2.0
 STEP_SIZE = 0.5
@@ -22,7 +23,6 @@ MIN_RATIO = 0.2  # of a target to the student's probability, since a sum can be 
 # The strict bound on one change, per unit of the client's share of the data.
 MAX_RATIO_PER_SHARE = 5.0
 MAX_NORM_PER_SHARE = 0.5
-_ROUNDING = 1e-6  # by which a reply can fall below a probability of 0
 _TINY = 1e-300
 
 
@@ -67,7 +67,7 @@ def aggregate_steps(
         >>> aggregate_steps(np.array([[0.5, 0.5]]), steps, lambda probs: np.median(probs, axis=1))
         array([[ 0.1, -0.1]])
     """
-    center = np.broadcast_to(anchor[:, None] + _ROUNDING, steps.shape).astype(np.float64)
+    center = np.broadcast_to(anchor[:, None] + PROB_FLOOR, steps.shape).astype(np.float64)
     stretch = (-steps / center).max(axis=(1, 2), initial=1)[:, None]
     moved = aggregate((center + steps / stretch[..., None]).clip(min=0))
     # A rule may blur or sharpen even unanimous teachers, which the stretch would amplify.

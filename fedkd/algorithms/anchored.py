@@ -517,12 +517,12 @@ class _Rounds:
         anchor = self._anchor(self._rows)
         # All clients round alike, so the error would add up unless the anchor has it too.
         rounded = np.asarray(total.encode(anchor), np.float64)
-        weight = self._rule.weight
+        total_weight = self._rule.weight(teachers)
         for part in total.parts:
             if not part.arrays["probs"].any(axis=1).all():  # An honest teacher never abstains.
                 continue
             change = part.arrays["probs"] - len(part.clients) * rounded
-            share = self.settings.equal_share or weight(part.clients) / weight(teachers)
+            share = self.settings.equal_share or self._rule.weight(part.clients) / total_weight
             yield Change(part.clients[0], share, self._bounded(anchor, change, share))
 
     def _pulls(self, clients: Collection[str], rows: range) -> Iterator[Change]:

@@ -177,10 +177,11 @@ class PrivateVotes(Algorithm):
                 federation.report(Notice(text, code="rounds_interrupted", num_rounds=index - 1))
                 break
             sizes = {name: federation.members[name].num_samples for name in total.clients}
-            votes = basis.T @ total[VOTES]
             if self.bounded:
                 own = {part.clients[0]: basis.T @ part.arrays[VOTES] for part in total.parts}
                 votes = bounded_sum(np.stack(list(own.values())), [sizes[name] for name in own])
+            else:
+                votes = basis.T @ total[VOTES]
             descent.step(votes, total.stddev, sum(sizes.values()))
             federation.report(RoundMetrics(index, self.count, note="noisy votes"))
         logits = features @ descent.coefficients

@@ -239,7 +239,7 @@ class KNOT(Method, TunableMixin):
         if self.objective != "sum":
             return None
         symmetric = replace(space, cost=(space.cost + space.cost.T) / 2)
-        changes = {"normalize_weights": True, "relative_reg": max(self.relative_reg, MIN_START_REG)}
+        changes = {"relative_reg": max(self.relative_reg, MIN_START_REG)}
         return self.model_copy(update=changes)._barycenters(predictions, symmetric).probs
 
     def ensemble(self, predictions: Ensemble, space: LabelSpace) -> Float32Array | None:

@@ -25,6 +25,7 @@ from fedkd._utils.offload import embedding_device_type
 from fedkd._utils.registry import patching_plugins
 from fedkd._utils.remote_files import fetch
 from fedkd._utils.runtime import current_runtime
+from fedkd._utils.user_code import find_function, is_fingerprinted
 
 _LIBRARIES = ("torch", "numpy", "scipy", "scikit_learn", "numba", "opacus", "onnxruntime")
 _HF_LIBRARIES = ("transformers", "tokenizers", "sentence_transformers", "peft")
@@ -139,3 +140,13 @@ def source_files(root: ModuleType) -> list[Path]:
             used = [*map(inspect.getmodule, vars(module).values()), *map(sys.modules.get, names)]
             modules += [other for other in dict.fromkeys(used) if other and other not in modules]
     return files
+
+
+def function_files(name: str, key: str) -> list[Path]:
+    """Return a registered function's source files, or none if its name has a fingerprint.
+
+    Raises:
+        ScenarioError: For the setting ``key``, if this machine does not know the function.
+    """
+    module = None if is_fingerprinted(name) else inspect.getmodule(find_function(name, key))
+    return source_files(module) if module else []

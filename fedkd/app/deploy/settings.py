@@ -16,8 +16,6 @@ from fedkd.errors import DeployError
 from fedkd.federation.client_settings import ClientSettings, Port, ServiceSettings
 
 # Increase it when machines with the old and the new code can no longer work together.
-STUDENT_LINK = "student"  # to the newest one that a client has received
-DELIVERED_FILE = "delivered"  # in a client's directory of a job, once it has the students
 PROTOCOL_VERSION = 6
 PROTOCOL_HEADER = "fedkd-protocol"
 JOBS_PATH = "/fedkd/jobs"  # For submitters.
@@ -26,6 +24,8 @@ SERVER_FILE = "server.toml"
 CLIENT_FILE = "client.toml"
 STATE_DIR = "state"  # Jobs, teachers and ledgers.
 WORK_DIR = "work"  # The server's results.
+STUDENT_LINK = "student"  # to the newest one that a client has received
+DELIVERED_FILE = "delivered"  # in a client's directory of a job, once it has the students
 OPEN_JOBS_FILE = f"{STATE_DIR}/open-jobs.json"  # What a client last heard from the server.
 # In the state: what later approvals depend on. Unlike the ledger, it is never archived.
 DECISIONS_FILE = "approvals.jsonl"

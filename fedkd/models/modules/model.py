@@ -17,7 +17,7 @@ from pydantic import Field
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
-from fedkd._utils.cache.keys import source_files
+from fedkd._utils.cache.keys import function_files
 from fedkd._utils.runtime import default_device
 from fedkd._utils.seeds import derive_seed
 from fedkd._utils.user_code import Function, find_function, is_fingerprinted, short_name
@@ -95,9 +95,7 @@ class ModuleModel(TrainableModel):
     def files(self) -> Iterator[Path]:
         """Yield the source files of the functions whose names have no fingerprint."""
         for key, name in self._names().items():
-            if not is_fingerprinted(name):
-                module = inspect.getmodule(find_function(name, key))
-                yield from source_files(module) if module else ()
+            yield from function_files(name, key)
 
     def check_files(self) -> None:
         """Raise :class:`ScenarioError` if this machine does not know one of the functions."""

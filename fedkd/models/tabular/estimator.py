@@ -19,13 +19,13 @@ from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils.validation import has_fit_parameter
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
+from fedkd._utils.cache.keys import function_files
 from fedkd._utils.user_code import find_function
 from fedkd.errors import ArgumentError, ModelError, ScenarioError, closest
 from fedkd.models.allocation import limit_to
 from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
 from fedkd.models.determinism import single_thread
 from fedkd.models.inputs import VectorInputs
-from fedkd.models.modules.model import ModuleModel
 from fedkd.models.serialization import read_metadata, read_weights, save_classifier
 from fedkd.models.tabular.estimator_file import read_estimator
 from fedkd.models.tabular.features import to_sparse
@@ -114,7 +114,7 @@ class SklearnModel(EstimatorModel):
     def files(self) -> Iterator[Path]:
         """Yield the source files of a registered function whose name has no fingerprint."""
         if self.is_registered:
-            yield from ModuleModel(factory=self.estimator).files()
+            yield from function_files(self.estimator, "model.estimator")
 
     def fit(
         self, inputs: Any, label: Int64Array, num_classes: int, *, public: Any, seed: int

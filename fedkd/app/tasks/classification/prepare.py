@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from fedkd._utils.cache.keys import digest, source_files
+from fedkd._utils.cache.keys import digest, function_files, source_files
 from fedkd._utils.cache.stages import shared_cache_dir
 from fedkd._utils.files import hash_files, list_files
 from fedkd._utils.registry import plugin_modules
@@ -138,7 +138,7 @@ def input_hashes(scenario: Scenario) -> dict[str, str]:
     )
     for function in filter(None, functions):
         with suppress(ScenarioError):  # reported when the model is checked
-            files |= list_files(ModuleModel(factory=function).files())
+            files |= list_files(function_files(function, "model"))
     for module in plugin_modules(scenario.plugins):  # the plugin itself is in the config hash
         files |= list_files(source_files(module)[1:])
     files |= local_model_files(names)
