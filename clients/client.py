@@ -305,7 +305,7 @@ class Client:
 
     @cached_property
     def schedule(self) -> Schedule:
-        """The steps that the client takes. Without private data, only its teacher can answer."""
+        """The steps that the client takes. Without private data, only its teacher can predict."""
         steps = client_schedule(self.config, self.policy)
         if (self.folder / "private.jsonl").is_file():
             return steps

@@ -82,7 +82,7 @@ class LocalSite:
 
     @property
     def queries(self) -> Inputs:
-        """The queries that the step answers, or else all of them."""
+        """The queries that the step predicts on, or else all of them."""
         self._require("needs_queries", self.facts.num_queries > 0)
         queries = self.client.public_inputs("transfer")
         release = self.step.release

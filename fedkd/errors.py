@@ -218,7 +218,7 @@ class Notice(str):
 
 
 def shareable_text(warning: str) -> str:
-    """Return what a report may say about a warning on the inputs. A plain string is private."""
+    """Return the shareable form of a warning on the inputs. A plain string is private."""
     return (warning if isinstance(warning, Notice) else Notice(warning)).shareable
 
 

@@ -254,7 +254,7 @@ def _assert_at_most(subject: str, value: float, limit: float) -> None:
 
 
 def _effect_of_one_person(client: Any, step: Step, sums: ClippedSums) -> float:
-    """Return how far a client's release moves, before noise, without its first unit of privacy."""
+    """Return the change in a client's noiseless release when its first privacy unit is removed."""
     site = import_app_module("clients.site").LocalSite(client, replace(step, release=sums))
     compute = import_app_module("clients.runtime").exact_integers
     integers = IntegerSums(name=step.name, sums=sums)

@@ -109,7 +109,7 @@ class Outbox:
         return send_value(dispatcher, requests, data, f"sending the {name} to clients")
 
     def eligible(self, sizes: Mapping[str, int]) -> dict[str, int]:
-        """Return those that may answer, or raise ``QuorumError`` if a secure sum would lack one."""
+        """Return those that may reply, or raise ``QuorumError`` if a secure sum would lack one."""
         if self.context.plan.privacy.secure_aggregation:
             return eligible_members(self.context.dispatcher.folder, sizes)
         return dict(sizes)

@@ -20,7 +20,7 @@ _MAX_REASON_LENGTH = 1000
 
 
 def is_transient(failure: Failure) -> bool:
-    """Return whether a client answered that it is out of space, or that its process died."""
+    """Return whether a client replied that it is out of space, or that its process died."""
     return failure.code in (DISK_FULL, "process_died") or failure.key == "max_disk_mb"
 
 

@@ -92,7 +92,7 @@ class Request:
 
     @property
     def spec(self) -> RequestSpec:
-        """What the reply may contain."""
+        """The permitted contents of the reply."""
         return self.step.spec if self.step else REQUESTS[request_kind(self.message_type)]
 
     def at_round(self, index: int) -> Request:

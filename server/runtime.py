@@ -140,7 +140,7 @@ class GridFederation:
 
     @cached_property
     def members(self) -> dict[str, Member]:
-        """The clients' answers when the run began. Too few of them raise ``QuorumError``."""
+        """The clients' descriptions when the run began. Too few of them raise ``QuorumError``."""
         stored = checkpoint(self._journal, "members", self._discover)
         dispatcher = self._context.dispatcher
         dispatcher.noise_multipliers = stored["noise"] | dispatcher.noise_multipliers

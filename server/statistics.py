@@ -302,7 +302,7 @@ def _privacy_unit(context: AnyContext, client: str) -> str | None:
 
 
 def _num_units(context: AnyContext, client: str, num_samples: int) -> int:
-    """Return how many privacy units, each within the sensitivity, a client's values sum over."""
+    """Return the number of privacy units in a client's values, each within the sensitivity."""
     return 1 if _privacy_unit(context, client) == "client" else num_samples
 
 

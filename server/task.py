@@ -1,4 +1,4 @@
-"""What the server knows about a run, for every task (classification or topic modeling)."""
+"""The server's run context, for every task (classification or topic modeling)."""
 
 from __future__ import annotations
 

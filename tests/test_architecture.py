@@ -130,15 +130,15 @@ def test_runtime_names_no_algorithm():
     assert found == HOMONYMS
 
 
-def test_parties_find_algorithms_only_through_the_registry():
-    parties = ("clients.", "server.", "fedkd.federation.", "fedkd.app.deploy.")
+def test_server_and_clients_find_algorithms_only_through_the_registry():
+    packages = ("clients.", "server.", "fedkd.federation.", "fedkd.app.deploy.")
     importers = {
         module
         for module, names in import_graph(plugins=True).items()
         if any(name.startswith("fedkd.algorithms.") for name in names)
     }
     assert importers
-    assert not [module for module in importers if f"{module}.".startswith(parties)]
+    assert not [module for module in importers if f"{module}.".startswith(packages)]
 
 
 def test_only_the_application_and_the_entry_points_know_the_scenario():

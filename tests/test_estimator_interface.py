@@ -71,8 +71,8 @@ def test_labels_keep_their_type_and_agree_with_probabilities(labels, tmp_path):
     for student in (result, fedkd.load_student(tmp_path), pickle.loads(pickle.dumps(result))):
         assert student.classes_.tolist() == sorted(labels)
         assert {type(label) for label in student.predict(ROWS).tolist()} == {type(labels[0])}
-        most_probable = student.classes_[student.predict_proba(ROWS).argmax(axis=1)]
-        np.testing.assert_array_equal(student.predict(ROWS), most_probable)
+        top_classes = student.classes_[student.predict_proba(ROWS).argmax(axis=1)]
+        np.testing.assert_array_equal(student.predict(ROWS), top_classes)
         assert student.score(ROWS, y) == np.mean(student.predict(ROWS) == y) > 0.7
     if labels != [0.5, 1.0]:  # which scikit-learn takes for a continuous target
         assert get_scorer("roc_auc")(result, ROWS, y) > 0.8

@@ -49,7 +49,7 @@ SETTINGS: Mapping[str, tuple[str, dict[str, Any]]] = {
 
 
 def build_scenario(setting: str, seed: int, folder: Path) -> Scenario:
-    """Return five IID clients with the default models and method, which answer at most once."""
+    """Return five IID clients with the default models and method, which reply at most once."""
     origin, privacy = SETTINGS[setting]
     data = {"source": "ag_news", "max_samples": NUM_CLIENTS * CLIENT_SIZE}
     return parse_scenario(

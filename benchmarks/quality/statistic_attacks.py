@@ -66,7 +66,7 @@ class Dataset(NamedTuple):
 
 
 class Setting(NamedTuple):
-    """What the attacker sees. A size of None stands for a third of the dataset."""
+    """The attacker's view. A size of None stands for a third of the dataset."""
 
     size: int | None
     is_perturbed: bool
@@ -214,7 +214,7 @@ def _score(
 def reconstruct_only_patient(
     data: Dataset, site_size: int, *, is_perturbed: bool, num_trials: int = 200
 ) -> float:
-    """Return how many more cells of a class's only patient a message gives than other sites do.
+    """Return the reconstruction advantage on a class's only patient, over other sites' data.
 
     The guess from other sites is each column's most frequent cell in that class. With the message,
     it is the most probable cell, for the best of several assumptions about the noise.

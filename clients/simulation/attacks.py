@@ -136,6 +136,6 @@ class Attack:
 
 
 def _has_trigger(inputs: Sequence[Any], trigger: str) -> BoolArray:
-    """Return which samples are texts that contain a word, shape (num_samples,)."""
+    """Return a mask of the texts that contain a word, shape (num_samples,)."""
     pattern = re.compile(rf"\b{trigger}\b", re.IGNORECASE)
     return np.array([isinstance(x, str) and bool(pattern.search(x)) for x in inputs], bool)

@@ -125,7 +125,7 @@ def _clip_weights(weights: Float32Array) -> Float32Array:
 
 
 def class_credibility(predictions: Ensemble) -> Float64Array:
-    """Return how far to believe that each teacher has each class, from 0 to 1.
+    """Return the confidence that each teacher has each class, from 0 to 1.
 
     It is 1 unless there are many classes, and this one's other teachers support far less of the
     teacher's mass than is usual, as for a backdoor's target. See :func:`discount_unsupported`.

@@ -1,4 +1,4 @@
-"""How a method combines the clients in anchored rounds: their changes, and their validation."""
+"""Aggregation rules for the clients' updates and validation statistics in anchored rounds."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Validation = Mapping[tuple[str, ...], ValidationSums]
 
 
 class Change(NamedTuple):
-    """How a ``client`` with this ``share`` moves ``probs``, shape (num_queries, num_classes)."""
+    """One weighted client's update to ``probs``, shape (num_queries, num_classes)."""
 
     client: str
     share: float

@@ -1,4 +1,4 @@
-"""How the algorithms for topic models begin: the clients' word counts give a shared vocabulary."""
+"""The first step of the topic algorithms: a shared vocabulary from the clients' word counts."""
 
 from __future__ import annotations
 

@@ -6,7 +6,7 @@
                  (clients)       (clients)                                        (clients)
 
 Student 0 learns from the generator's classifier, if there is one. Independent teachers, if they are
-needed, answer the first round. All other teachers are anchored to the previous student. Round r
+needed, predict in round 1. All other teachers are anchored to the previous student. Round r
 starts from student r − 1, so the last student is validated in a further round without teachers.
 
 The method combines the teachers of each round, and distills the final student from the soft labels
@@ -127,7 +127,7 @@ class AnchoredRounds(OneShot):
     Example:
         >>> facts = Facts(num_classes=3, num_queries=50)
         >>> schedule = AnchoredRounds(count=2).checked_schedule(facts)
-        >>> len(schedule), schedule.num_queries  # three validations, and two teachers' answers
+        >>> len(schedule), schedule.num_queries  # three validations and two predictions
         (5, 103)
     """
 
@@ -135,7 +135,7 @@ class AnchoredRounds(OneShot):
 
     name: Literal["anchored"] = "anchored"
     count: PositiveInt = Field(
-        DEFAULT_NUM_ROUNDS, description="Largest number of rounds in which teachers answer."
+        DEFAULT_NUM_ROUNDS, description="Largest number of rounds in which teachers predict."
     )
     bounded: bool = Field(
         False, description="Limit each client's influence on the targets and on validation."
@@ -144,7 +144,7 @@ class AnchoredRounds(OneShot):
         None, description="Number of clients that teach in each round. By default, all do."
     )
     starts_independent: bool = Field(
-        False, description="Whether independent teachers answer the first round in any case."
+        False, description="Whether independent teachers always predict in the first round."
     )
     equal_share: float | None = Field(
         None, description="Each teacher's weight, if it is not the client's share of the samples."
@@ -250,11 +250,11 @@ class AnchoredRounds(OneShot):
 
 @dataclass(frozen=True)
 class Roster:
-    """What each client agrees to.
+    """The clients, grouped by the steps that they accept.
 
     Attributes:
         sizes: The number of samples of each client that trains anchored teachers, and validates.
-        others: The clients that only answer one round, such as those with ready-made teachers.
+        others: The clients that only predict once, such as those with pretrained teachers.
         has_corrections: Whether any teacher has another architecture than the student.
         other_validators: The number of samples of those ``others`` that validate students.
         is_small: Whether even all clients together have too few samples to validate.
@@ -298,17 +298,17 @@ class Roster:
 def _explain_roster(
     roster: Roster, max_client_weight: float, *, has_rounds: bool
 ) -> Iterator[Notice]:
-    """Say why the clients' answers allow less than the scenario asks for."""
+    """Say why the clients' policies allow less than the scenario asks for."""
     minimum = round(MIN_HELD_OUT_SAMPLES / VALIDATION_FRACTION)
     if roster.is_small or (roster.validators and not roster.can_judge):
         text = (
-            "The run is one-shot distillation: independent teachers answer one round. Validation "
+            "The run is one-shot distillation: independent teachers predict once. Validation "
             f"and anchored rounds need {minimum} training samples among the consenting clients."
         )
         yield Notice(text, code="too_little_validation")
     elif not roster.validators:
         text = (
-            "No client validates students, so the teachers answer one round and the student keeps "
+            "No client validates students, so the teachers predict once and the student keeps "
             "their confidence. Validation needs labeled data and 'validation' in `allow`, on "
             "every client if there is secure aggregation. A deployment's roster must also list "
             f"{minimum} samples in total."
@@ -317,12 +317,12 @@ def _explain_roster(
     elif roster.is_capped(max_client_weight):
         text = (
             "`aggregation.max_client_weight` limits a client that the statistics and the held-out "
-            "loss count in full, so the teachers answer one round, without validation."
+            "loss count in full, so the teachers predict once, without validation."
         )
         yield Notice(text, code="no_validation")
     elif has_rounds and roster.others:
         text = (
-            f"These clients answer only one round: {format_truncated(list(roster.others))}. "
+            f"These clients predict only once: {format_truncated(list(roster.others))}. "
             "Anchored rounds need a trainable teacher and both 'anchored_rounds' and 'validation' "
             "in `allow`, on "
             "every client if there is secure aggregation."
@@ -526,7 +526,7 @@ class _Rounds:
             yield Change(part.clients[0], share, self._bounded(anchor, change, share))
 
     def _pulls(self, clients: Collection[str], rows: range) -> Iterator[Change]:
-        """Yield changes toward teachers that answered once, or the rounds would unlearn them."""
+        """Yield changes toward teachers that predicted once, or the rounds would unlearn them."""
         anchor = self._anchor(rows)
         for client, share, change in self._toward(clients, anchor, rows, ANCHOR_TEMPERATURE):
             yield Change(client, share, self._bounded(anchor, change / STEP_SIZE, share))

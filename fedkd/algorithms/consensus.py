@@ -119,7 +119,7 @@ class ConsensusRounds(OneShot):
 
 @dataclass(frozen=True)
 class _CodistilledTeachers(IndependentTeachers):
-    """The teachers of one round, of which those in ``trained`` have answered before."""
+    """The teachers of one round, of which those in ``trained`` have predicted before."""
 
     trained: Collection[str] = ()
 

@@ -67,7 +67,7 @@ def follow_up(
 
 @dataclass(frozen=True)
 class TeacherRequests:
-    """What a run's methods and baselines need of independent teachers, besides probabilities.
+    """The outputs that methods and baselines need of independent teachers, besides probabilities.
 
     Attributes:
         num_bias_inputs: The number of random inputs behind each teacher's bias vector, or 0.

@@ -2,10 +2,10 @@
 
 ::
 
-    word counts ─► vocabulary ─► train ─► answer each word ─► sum ─► pseudo-documents ─► student
+    word counts ─► vocabulary ─► train ─► query each word ─► sum ─► pseudo-documents ─► student
     (clients)                    (clients)
 
-The answers are a declared statistic. Under secure aggregation, two more replace the word counts.
+The responses are a declared statistic. Under secure aggregation, two more replace the word counts.
 :mod:`fedkd.topics.word_queries` has the mathematics.
 """
 
@@ -39,7 +39,7 @@ _ALL = "the clients"  # the one source of masked counts, as warnings name it
 
 
 def train(site: Site, vocabulary: Arrays) -> dict[str, float]:
-    """Client step: fit the model. It cannot fail, so only the answers reveal anything."""
+    """Client step: fit the model. It cannot fail, so only the responses reveal anything."""
     from fedkd.topics.teachers import fit_affordable_model  # noqa: PLC0415  # imports PyTorch
 
     return site.topic_model.train(as_vocabulary(vocabulary), fit_affordable_model)
@@ -93,8 +93,8 @@ class WordQueries(TopicAlgorithm):
         vocabulary, sizes = self.share_vocabulary(federation)
         contributors = [client for client in federation.present() if sizes.get(client)]
         trained = federation.sum(TRAIN, 0, contributors).clients
-        answers = WordAnswers()
-        federation.sum(answers.name, 0, trained, parameters=answers.parameters(vocabulary))
+        statistic = WordAnswers()
+        federation.sum(statistic.name, 0, trained, parameters=statistic.parameters(vocabulary))
         return TopicReplies(vocabulary.words, sizes)
 
 

@@ -64,7 +64,7 @@ def held_out_losses(current: FloatArray, first: FloatArray, labels: Int64Array) 
 
 @dataclass(frozen=True)
 class ValidationSums:
-    """What one or more clients report about a student.
+    """A student's validation statistics, from one or more clients.
 
     Attributes:
         count: The number of held-out samples, shape (1,).

@@ -48,7 +48,7 @@ class BaseTransferConfig(BaseConfig):
 
     @property
     def is_sampled(self) -> bool:
-        """Whether every party draws the samples from a generator, so that none is real."""
+        """Whether the samples are drawn from a generator, so that none is real."""
         return self.from_ in SAMPLED_ORIGINS
 
     @property

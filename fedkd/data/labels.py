@@ -21,7 +21,7 @@ _DTYPES = {"bool": np.bool_, "int": np.int64, "float": np.float64}
 
 @dataclass(frozen=True)
 class LabelSpec:
-    """Where a student's labels came from, and their type.
+    """The source and type of a student's labels.
 
     Attributes:
         column: Name of the label column in the training data.

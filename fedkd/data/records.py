@@ -1,4 +1,4 @@
-"""Which samples are copies of one record, and which belong to one person.
+"""Grouping of samples into duplicate records and into people.
 
 Equal texts or images are copies. Equal table rows need not be: with five yes/no columns, most
 patients share their row with others.

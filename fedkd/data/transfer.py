@@ -160,7 +160,7 @@ def held_out_start(num_transfer: int) -> int:
 
 
 def whole_groups(dataset: Samples, indices: Sequence[int], limit: int | None) -> int:
-    """Return how many leading ``indices`` fit within ``limit`` without dividing a group.
+    """Return the number of leading ``indices`` that fit within ``limit`` without dividing a group.
 
     The groups must be contiguous, as from :func:`unique_indices`. If even the first is too large,
     it is cut at the limit.

@@ -100,7 +100,7 @@ class Site(Protocol):
 
     @property
     def queries(self) -> Inputs:
-        """The queries that the step's ``Predictions`` answer, or else all of them."""
+        """The queries that the step's ``Predictions`` cover, or else all of them."""
 
     @property
     def teacher(self) -> ModelConfig:
@@ -141,7 +141,7 @@ class Site(Protocol):
 
 @dataclass(frozen=True)
 class Member:
-    """What a client has told the server about itself.
+    """A client's description of itself, as sent to the server.
 
     Attributes:
         num_samples: Its size, but at most the one agreed for a deployment.
@@ -266,7 +266,7 @@ class Federation(Protocol):
         """Start a round that has its own sample of clients, and its own students."""
 
     def present(self, *, sampled_only: bool = True) -> Mapping[str, Member]:
-        """Ask which of the round's clients, or of all, are there now. The answer is not journaled.
+        """Ask which of the round's clients, or of all, are there now. The reply is not journaled.
 
         Raises:
             QuorumError: If they are too few.
@@ -340,7 +340,7 @@ class Federation(Protocol):
 
 @dataclass(frozen=True)
 class Opening:
-    """How a run with a global student begins, now that the clients have said what they accept.
+    """The start of a run with a global student, given the steps that the clients accept.
 
     Attributes:
         asks_teachers: Whether independent teachers first predict the queries.

@@ -12,7 +12,7 @@ from fedkd.federation.run_directory import RunDirectory
 
 
 class Ancestor(BaseModel):
-    """What an earlier job contributes to a student's privacy statement.
+    """An earlier job's contribution to a student's privacy statement.
 
     A client's ε is the running total of its budget, and its budgets cover different people. The
     guarantee of several jobs is therefore the weakest of theirs, not their sum.

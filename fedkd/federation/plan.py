@@ -61,7 +61,7 @@ class Choice(NamedTuple):
 
 @dataclass(frozen=True)
 class RequestSettings:
-    """How the server asks the clients. The attributes are those of the ``[run]`` table."""
+    """The server's request settings. The attributes are those of the ``[run]`` table."""
 
     chunk_size: int
     max_retries: int
@@ -130,7 +130,7 @@ class BasePlan:
         return True
 
     def facts(self, class_names: Sequence[str], transfer: Sized, **sizes: Any) -> Facts:
-        """Return what a schedule may depend on.
+        """Return the public facts that a schedule may depend on.
 
         Args:
             class_names: The classes.
@@ -226,7 +226,7 @@ class Plan(BasePlan):
 
     @property
     def num_budget_parts(self) -> int:
-        """How many statistics share a DP budget. A custom algorithm's steps count as one."""
+        """The number of statistics that share a DP budget. A custom algorithm counts as one."""
         return len(self.privacy.released_statistics) + self.is_custom
 
     @cached_property
@@ -240,7 +240,7 @@ class Plan(BasePlan):
 
     @cached_property
     def secure_sum(self) -> SecureAggregationPlan | None:
-        """How predictions are summed securely, or None if they are not."""
+        """The secure aggregation plan for predictions, or None if they are unmasked."""
         if self.is_custom or not self.privacy.secure_aggregation:
             return None
         return plan_secure_aggregation(

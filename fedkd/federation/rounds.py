@@ -78,10 +78,10 @@ class BaseRoundsConfig(BaseConfig):
 
 
 class RoundsConfig(BaseRoundsConfig):
-    """How often classifiers answer, on which queries, and how they train in between."""
+    """The number of rounds, their queries, and the local training between them."""
 
     count: PositiveInt = Field(
-        DEFAULT_NUM_ROUNDS, description="Largest number of rounds in which teachers answer."
+        DEFAULT_NUM_ROUNDS, description="Largest number of rounds in which teachers predict."
     )
     samples_per_round: PositiveInt | None = Field(
         None,

@@ -1,6 +1,6 @@
 """The schedule: the most that an algorithm will ask of a client.
 
-Every party derives it from the job, with its own installed code. ``check``, limits, approval, cost
+Server and clients derive it from the job, with their own code. ``check``, limits, approval, cost
 and the gate all read this one description, and a client refuses whatever it lacks.
 """
 
@@ -199,14 +199,14 @@ class Step:
 
     @property
     def spec(self) -> RequestSpec:
-        """What the gate and the server's ledger allow as its reply."""
+        """The release that the gate and the server's ledger allow as its reply."""
         replies = self.release.replies if self.release else (StepReceipt,)
         has_arrays = self.release is not None and not isinstance(self.release, Scalars)
         return RequestSpec((), replies, spends_budget=has_arrays)
 
     @property
     def num_queries(self) -> int:
-        """How much it counts toward ``max_queries``. Sums count as one."""
+        """Its cost toward ``max_queries``. Sums count as one."""
         return len(self.release.rows) if self.release else 0
 
     @property
@@ -363,7 +363,7 @@ class Schedule:
 
     @property
     def num_queries(self) -> int:
-        """How much all steps count toward ``max_queries``."""
+        """The cost of all steps toward ``max_queries``."""
         return sum(step.num_queries for step in self)
 
     @property
@@ -501,7 +501,7 @@ def _release_problems(step: Step, facts: Facts) -> Iterator[str]:
 
 
 def _terms(step: Step) -> object:
-    """Return what an operator agrees to, once for all steps of a name."""
+    """Return the releases that an operator agrees to, once for all steps of a name."""
     return (
         type(step.release),
         step.reveals,

@@ -40,7 +40,7 @@ class Splits:
             write_json(self._file(job, "held-out"), indices.tolist())
 
     def look_up(self, jobs: Iterable[str], dataset: Path) -> dict[str, BoolArray]:
-        """Return which samples any of the jobs ``used`` and ``trained`` on, each (num_samples,)."""
+        """Return masks of samples any job ``used`` and ``trained`` on, each (num_samples,)."""
         used: set[str] = set()
         trained: set[str] = set()
         for job in jobs:

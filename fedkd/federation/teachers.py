@@ -74,7 +74,7 @@ class TeacherSource(Protocol):
 
 @dataclass(frozen=True)
 class Distilled:
-    """What an algorithm can learn from one set of students.
+    """An algorithm's view of one set of students.
 
     Attributes:
         clients: Those whose teachers they learned from.
@@ -96,7 +96,7 @@ class Students(Protocol):
 
     @property
     def aggregation(self) -> AggregationConfig:
-        """How they combine independent teachers."""
+        """Their aggregation of independent teachers."""
 
     @property
     def has_generator(self) -> bool:

@@ -32,7 +32,7 @@ Mod = Callable[[Message, Context, Callable[[Message, Context], Message]], Messag
 
 
 def client_app(load_node: Callable[[Context], Node], mods: Sequence[Mod] = ()) -> ClientApp:
-    """Return a Flower ClientApp that answers :func:`run_server`.
+    """Return a Flower ClientApp that replies to :func:`run_server`.
 
     A node only serves the steps of its own scenario that its policy allows. It draws noise from a
     secret key, and records every release in its ledger. Errors that could quote its data, including

@@ -1,6 +1,6 @@
 """The job that the server and every node derive from their own copies of a scenario.
 
-No settings or public samples are sent. A job's ID covers both, so the parties only compare IDs.
+No settings or public samples are sent. A job's ID covers both, so only IDs are compared.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ class JobDraft:
         return self.scenario.seeds[0]
 
     def roster_file(self, folder: Path) -> Path:
-        """Return where a party pins the only roster with which it runs these settings."""
+        """Return the path that pins the only roster with which these settings may run."""
         return folder / "rosters" / f"{self.job.id}.json"
 
     def for_roster(self, roster: Roster) -> Job:

@@ -1,4 +1,4 @@
-"""A user's PyTorch modules in a Flower app, where every party has its own copy of their code."""
+"""A user's PyTorch modules in a Flower app, where every node has its own copy of their code."""
 
 from __future__ import annotations
 

@@ -217,7 +217,7 @@ class NodeDirectory:
         bind_modules(values, session, shared_fingerprint)
         teacher: Table = values["teacher"]
         module, _, name = teacher.get("function", "").partition(":")
-        if module == SESSION_MODULE:  # No hash covers a function, so jobs never share its answers.
+        if module == SESSION_MODULE:  # No hash covers a function, so jobs never share its replies.
             session.functions[job_id] = session.functions[name]
             teacher["function"] = f"{SESSION_MODULE}:{job_id}"
         return teacher

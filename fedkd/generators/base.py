@@ -52,7 +52,7 @@ NOISE_NOTE = (
 
 @dataclass(frozen=True)
 class PublicFacts:
-    """What is known before any statistic is released, and thus all that a kind is planned from.
+    """The public inputs for planning a generator, known before any statistic is released.
 
     Attributes:
         num_classes: Number of classes.
@@ -213,7 +213,7 @@ class GeneratorKind(ABC):
         return dict.fromkeys(self.shapes, SENSITIVITY)
 
     def mismatch(self, arrays: Totals) -> float:
-        """Return how far one client's values are from any that real samples could give.
+        """Return the distance of one client's values from any that real samples could give.
 
         It is in the units of the values, and 0 for exact ones. Noise adds a few standard
         deviations.

@@ -24,7 +24,7 @@ def noisy_frequencies(
     Args:
         counts: Samples per class, not all zero, shape (num_classes,).
         perturbation: The client's source of noise. The order of the classes and any empty ones do
-            not affect the noise, so a server cannot get a second answer by changing them.
+            not affect the noise, so a server cannot get a second noise draw by changing them.
         rows_per_person: The result of :func:`typical_rows_per_person`, shape (num_classes,).
 
     Returns:

@@ -226,7 +226,7 @@ class Word(Cells):
 
 
 def word_sets(column: Column, texts: AnyArray) -> AnyArray:
-    """Return which of a column's words each text has. Both arrays have shape (num_samples,).
+    """Return each text's set of the column's words. Both arrays have shape (num_samples,).
 
     Each text is tokenized once, so that the work does not depend on which words it contains.
     """

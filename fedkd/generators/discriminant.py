@@ -42,7 +42,7 @@ def sum_directions(
 
 
 def count_unit(sensitivity: float) -> int:
-    """Return what one sample adds to the first column of :func:`sum_directions`."""
+    """Return one sample's contribution to the first column of :func:`sum_directions`."""
     return math.floor(sensitivity * COUNT_FEATURE)
 
 

@@ -28,7 +28,7 @@ _KEY_BYTES = 32
 
 @dataclass(frozen=True)
 class SampleWeights:
-    """How much each sample counts toward each class.
+    """The weight of each sample in each class.
 
     Attributes:
         labels: Class indices, shape (num_samples,).
@@ -70,7 +70,7 @@ class Perturbation:
     """One client's source of noise for statistics without DP.
 
     The noise follows from a secret key and the exact values, as in the cell key method (Fraser and
-    Wooton, 2005). Asking again thus gives the same answer, and averaging answers removes nothing.
+    Wooton, 2005). Asking again thus gives the same values, and averaging them removes nothing.
 
     Attributes:
         key: Secret bytes, which a client keeps for as long as it keeps its data. By default, they

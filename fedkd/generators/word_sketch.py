@@ -103,7 +103,7 @@ class WordSketch:
         return dict(sorted(found.items(), key=lambda item: (-item[1], item[0]))), not table.any()
 
     def _locate(self, words: Sequence[str]) -> tuple[Int64Array, UInt32Array]:
-        """Return where valid words belong, and what they add there.
+        """Return the sketch positions and values of valid words.
 
         Returns:
             A cell in each quarter of the table, shape (num_words, NUM_HASHES), and the values to

@@ -115,7 +115,7 @@ def is_deep(spec: ModelSpec) -> bool:
 
 
 def can_anchor(teacher: ModelSpec, path: str = "teacher") -> bool:
-    """Return whether a teacher can take part in anchored rounds. If not, it answers one round.
+    """Return whether a teacher can take part in anchored rounds. If not, it predicts once.
 
     Raises:
         ScenarioError: If an estimator's settings, at the key ``path``, are invalid.

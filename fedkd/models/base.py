@@ -271,7 +271,7 @@ class TrainableModel(ModelConfig):
         return [key for key in keys if getattr(self, key) != fields[key].default]
 
     def epoch_size(self, num_samples: int) -> int:
-        """Return how many of ``num_samples`` samples one epoch or one anchored round draws from."""
+        """Return the size of the subsample that one epoch or one anchored round draws from."""
         if self.max_epoch_samples is None or self.changed_keys(["epochs", "max_steps"]):
             return num_samples
         return min(num_samples, self.max_epoch_samples)

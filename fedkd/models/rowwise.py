@@ -1,4 +1,4 @@
-"""Run untrusted weights so that a sample's outputs do not depend on the other samples, bit for bit.
+"""Run untrusted weights so that a sample's outputs are bitwise independent of the other samples.
 
 BLAS rounds a row of a product differently depending on the batch size and on the row's position.
 Weights can amplify that until it decides the prediction. Removing one record, which moves all later

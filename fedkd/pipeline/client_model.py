@@ -30,7 +30,7 @@ from fedkd.pipeline.local_data import LocalData, finite_logits
 
 @dataclass(frozen=True)
 class Batch:
-    """What an added loss sees of a minibatch, on the model's device.
+    """A minibatch as passed to an auxiliary loss, on the model's device.
 
     Attributes:
         logits: The model's outputs, shape (batch_size, num_classes).

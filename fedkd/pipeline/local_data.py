@@ -76,7 +76,7 @@ class LocalData:
         return finite_logits(student, self._common_features(model))
 
     def validate(self, current: Float64Array, first: Float64Array) -> ValidationSums:
-        """Return what the client reports about a student.
+        """Return the client's validation statistics for a student.
 
         Args:
             current: The student's logits from :meth:`predict`, shape (num_samples, num_classes).

@@ -17,7 +17,7 @@ MIN_PEOPLE_PER_CLIENT = 2  # With Poisson counts, a seventh of a class is then a
 
 @dataclass(frozen=True)
 class QuerySource:
-    """Where the queries come from.
+    """The source of the queries.
 
     Attributes:
         class_names: Class names, in index order.

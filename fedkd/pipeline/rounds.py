@@ -45,7 +45,7 @@ class Round:
     Attributes:
         student: The student after this round.
         loss: :attr:`ValidationSums.loss`, or None if no client validated it.
-        teachers: The kind of teachers that answered, or "none" for the statistics alone.
+        teachers: The kind of teachers that predicted, or "none" for the statistics alone.
     """
 
     student: RoundStudent

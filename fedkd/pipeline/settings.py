@@ -29,7 +29,7 @@ def query_range(index: int, num_samples: int) -> range:
 
 @dataclass(frozen=True)
 class PipelineSettings:
-    """How students are distilled from the clients' replies.
+    """The settings for distilling students from the clients' replies.
 
     Attributes:
         methods: The distillation methods, the main one first. Each gives one student.

@@ -26,7 +26,7 @@ from fedkd.pipeline.settings import PipelineSettings
 
 @dataclass(frozen=True)
 class SecureSum:
-    """How the clients weighted their predictions, if only the weighted mean is known.
+    """The weighting of the clients' predictions, if only the weighted mean is known.
 
     Attributes:
         weights: The sum of their weights, shape (num_samples,). Size weights are fractions.

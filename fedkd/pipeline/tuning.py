@@ -30,7 +30,7 @@ MAX_TRIAL_SAMPLES = 1500  # of quick tuning
 
 
 def num_tuning_trials(method: Method, model: TrainableModel, num_samples: int) -> int:
-    """Return how many trial students select a method's hyperparameters on a transfer set."""
+    """Return the number of trials in a method's hyperparameter search on a transfer set."""
     if not isinstance(method, TunableMixin) or len(method.tuning_candidates) == 1:
         return 0
     if not model.uses_gradients:  # The loss has no effect.

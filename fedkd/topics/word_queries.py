@@ -39,7 +39,7 @@ _EPSILON = 1e-12
 
 
 def affordable_topics(bags: csr_array, num_topics: int) -> int:
-    """Return how many of ``num_topics`` a teacher may have. Below 2, it only has word counts.
+    """Return ``num_topics``, capped for one teacher. Below 2, it only has word counts.
 
     Args:
         bags: The teacher's word counts, shape (num_docs, vocab_size).

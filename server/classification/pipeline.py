@@ -118,7 +118,7 @@ def run_pipeline(
 def _first_targets(
     view: Ensemble, queries: Queries, settings: PipelineSettings
 ) -> dict[Teachers, Ensemble]:
-    """Return what student 0 learns from, followed by any independent teachers that it lacks."""
+    """Return the teachers of student 0, followed by any independent teachers that it lacks."""
     if not settings.has_teachers:
         return {"none": view}
     # One client can falsify the statistics, which would bypass a robust rule.

@@ -17,7 +17,7 @@ from .store import PredictionStore
 
 @dataclass(frozen=True)
 class ProtocolSettings:
-    """What the stored replies of one round are about.
+    """The context of one round's stored replies.
 
     Attributes:
         class_names: Class names, in index order.

@@ -131,7 +131,7 @@ class StatisticStore:
         file = context.folder.public / "transfer.jsonl"
         if not file.is_file():
             write_dataset(file, Template.read(context.folder.public).wrap(samples))
-        # Students of a run that moves to another machine keep training on the same bits.
+        # Students of a run that moves to another machine keep training on identical values.
         inputs = context.folder.public_inputs("transfer")
         context.transfer = replace(context.transfer, inputs=inputs, sampled_id=transfer_id)
         return inputs
@@ -163,7 +163,7 @@ class StatisticStore:
         return self.context.folder.statistic(name).with_suffix(".census.json")
 
     def _budget_share(self, name: str) -> float:
-        """Return how much of its budget a statistic keeps. Rounds may share the generator's."""
+        """Return the budget fraction that a statistic keeps. Rounds may share the generator's."""
         if name != self.context.plan.privacy.generator_statistic:
             return 1.0
         return divide_budget(self.context, self._sizes).statistics_share

@@ -107,7 +107,7 @@ def test_outvoted_teacher_is_discounted_unless_it_alone_recognizes_the_sample():
 
 
 def test_teacher_that_merely_differs_from_its_peers_keeps_its_weight():
-    """Another site is five times as sure of the rare class on a few samples."""
+    """Another site is five times as confident in the rare class on a few samples."""
     risk = np.full((100, 5), 0.1)
     risk[:10, 0] = 0.5
     ensemble = ArrayEnsemble(100, 2, np.ones(5), probs=np.stack([1 - risk, risk], axis=2))

@@ -22,7 +22,7 @@ SYMPTOMS = ("fever", "cough", "rash", "pain")
 
 
 def attack_auc(kind: str, records_per_person: int = 1, *, grouped: bool = False, **options):
-    """Return how well the odds of queries that differ only in a name tell who is in the data."""
+    """Return a membership attack's score, from the odds of queries that differ only in a name."""
     rng = np.random.default_rng(0)
     names = ["".join(row) for row in rng.choice([*string.ascii_lowercase], (NUM_NAMES, 9))]
     people = np.repeat(names[:NUM_PEOPLE], records_per_person)

@@ -64,7 +64,7 @@ def test_models_at_chance_get_one_warning(student):
     assert warnings_for(student, CONSTANT) == {"no_better_than_constant": details}
 
 
-def test_failed_student_is_told_apart_from_data_without_signal():
+def test_failed_student_is_distinguished_from_data_without_signal():
     assert warnings_for(CONSTANT, RISK)["no_better_than_constant"]["better"] == [
         "generator-classifier"
     ]

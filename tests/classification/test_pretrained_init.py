@@ -73,7 +73,7 @@ def test_check_warns_about_a_frozen_student_of_a_transformer(folder):
         assert ("frozen_student" in {getattr(w, "code", "") for w in warnings}) == expected
 
 
-def test_simulated_clients_share_the_answers_of_one_teacher(folder, monkeypatch):
+def test_simulated_clients_share_the_predictions_of_one_teacher(folder, monkeypatch):
     monkeypatch.setenv("FEDKD_CACHE", str(folder / "cache"))
     predict = client_module.predict_pretrained
     calls = []

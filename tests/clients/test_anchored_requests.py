@@ -1,4 +1,4 @@
-"""What a client refuses from a hostile server in anchored rounds."""
+"""A client's checks of requests from a hostile server in anchored rounds."""
 
 from __future__ import annotations
 
@@ -104,16 +104,16 @@ def server(anchored, tmp_path) -> Server:
     return Server(RunDirectory(shutil.copytree(anchored.root, tmp_path / "run", symlinks=True)))
 
 
-def test_round_has_one_student_and_one_teacher_and_retries_get_the_same_answers(server):
-    answers = []
+def test_round_has_one_student_and_one_teacher_and_retries_get_the_same_reply(server):
+    predictions = []
     for _ in range(2):
         server.start(1)
         assert read_refusal(server.train(1)) is None
-        answers.append(server.train(1)[ARRAYS]["probs"].numpy())
+        predictions.append(server.train(1)[ARRAYS]["probs"].numpy())
         assert read_refusal(server.ask("train", 0)) is None  # It must not reset the round.
         assert_refused(server.send(server.student(9), 1), PolicyError, key="student")
         assert_refused(server.train(1, total=801), PolicyError, key="total_samples")
-    np.testing.assert_array_equal(*answers)
+    np.testing.assert_array_equal(*predictions)
 
 
 @pytest.mark.parametrize("index", [-1, 0, 4, 10**9])
@@ -142,15 +142,15 @@ def test_impossible_total_is_refused(server, total):
 
 
 def test_understated_total_gives_no_more_weight_than_being_the_only_client(server):
-    answers = []
+    predictions = []
     for total in (1, server.client.num_samples):
         shutil.rmtree(server.client.folder / "steps", ignore_errors=True)
         server.start(1)
-        answers.append(server.train(1, total)[ARRAYS]["probs"].numpy())
-    np.testing.assert_array_equal(*answers)
+        predictions.append(server.train(1, total)[ARRAYS]["probs"].numpy())
+    np.testing.assert_array_equal(*predictions)
 
 
-def test_teacher_answers_only_the_queries_of_its_round(server, monkeypatch):
+def test_teacher_predicts_only_on_the_queries_of_its_round(server, monkeypatch):
     monkeypatch.setattr("fedkd.pipeline.settings.MAX_ROUND_QUERIES", len(server.queries) - 1)
     monkeypatch.setattr(algorithms, "_build_schedule", algorithms._build_schedule.__wrapped__)
     server.start(1)
@@ -243,7 +243,7 @@ def test_client_that_declines_or_has_a_mechanism_refuses_every_step(server, poli
     assert len(client.load_private_data("private")["label"]) == client.num_samples
 
 
-def test_secure_client_answers_only_in_a_sum_over_the_same_student_total_and_round(server):
+def test_secure_client_replies_only_in_a_sum_over_the_same_student_total_and_round(server):
     server.require_secure_aggregation()
     first = server.start(1)
     assert_refused(server.train(1), ReleaseError, key="query")

@@ -45,7 +45,7 @@ JOBS = {
     ),
 }
 Fault = Callable[[str, str], str | None]
-"""Maps a party and the file that it is about to write to "full", "kill" or None."""
+"""Maps a host and the file that it is about to write to "full", "kill" or None."""
 
 
 class Killed(BaseException):
@@ -68,7 +68,7 @@ class Federation:
         self.root = root = hospitals.deploy(folder, policy)
         for client in (root / "clients").iterdir():
             configure(client, teacher={"model": "mlp", "hidden_sizes": [8], "max_steps": 5})
-        self.fault: Fault = lambda party, file: None
+        self.fault: Fault = lambda host, file: None
         self.on_request: Callable[[str, str], None] = lambda name, request: None
         self.offline: set[str] = set()
         self.stage = ""

@@ -21,7 +21,7 @@ def completed(run) -> JobStatus:
 
 
 def serve(*runs, edit=lambda listing: None):
-    """Answer the clients' downloads for some runs, as a server that may edit its listings."""
+    """Serve the clients' downloads for some runs, as a server that may edit its listings."""
 
     def reply(request):
         (run,) = (run for run in runs if run.root.parent.name in request.url.path)

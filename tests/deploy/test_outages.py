@@ -80,16 +80,16 @@ def assert_unharmed(federation, expected, kind):
 
 
 def run_with_faults(federation, stages, faults_of):
-    """In these stages, make the first writes of a file fail as ``faults_of(party, file)`` says."""
+    """In these stages, make the first writes of a file fail as ``faults_of(host, file)`` says."""
     faults = {}
     injected = Counter()
 
-    def fault(party, file):
+    def fault(host, file):
         if not re.search(stages, federation.stage):
             return None
         # A restarted server repeats the stages, and rewrites its other logs in each.
-        stage = federation.stage if party != "server" or file.endswith("ledger.jsonl") else ""
-        found = next(faults.setdefault((party, file, stage), iter(faults_of(party, file))), None)
+        stage = federation.stage if host != "server" or file.endswith("ledger.jsonl") else ""
+        found = next(faults.setdefault((host, file, stage), iter(faults_of(host, file))), None)
         injected[found] += 1
         return found
 
@@ -106,7 +106,7 @@ def test_faults_at_every_write_of_two_clients_change_nothing(
     expected = undisturbed(kind)
     federation = Federation(tmp_path, monkeypatch, kind)
     faults = {"b": ["full"], "c": ["kill"]}
-    run_with_faults(federation, STAGES[kind], lambda party, file: faults.get(party, []))
+    run_with_faults(federation, STAGES[kind], lambda host, file: faults.get(host, []))
     assert_unharmed(federation, expected, kind)
 
 
@@ -122,9 +122,9 @@ def test_server_faults_at_every_stage_change_nothing(
 
     files = "" if every_write else "ledger|safetensors|DONE"
 
-    def faults_of(party, file):
+    def faults_of(host, file):
         is_another_clients = re.search("/[acd][/.]", file)
-        is_target = party == "server" and re.search(files, file) and not is_another_clients
+        is_target = host == "server" and re.search(files, file) and not is_another_clients
         return ["full", "kill"] if is_target else []
 
     run_with_faults(federation, "" if every_write else STAGES[kind], faults_of)
@@ -136,7 +136,7 @@ def test_rounds_wait_for_a_quorum_whose_disks_stay_full(tmp_path, monkeypatch, u
     expected = undisturbed("secure")
     federation = Federation(tmp_path, monkeypatch, "secure", timeout=1)
     full = set()
-    federation.fault = lambda party, file: "full" if party in full else None
+    federation.fault = lambda host, file: "full" if host in full else None
     federation.at_stage("masked/anchored_teacher-1", lambda: full.update("bc"))
     assert federation.work(steps=4) == "waiting"
     full.add("server")  # It cannot even record its failures.
@@ -150,7 +150,7 @@ def test_rounds_wait_for_a_quorum_whose_disks_stay_full(tmp_path, monkeypatch, u
 def test_client_that_never_returns_only_ends_the_secure_rounds(tmp_path, monkeypatch, fault):
     federation = Federation(tmp_path, monkeypatch, "secure", timeout=1)
     gone = federation.offline if fault == "offline" else set()
-    federation.fault = lambda party, file: "full" if party in gone else None
+    federation.fault = lambda host, file: "full" if host in gone else None
     federation.at_stage("keys/anchored_teacher-1", lambda: gone.add("b"))
     assert federation.work(steps=2) == "completed"
     assert events(federation.run, code="rounds_interrupted")
@@ -189,7 +189,7 @@ def test_paid_statistics_keep_their_plan_if_a_client_arrives_during_a_restart(
     federation = Federation(tmp_path, monkeypatch, "dp-rounds", timeout=1)
     federation.offline.add("d")
 
-    def fault(party, file):
+    def fault(host, file):
         if federation.offline and file.endswith("table_statistics.npz"):
             federation.offline.clear()
             return "kill"

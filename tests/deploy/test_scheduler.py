@@ -232,7 +232,7 @@ def test_removing_a_client_cancels_its_jobs(queue):
 
 
 @pytest.mark.parametrize("absent", [None, FULL])
-def test_running_job_names_a_client_for_as_long_as_it_cannot_answer(queue, run, absent):
+def test_running_job_names_a_client_for_as_long_as_it_cannot_reply(queue, run, absent):
     job = queue.find(FIRST)
     job.clients = ["north", "south"]
     for heartbeat in (READY, absent, READY):

@@ -68,7 +68,7 @@ def test_one_row_affects_neither_approval_nor_the_other_rows(tmp_path, labels, c
     assert len(seen[0][0]) == 20
 
 
-def test_operator_is_told_about_labels_that_count_from_one(tmp_path):
+def test_operator_is_warned_about_labels_that_count_from_one(tmp_path):
     client = deploy_rows(tmp_path / "d", [ROW | {"label": 1 + i % 2} for i in range(20)])
     receive_job(client, (job := offer(client)).to_bytes())
     assert "one_based_labels" in [getattr(line, "code", "") for line in review_job(client, job.id)]

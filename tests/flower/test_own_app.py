@@ -75,7 +75,7 @@ def test_trained_model_estimator_and_network_share_the_rounds(tmp_path):
     assert None not in held_out_losses(result.seeds[0])
 
 
-def test_new_scenario_never_reuses_the_answers_of_a_trained_model(tmp_path):
+def test_new_scenario_never_reuses_the_predictions_of_a_trained_model(tmp_path):
     flipped = SITES[1].label.map({"no": "yes", "yes": "no"})
     scores = []
     for name, labels in (("first", SITES[1].label), ("second", flipped)):

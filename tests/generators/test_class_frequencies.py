@@ -10,7 +10,7 @@ SOURCES = [Perturbation(str(index).encode()) for index in range(2000)]
 
 
 def reported_counts(counts, rows_per_person=1.0):
-    """Return what the server computes from the frequencies and the exact size, for many keys."""
+    """Return the server's estimates from the frequencies and the exact size, for many keys."""
     frequencies = [noisy_frequencies(np.array(counts), s, rows_per_person) for s in SOURCES]
     return np.array(frequencies) * sum(counts)
 
@@ -36,7 +36,7 @@ def test_noise_counts_people_with_many_rows():
     assert reported[:, 1].std() == pytest.approx(10 * COUNT_NOISE, rel=0.15)
 
 
-def test_reordered_or_added_classes_get_no_second_answer():
+def test_reordered_or_added_classes_get_no_second_noise_draw():
     first = noisy_frequencies(np.array([50, 3, 9]), SOURCES[0])
     second = noisy_frequencies(np.array([9, 0, 50, 3]), SOURCES[0])
     np.testing.assert_array_equal(first, second[[2, 3, 0]])

@@ -1,4 +1,4 @@
-"""What every kind of generator guarantees: sums, sensitivity, validity and safe serialization."""
+"""The contract of every generator: sums, sensitivity, validity and safe serialization."""
 
 from __future__ import annotations
 

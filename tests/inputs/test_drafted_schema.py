@@ -79,7 +79,7 @@ def details(data, code):
     return [notice.details for notice in data.warnings if getattr(notice, "code", "") == code]
 
 
-def test_init_python_and_draft_schema_agree_and_all_parties_read_that_schema():
+def test_init_python_and_draft_schema_agree_and_all_clients_read_that_schema():
     table = many_kinds(400)
     data = federation(table)
     schema = data.transfer.inputs.data_schema
@@ -132,7 +132,7 @@ def test_small_scale_keeps_its_order_and_gets_an_indicator_per_value():
 
 
 @pytest.mark.parametrize(("num_codes", "num_left_out"), [(150, 0), (1100, 100)])
-def test_up_to_a_thousand_frequent_categories_are_told_apart(num_codes, num_left_out):
+def test_up_to_a_thousand_frequent_categories_are_distinguished(num_codes, num_left_out):
     codes = [f"product of line {number}" for number in range(num_codes)] * 6
     rng = np.random.default_rng(0)
     table = pd.DataFrame({"code": codes, "x": rng.random(len(codes))})

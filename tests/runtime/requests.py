@@ -46,7 +46,7 @@ def array_fields(name: str, index: int, values: np.ndarray) -> dict[str, Any]:
 
 @dataclass(frozen=True)
 class StepRequest:
-    """What a server claims about a step, which need not be true.
+    """A server's claims about a step, which need not be true.
 
     Attributes:
         name: The step.
@@ -80,7 +80,7 @@ class StepRequest:
 
     @property
     def settings(self) -> dict[str, Any]:
-        """What the members of that sum sign, if the step inherits no state."""
+        """The terms that the members of that sum sign, if the step inherits no state."""
         total = {"total_samples": self.total_samples} if self.total_samples else {}
         return {"inputs": self._digest, "history": fingerprint([]), **total}
 

@@ -137,7 +137,7 @@ def test_client_refuses_a_job_whose_schedule_exceeds_its_limit(tmp_path, seeds):
 
 
 @pytest.mark.slow
-def test_answers_count_against_later_jobs_but_not_twice_against_their_own(tmp_path):
+def test_queries_count_against_later_jobs_but_not_twice_against_their_own(tmp_path):
     root = hospitals.deploy(tmp_path, f"{CONSENT}max_queries = {JOB_QUERIES}\n")
     client = root / "clients/a"
     job = submit(root, *JOB)
@@ -149,7 +149,7 @@ def test_answers_count_against_later_jobs_but_not_twice_against_their_own(tmp_pa
 
 
 def test_client_refuses_a_job_whose_replies_exceed_its_bytes(tmp_path):
-    probabilities = 3 * 400 * 2 * 2  # three answers for two classes in float16, without framing
+    probabilities = 3 * 400 * 2 * 2  # three replies for two classes in float16, without framing
     root = hospitals.deploy(tmp_path, f"{CONSENT}max_bytes = {probabilities}\n")
     with raises(PolicyError, key="max_bytes", value=probabilities):
         approve(root / "clients/a", submit(root, *JOB))

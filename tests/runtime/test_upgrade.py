@@ -1,4 +1,4 @@
-"""What fedkd 0.4, whose rounds had requests of their own, leaves on clients and servers."""
+"""Upgrading the client and server state of fedkd 0.4, whose rounds had requests of their own."""
 
 from __future__ import annotations
 

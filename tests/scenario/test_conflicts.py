@@ -1,4 +1,4 @@
-"""Which features can be combined. All expectations are written by hand."""
+"""Feature compatibility. All expectations are written by hand."""
 
 from __future__ import annotations
 

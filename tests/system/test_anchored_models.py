@@ -59,9 +59,7 @@ def scores(folder, name):
     ],
     ids=["boosting", "no regressor", "estimator student", "mixed"],
 )
-def test_plan_says_which_estimators_answer_one_round(
-    tmp_path, checkerboard, changes, count, chosen
-):
+def test_plan_says_which_estimators_predict_once(tmp_path, checkerboard, changes, count, chosen):
     plan = federation(tmp_path, checkerboard, **changes).plan
     assert (plan.student_rounds and plan.student_rounds.count) == count
     keys = {choice.key for choice in plan.choices}

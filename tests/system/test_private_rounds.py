@@ -123,7 +123,7 @@ def test_interrupted_run_adds_the_charged_noise_once_and_gives_the_same_students
     draws = {}
 
     def record(share, values, stream):
-        noisy = add_to(share, values, stream)  # A simulation replays by computing the same bits.
+        noisy = add_to(share, values, stream)  # A simulation replays bitwise identically.
         draws.setdefault(stream.name, set()).add((share.noise_multiplier, noisy.tobytes()))
         return noisy
 

@@ -58,7 +58,7 @@ def remainder(parts: np.ndarray) -> float:
 
 
 def test_small_changes_of_skewed_clients_cancel_only_at_the_pooled_optimum():
-    """What remains is of second order in the step, and the solver's tolerance."""
+    """The residual is of second order in the step, and the solver's tolerance."""
     assert remainder(changes(distill(POOLED), step=0.05)) < 0.1
     assert remainder(changes(distill(-POOLED), step=0.05)) > 1
 

@@ -148,7 +148,7 @@ class Game:
 
 
 def attack_transcript(game: Game) -> float:
-    """Return the best AUC from the statistics, answers and students of an honest run."""
+    """Return the best AUC from the statistics, predictions and students of an honest run."""
     candidates = game.candidates
     features = game.features(candidates.inputs)
     known = _join(game.known)
@@ -215,7 +215,7 @@ def _class_means(kind: GeneratorKind, sums: Array) -> Array:
 
 
 def _teacher_changes(game: Game, features: Array) -> Iterator[Array]:
-    """Estimate how each round's answers would change the student's logits on the candidates.
+    """Estimate how each round's predictions would change the student's logits on the candidates.
 
     Each result has shape (num_candidates, num_classes), and is for the owner or the secure sum.
     """
@@ -233,8 +233,8 @@ def _teacher_changes(game: Game, features: Array) -> Iterator[Array]:
         logits = predict_logits(game.student(max(index - 1, 0)), queries)
         anchor = log_softmax(logits / (ANCHOR_TEMPERATURE if is_anchored else 1), axis=1)
         sources = ["sum" if (folder / "sum").is_dir() else name for name in game.names]
-        answers = [np.load(folder / name / "probs.npy")[: len(queries)] for name in sources]
-        targets = [np.log(probs.astype(np.float64).clip(1e-6)) - anchor for probs in answers]
+        replies = [np.load(folder / name / "probs.npy")[: len(queries)] for name in sources]
+        targets = [np.log(probs.astype(np.float64).clip(1e-6)) - anchor for probs in replies]
         targets = [target - target.mean(axis=1, keepdims=True) for target in targets]
         model = KernelRidge(alpha=0.01, kernel="rbf", gamma=0.1) if game.is_table else Ridge(1e-3)
         change = model.fit(game.features(queries), np.hstack(targets)).predict(features)
@@ -250,16 +250,16 @@ def attack_forged_generator(game: Game) -> dict[str, float]:
     candidates = game.candidates
     generator = _forge(game)
     features = normalize(game.features(candidates.inputs))
-    answers = []
+    estimates = []
     for datasets in (game.private, game.known):
         replies = [_ask(game, index, data, generator) for index, data in enumerate(datasets)]
         queries = normalize(game.features(replies[0][0]))
         nearest = pairwise_distances(features, queries).argsort(axis=1)[:, :NUM_NEAREST]
-        answers.append(np.stack([joint[nearest].mean(axis=1) for _, joint in replies]))
+        estimates.append(np.stack([joint[nearest].mean(axis=1) for _, joint in replies]))
     rows = np.arange(len(candidates))
     views = {
-        "per client": [joint[game.owners, rows] for joint in answers],
-        "secure aggregation": [joint.sum(axis=0) for joint in answers],
+        "per client": [joint[game.owners, rows] for joint in estimates],
+        "secure aggregation": [joint.sum(axis=0) for joint in estimates],
     }
     results = {}
     for view, joints in views.items():

@@ -53,7 +53,7 @@ def probe_anchored(
 def probe_correction(start: Path, folders: Sequence[Path], queries: Inputs) -> Float64Array:
     """Like :func:`probe_anchored`, for a teacher with another architecture than the student.
 
-    Such a teacher starts anew in every round, and only answers the round's ``queries``.
+    Such a teacher starts anew in every round, and only predicts on the round's ``queries``.
 
     Returns:
         Its probabilities without the anchor's temperature, shape (num_queries, num_classes).

@@ -59,7 +59,7 @@ _STATISTICS = tuple(kind.statistic for kind in GENERATORS.built_in().values())
 
 @dataclass(frozen=True)
 class ClientAudit:
-    """What one job lets the server learn from one client.
+    """A leakage audit of one client in one job.
 
     Attributes:
         config: The client's settings for the job.
@@ -107,7 +107,7 @@ class ClientAudit:
 
     @property
     def attacks_anchored_teachers(self) -> bool:
-        """Whether :meth:`attack` covers the rounds. Its replicas answer them without DP noise."""
+        """Whether :meth:`attack` covers the rounds. Its replicas predict without DP noise."""
         is_exact = not self.policy.protected_unit
         return self.anchors and self.predicts and self.can_draw_queries and is_exact
 
@@ -311,7 +311,7 @@ class _Attacker:
     ) -> dict[str, Float64Array]:
         """Send the reference model as the student, and see which candidates its teachers learn.
 
-        The server is assumed to recover each teacher from its answers, which least squares does
+        The server is assumed to recover each teacher from its predictions, which least squares does
         exactly for a linear model.
         """
         rounds = self.job.config.algorithm

@@ -59,7 +59,7 @@ APPLICATION_FILE = "application.json"
 _NEW_KEY_FILE = "new-node.key"
 _INVITE_AGAIN = (
     "The coordinator can issue another with `fedkd deploy invite`. A client that has already "
-    "joined answers it with `fedkd deploy renew DIR --invitation FINGERPRINT`."
+    "joined accepts it with `fedkd deploy renew DIR --invitation FINGERPRINT`."
 )
 
 

@@ -322,7 +322,7 @@ def _describe_missing(job: JobStatus) -> list[str]:
 
 
 def _describe_absent(job: JobStatus, clients: Heartbeats) -> Iterator[str]:
-    """Name the participants that cannot answer a running job, and why."""
+    """Name the participants that cannot reply to a running job, and why."""
     for name, heartbeat in clients.items():
         if name in job.participants and not (heartbeat and heartbeat.can_write):
             state = _readiness(job.id, heartbeat)

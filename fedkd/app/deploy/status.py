@@ -71,7 +71,7 @@ class JobStatus(BaseModel):
         quorum: The fewest clients with which it runs.
         timeout: Seconds for which an interrupted job waits for all of its participants.
         rejected: The clients whose latest known decision is a rejection.
-        start: Whether the coordinator has told it not to wait for undecided or absent clients.
+        start: Whether the coordinator has asked it not to wait for undecided or absent clients.
         shortfall: How it has had fewer clients or rounds than planned.
         participants: The clients that were ready for any of its attempts.
         failures: Number of failed attempts, of which ``crashes`` ended with a dead process.

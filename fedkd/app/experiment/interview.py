@@ -196,7 +196,7 @@ def _identifies_files(name: str, tables: Tables) -> bool:
 
 
 def explain_unused(tables: Tables, profile: DataProfile, skip: Collection[str]) -> dict[str, str]:
-    """Return why each column without a role, other than those in ``skip``, is not an input."""
+    """Return the reason for excluding each column that has no role and is not in ``skip``."""
     names = [name for name in profile.unused if name not in skip]
     if profile.inputs.name != "table":
         return dict.fromkeys(names, f"not part of the {profile.inputs.name} inputs")

@@ -68,7 +68,7 @@ class RunResults:
 
     @property
     def arrays(self) -> dict[str, GenericArray]:
-        """What a custom ``[algorithm]`` returned in the first seed. Other runs have none."""
+        """The outputs of a custom ``[algorithm]`` in the first seed. Other runs have none."""
         file = self.seeds[0].arrays
         return read_arrays(file) if file.is_file() else {}
 

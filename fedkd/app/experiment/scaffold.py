@@ -55,7 +55,7 @@ class TransferChoice:
 
 @dataclass(frozen=True)
 class TeacherChoice:
-    """A pretrained classifier that answers for a client with labeled data.
+    """A pretrained classifier that predicts for a client with labeled data.
 
     Attributes:
         name: Its Hub ID, or its path relative to the scenario file.

@@ -1,4 +1,4 @@
-"""What the pandas objects of ``fedkd.fit`` declare besides their cells."""
+"""Schema information from the metadata of the pandas objects passed to ``fedkd.fit``."""
 
 from __future__ import annotations
 

@@ -120,7 +120,7 @@ class SeedResult:
 
     @property
     def algorithm(self) -> str:
-        """The name of the algorithm that ran, which the clients' answers can have changed."""
+        """The name of the algorithm that ran, which the clients' policies can have changed."""
         if self.custom_algorithm:
             return self.custom_algorithm
         if self.has_private_rounds:
@@ -158,7 +158,7 @@ class SeedResult:
 
     @property
     def stand_in(self) -> str:
-        """What the students learned from in place of teachers, if anything, as a noun phrase."""
+        """The students' training signal in place of teachers, if any, as a noun phrase."""
         if self.custom_algorithm:
             return f"the soft labels of {self.custom_algorithm!r}"
         return "" if self.has_teachers else "the classifier fitted to the clients’ statistics"

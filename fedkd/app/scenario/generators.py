@@ -18,7 +18,7 @@ _INPUT_TYPE_OF_MODEL = {"mlp": "table", "cnn": "image", "backbone": "image"}
 
 
 def input_type(data: DataConfig, student: ModelSpec) -> str:
-    """Return what the samples are. Arrays and image folders declare no type: the student tells."""
+    """Return the data modality. For arrays and image folders, it is inferred from the student."""
     return data.input_type or _INPUT_TYPE_OF_MODEL.get(student.model, "text")
 
 

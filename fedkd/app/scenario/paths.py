@@ -111,7 +111,7 @@ def relative_path(path: str | Path, folder: Path) -> str:
 
 
 def path_kind(location: Sequence[str]) -> PathKind | None:
-    """Return what kind of path a key can hold, given its parts, or None if it never holds one."""
+    """Return the kind of path a key can hold, given its parts, or None if it never holds one."""
     for kind, patterns in _PATH_KEYS.items():
         for parts in (pattern.split(".") for pattern in patterns):
             if len(parts) == len(location) and all(map(fnmatchcase, location, parts)):

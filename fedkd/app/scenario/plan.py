@@ -399,7 +399,7 @@ def _choose_rounds(draft: _Draft[ClassificationTables]) -> None:
     if not (obstacle or tables.data.labeled):
         obstacle = "`data.labeled` is false"
     if obstacle and not asks_for_several:
-        draft.choices.append(Choice("teachers", "answer one round, without validation", obstacle))
+        draft.choices.append(Choice("teachers", "predict once, without validation", obstacle))
         return
     if tables.rounds is None and not any(_anchoring_by_table(tables.teacher).values()):
         reason = f"each teacher is {_CANNOT_ANCHOR}"
@@ -412,11 +412,11 @@ def _choose_rounds(draft: _Draft[ClassificationTables]) -> None:
     draft.choose("rounds.protocol", "anchored", reason, "rounds.count")
     if rounds.count > 1 and (key := _key_for_independent_teachers(tables)):
         reason = f"`{key}` needs them"
-        draft.choices.append(Choice("independent teachers", "answer the first round", reason))
+        draft.choices.append(Choice("independent teachers", "predict in the first round", reason))
 
 
 def _obstacle_to_anchoring(tables: ClassificationTables) -> str:
-    """Return why clients cannot or should not receive students, or ""."""
+    """Return the reason that clients cannot or should not receive students, or ""."""
     method = tables.method[0].name
     if method in PAPERS:
         return f"{method!r} is published with independent teachers"
@@ -465,7 +465,7 @@ def _explain_one_round_teachers(draft: _Draft[ClassificationTables]) -> None:
     for key, anchors in _anchoring_by_table(tables.teacher).items():
         if not anchors:
             reason = f"the model in `{key}` is {_CANNOT_ANCHOR}"
-            draft.choices.append(Choice("some teachers", "answer one round", reason))
+            draft.choices.append(Choice("some teachers", "predict once", reason))
 
 
 def _choose_bound(draft: _Draft[ClassificationTables]) -> None:

@@ -16,7 +16,7 @@ class RoundsTable(RoundsConfig):
     Anchored teachers start from the student and learn what it gets wrong on their data. The
     clients' held-out loss stops the rounds and calibrates the student, also if there is only one
     round of independent teachers. With a consensus, independent teachers train on each other's soft
-    labels between rounds, as in FedMD, FedDF and DS-FL. One-shot teachers answer once, and the
+    labels between rounds, as in FedMD, FedDF and DS-FL. One-shot teachers predict once, and the
     clients receive nothing.
     """
 

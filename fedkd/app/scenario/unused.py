@@ -56,7 +56,7 @@ def _unread_keys(plan: Plan) -> dict[str, str]:
     reasons: dict[str, str] = {}
     methods = parse_methods(plan.method)
     if (plan.student_rounds or plan.rounds).count == 1:
-        reasons |= dict.fromkeys(_SEVERAL_ROUNDS_KEYS, "the clients answer only one round")
+        reasons |= dict.fromkeys(_SEVERAL_ROUNDS_KEYS, "the clients predict only once")
     elif plan.rounds.private_training == "first-round":
         reasons["rounds.revisit_epochs"] = "`rounds.private_training` is 'first-round'"
     if plan.student_rounds is None:

@@ -34,7 +34,7 @@ class ServerSetup(ABC, Generic[ScenarioT]):
     public: PublicSets
 
     def public_data(self) -> PublicData:
-        """Return what the job delivers to the clients: only samples that are declared public.
+        """Return the data that the job delivers to the clients: only samples declared public.
 
         The test set stays here, since it may be held out from private data. So do the transfer
         set's labels. If that set is sampled, the job has only its template or pool.
@@ -92,7 +92,7 @@ class ClientSetup(ABC, Generic[ScenarioT]):
         """Raise ``PolicyError`` if the client's policy or teacher does not suit the task."""
 
     def warnings(self) -> Iterable[str]:
-        """Return what the operator should know about the teacher before approving the job."""
+        """Return notes on the teacher for the operator who reviews the job."""
         return ()
 
     @abstractmethod

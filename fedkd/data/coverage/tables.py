@@ -140,7 +140,7 @@ def check_tables(
         labels: The class indices of the sites that have them, shape (num_rows,).
 
     Returns:
-        The findings, with the likeliest errors first.
+        The findings, with the most likely errors first.
     """
     findings: list[Finding] = []
     summaries = {}

@@ -165,7 +165,7 @@ def has_domain(column: Column) -> bool:
 
 
 def max_categories(num_rows: int) -> int:
-    """Return how many of a column's categories models tell apart if no schema lists them.
+    """Return the number of a column's categories that are encoded if no schema lists them.
 
     Example:
         >>> max_categories(50), max_categories(3000), max_categories(100_000)

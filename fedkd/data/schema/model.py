@@ -163,7 +163,7 @@ class Column(_Descriptor):
 
     @property
     def kind(self) -> Kind:
-        """How models read the column. Booleans are numbers, and dates are days since 1970."""
+        """The column's feature type. Booleans are numbers, and dates are days since 1970."""
         if self.free_text:
             return "text"
         if self.type in ("date", "datetime"):
@@ -247,7 +247,7 @@ class Column(_Descriptor):
 
 
 class ImageSchema(_Descriptor):
-    """The images that all parties agree to provide.
+    """The images that all clients agree to provide.
 
     Attributes:
         size: Height and width in pixels.
@@ -267,7 +267,7 @@ class ImageSchema(_Descriptor):
 
 
 class DataSchema(_Descriptor):
-    """A public description of the data, which every party can check its own files against.
+    """A public description of the data, which every client can check its own files against.
 
     Attributes:
         title: A readable name.

@@ -32,7 +32,7 @@ def share_noise(noise_multiplier: float, share: float) -> float:
 
 @dataclass(frozen=True)
 class BudgetSplit:
-    """How a run spends the budget of its generator's statistics.
+    """The allocation of the privacy budget of a generator's statistics.
 
     Attributes:
         num_rounds: The number of rounds that share it, or 0.

@@ -1,4 +1,4 @@
-"""Which people each of a deployed client's privacy budgets covers.
+"""Cohorts: the people whom each of a deployed client's privacy budgets covers.
 
 Budgets for disjoint cohorts do not add up (parallel composition; McSherry, 2009). A client
 recognizes its earlier cohorts by keyed hashes of their samples and of their people's IDs.

@@ -124,7 +124,7 @@ def fit_dp_sgd(
 
 
 def num_intercept_steps(event: PrivacyEvent, num_samples: int, num_classes: int) -> int:
-    """Return how many steps' budget corrects the intercepts, or 0 if noise would dominate.
+    """Return the budget for intercept correction, in steps, or 0 if noise would dominate.
 
     Clipping shrinks the large gradients of a rare class, so DP-SGD underestimates its frequency
     (Bagdasaryan et al., NeurIPS 2019). The intercepts' gradient is bounded without clipping.

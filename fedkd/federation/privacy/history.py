@@ -1,4 +1,4 @@
-"""Which jobs a deployed client has answered, and with whom, according to its ledger.
+"""A deployed client's job history and peers, reconstructed from its ledger.
 
 DP accounts for any number of jobs. Nothing bounds what two jobs reveal if one of them lacks it:
 their difference can be one client's term of a secure sum or one record, and their mean has less of
@@ -23,7 +23,7 @@ UNKNOWN_JOB = "unknown"  # stands for the jobs in lost entries
 
 
 class JobScope(TypedDict):
-    """What an approval covers. It stays in the ledger after the job's files are deleted.
+    """The scope of an approval. It stays in the ledger after the job's files are deleted.
 
     Attributes:
         has_dp: Whether DP accounts for all releases of this client, and of those it is summed with.
@@ -42,7 +42,7 @@ class JobScope(TypedDict):
 
 @dataclass
 class JobRecord:
-    """What the ledger says about one job.
+    """The ledger's record of one job.
 
     Attributes:
         scope: That of its latest approval, or None if fedkd 0.3 or earlier approved it.
@@ -96,7 +96,7 @@ class History:
             self._answer(entry["run"].partition("/")[0], entry)
 
     def record(self, job: str) -> JobRecord:
-        """Return what is known about a job, which may be nothing."""
+        """Return a job's record, which may be empty."""
         return self.jobs.get(job, JobRecord())
 
     def combinable(self, jobs: Collection[str], *, has_dp: bool) -> list[str]:

@@ -56,8 +56,8 @@ def noisy_sums(
     exact = sum_scores(probs, y_true)
     if perturbation is None or not len(y_true):
         return exact
-    most_rows = max(Counter(groups).values(), default=1)
-    rows_per_person = 2 ** (most_rows - 1).bit_length()  # The server learns this number.
+    max_rows = max(Counter(groups).values(), default=1)
+    rows_per_person = 2 ** (max_rows - 1).bit_length()  # The server learns this number.
     stddev = COUNT_NOISE * rows_per_person
     cells = np.concatenate([values.ravel() for values in exact.values()])
     normal = perturbation.normal(f"test cells with noise {stddev}", cells)

@@ -36,7 +36,7 @@ REFUSALS_FILE = "refusals.jsonl"  # refusals with a withheld reason, pending ope
 
 @dataclass(frozen=True)
 class Sampling:
-    """How every party obtains a transfer set that is drawn from a generator.
+    """The settings for drawing a transfer set from a generator.
 
     Attributes:
         num_samples: Size of the transfer set.
@@ -52,7 +52,7 @@ class Sampling:
 
 @dataclass(frozen=True)
 class Facts:
-    """What every party knows about a job before it runs. A schedule may depend on nothing else.
+    """The public facts about a job, known before it runs. A schedule may depend on nothing else.
 
     Attributes:
         num_classes: The number of classes.

@@ -72,7 +72,7 @@ class Release:
             same origin are charged to the budget once. It is never sent to the server.
         applied_mechanism: Name of the mechanism that the values have already passed through. The
             gate requires it of masked arrays and statistics. It is never sent either.
-        reveals: A step's description for the ledger. Each party takes it from its own schedule.
+        reveals: A step's description for the ledger. It comes from the local schedule.
     """
 
     kind: str

@@ -16,7 +16,7 @@ from fedkd.errors import ReleaseError
 from fedkd.federation.protocol.fields import Fields, Scalar
 
 Binding = Literal["bookkeeping", "selector", "derived", "pinned", "authenticated"]
-"""How a client limits a field.
+"""A client's constraint on a request field.
 
 - "bookkeeping": no released value depends on it.
 - "selector": it chooses among the releases that the approved job allows.

@@ -1,6 +1,6 @@
-"""Transfer sets that every party draws from a generator, so that no sample is ever sent.
+"""Transfer sets that server and clients draw from a generator, so that no sample is ever sent.
 
-The parties agree on a :class:`Template` before the run. The server then sends only the generator,
+They agree on a :class:`Template` before the run. The server then sends only the generator,
 since the size, the seed and any pool of public texts to select from are in the approved job.
 """
 
@@ -38,7 +38,7 @@ from fedkd.models.spec import ModelSpec
 
 @dataclass(frozen=True)
 class Template:
-    """What is public about a transfer set before it is drawn.
+    """The public specification of a transfer set before it is drawn.
 
     Attributes:
         inputs: No samples, but their type and schema.

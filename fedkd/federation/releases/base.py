@@ -26,7 +26,7 @@ FRAMING_BYTES = 4096  # maximum size of a message excluding its arrays
 
 
 class Declaration:
-    """What the operator of a client needs to know about one kind of release.
+    """The description of one kind of release, for a client's operator.
 
     Attributes:
         reveals: What the release contains, as a noun phrase for ledgers and job reviews.

@@ -1,4 +1,4 @@
-"""What a step of an algorithm can release.
+"""The release types of an algorithm's steps.
 
 Sums over private samples and predictions on queries are additive, so the runtime can mask them for
 secure aggregation. Other outputs of a model, and metrics, can only be gathered.
@@ -122,7 +122,7 @@ class Predictions(StepRelease):
     Nothing bounds one person's effect on them, so a client with DP declines the step.
 
     Attributes:
-        rows: The consecutive queries that the step answers.
+        rows: The consecutive queries that the step predicts on.
     """
 
     protected_by = WITHOUT_MECHANISM

@@ -45,7 +45,7 @@ class LocalTopicModel(Protocol):
 
 @dataclass(frozen=True)
 class TopicReplies:
-    """What the students of a round must know about the stored releases. It is their checkpoint.
+    """The metadata of a round's stored releases, which is its students' checkpoint.
 
     Attributes:
         vocabulary: The shared words.
@@ -73,7 +73,7 @@ class TopicStudents(Protocol):
 
     @property
     def public_documents(self) -> Sequence[str]:
-        """The documents that all parties have, if any."""
+        """The public documents, if any."""
 
     def distill(self, ask: Callable[[], TopicReplies]) -> DistilledTopics:
         """Train the students of the current round.

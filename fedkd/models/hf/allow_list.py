@@ -1,4 +1,4 @@
-"""What a model directory may ask of the libraries that load it.
+"""An allowlist of the settings that a model directory may pass to the libraries that load it.
 
 ``trust_remote_code=False`` is not enough. JSON files also select module classes, methods, Hub
 kernels, other files and the loaders' own arguments, such as whether pickles are restricted.

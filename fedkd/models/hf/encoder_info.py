@@ -30,7 +30,7 @@ SOURCES = (  # all of fedkd's code that can change an embedding or a description
 
 @dataclass(frozen=True)
 class TokenizerInfo:
-    """What it takes to count truncated and unknown tokens without Transformers.
+    """The tokenizer metadata needed to count truncated and unknown tokens without Transformers.
 
     Attributes:
         definition: The tokenizer in the JSON format of the ``tokenizers`` library.
@@ -71,7 +71,7 @@ class EncoderInfo:
 
 
 def info_file(name: str, max_tokens: int | None) -> Path | None:
-    """Return where an encoder's description is kept, or None if ``FEDKD_CACHE`` is "off".
+    """Return the cache path of an encoder's description, or None if ``FEDKD_CACHE`` is "off".
 
     Like the Hub's files, it belongs to no run, so the default is the user's cache directory. The
     file name covers the content of the model's files, the code that loads them and its libraries.

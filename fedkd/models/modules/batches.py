@@ -34,7 +34,7 @@ class ScaledPixels(PixelInputs):
 
 
 class BatchFormat(BaseModel, frozen=True):
-    """How samples become the argument of ``forward``. It is saved with the weights.
+    """The collation of samples into the argument of ``forward``. It is saved with the weights.
 
     Attributes:
         input_type: The type of the samples.

@@ -1,4 +1,4 @@
-"""What a forward pass on made-up samples shows about the layers of a user's module."""
+"""Inspection of the layers of a user's module, by a forward pass on dummy inputs."""
 
 from __future__ import annotations
 

@@ -72,7 +72,7 @@ class SklearnModel(EstimatorModel):
     """A scikit-learn classifier for tables, such as gradient boosting or logistic regression.
 
     In anchored rounds, a regressor of the same family corrects the student. Nearest neighbors and
-    naive Bayes have none, so they answer one round.
+    naive Bayes have none, so they predict once.
 
     As a student, it fits the soft labels through sample weights. It has no gradients to follow, so
     it cannot use the loss of KNOT or LELP, or anchored rounds.

@@ -75,7 +75,7 @@ class OwnEstimator:
 
     @property
     def record(self) -> dict[str, Any]:
-        """What :meth:`load` needs besides the skops file of ``inner``."""
+        """The metadata that :meth:`load` needs besides the skops file of ``inner``."""
         return {"name": self.name, "params": self.params, "classes": self.classes_.tolist()}
 
     @classmethod

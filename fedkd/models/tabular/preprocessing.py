@@ -370,7 +370,7 @@ def _feature_indices(cells: Coded, known: list[str], start: int) -> AnyArray:
 
 
 def _bag_of_words(texts: Coded, words: list[str]) -> Any:
-    """Return which words each text contains, as a sparse matrix (num_samples, len(words))."""
+    """Return the texts' binary bag of words, as a sparse matrix (num_samples, len(words))."""
     from sklearn.feature_extraction.text import CountVectorizer  # noqa: PLC0415  # slow import
 
     bag = CountVectorizer(vocabulary=words, analyzer=find_words, binary=True, dtype=np.int8)

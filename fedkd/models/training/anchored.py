@@ -59,7 +59,7 @@ def _train_without_noise(module: nn.Module) -> None:
 
 @dataclass(frozen=True)
 class AnchoredTask:
-    """What a client's teacher learns from in one round.
+    """The training inputs of a client's teacher in one round.
 
     Attributes:
         queries: The round's queries.

@@ -218,7 +218,7 @@ def _fingerprint(name: str) -> str:
 
 @dataclass(frozen=True)
 class _Embedder:
-    """How a frozen backbone is run. Rounding depends on the batch size, so a cache fills them."""
+    """Backbone inference settings. Rounding depends on the batch size, so a cache pads batches."""
 
     batch_size: int
     dtype: Precision | None

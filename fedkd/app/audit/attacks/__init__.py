@@ -27,7 +27,7 @@ trained like the teacher, or the expected statistics.
   ``forged-combined`` add the reference model.
 - ``anchored-update`` (anchored rounds without DP): Send the reference model as the student, then
   each teacher as the next student, for up to ten rounds, and measure how much they raise the
-  label's probability. The server is assumed to recover each teacher from its answers. A teacher of
+  label's probability. The server is assumed to recover each teacher from its replies. A teacher of
   another architecture starts anew, so it gets one round.
 - ``crafted-student`` (validation without DP, only in ``review``): Send a student that predicts one
   class only next to the candidate, so that the validation sums count the samples there.

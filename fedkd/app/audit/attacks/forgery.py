@@ -1,4 +1,4 @@
-"""What a hostile coordinator learns about chosen records by forging the models that it sends.
+"""Active membership inference by a malicious coordinator that forges the models it sends.
 
 One job can aim at only a few records, about one per class and round. Any record can be among them,
 so these attacks treat each candidate as if it had been chosen.

@@ -23,7 +23,7 @@ NUM_SPLITS = 5
 
 
 class TeacherOutputs(NamedTuple):
-    """What the server sees for some queries.
+    """The server's observations of some queries.
 
     Attributes:
         probs: Class probabilities, shape (num_queries, num_classes).

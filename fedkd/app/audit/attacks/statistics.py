@@ -89,7 +89,7 @@ def count_scores(
 
 
 def moment_scores(gram: Float64Array, known: Float64Array, features: Float64Array) -> Float64Array:
-    """Return how much lower each candidate's leverage is than among the known samples.
+    """Return the drop in each candidate's leverage, relative to the known samples.
 
     Args:
         gram: The released Gram matrix in any unit, shape (dim, dim). Withheld entries are zero.

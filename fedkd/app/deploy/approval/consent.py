@@ -23,7 +23,7 @@ def record_consent(folder: Path, job: Job, by: str) -> None:
 
 
 def find_consent(folder: Path, job: Job) -> str | None:
-    """Return who consented to a job in advance, or None if nobody did or that has lapsed.
+    """Return the source of a job's advance consent, or None if there is none or it has lapsed.
 
     Consent covers the client's first decision only, since it was given with nothing released. It
     needs a trusted roster of exactly the job's clients, and an unchanged policy, teacher and data.

@@ -158,7 +158,7 @@ class _ClassifierJob:
         yield self._step_demand(teacher)
 
     def _num_passes(self, step: Step) -> int:
-        """Return how many samples pass through a model in a step."""
+        """Return the number of samples that pass through a model in a step."""
         num_public = (
             self._num_queries
             if step.epochs or isinstance(step.release, Delivery)

@@ -82,7 +82,7 @@ def _request_listing(http: httpx.Client, job: str) -> Listing:
 
 
 def _approved_job(folder: Path, job_id: str) -> ApprovedJob | None:
-    """Return what the client agreed to, or None if it has not decided on the job."""
+    """Return the terms that the client approved, or None if it has not decided on the job."""
     job = approved_job(folder, job_id)
     if job is None:
         return None

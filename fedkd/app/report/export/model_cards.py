@@ -135,7 +135,7 @@ def _caveats(
 
 
 def describe_ancestor(job: str, result: SeedResult) -> Ancestor:
-    """Return what the cards of a student's descendants must say about its job.
+    """Return the provenance of a student's job, for the model cards of its descendants.
 
     Raises:
         LedgerError: If the job's ledger is missing or unreadable.

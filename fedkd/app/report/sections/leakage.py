@@ -35,7 +35,7 @@ _SHOWN_CHOICES = (
     "privacy.",
     "rounds.count",
     "rounds.protocol = 'consensus'",
-    "teachers answer one round",
+    "teachers predict once",
     "the whole budget",
 )
 

@@ -68,7 +68,7 @@ class PlannedClient:
 
 @dataclass(frozen=True)
 class DryRun:
-    """What a scenario's plan means for its data. Printing it gives the output of ``fedkd check``.
+    """A dry run of a scenario on its data. Printing it gives the output of ``fedkd check``.
 
     Attributes:
         num_transfer: Number of unlabeled public samples, before augmentation.

@@ -79,7 +79,7 @@ class Rule:
 
     @property
     def hint(self) -> str:
-        """How to resolve the conflict."""
+        """The remedy for the conflict."""
         return self.remedy or self.feature.remedy
 
 

@@ -23,7 +23,7 @@ from fedkd.federation.run_directory import completed_seeds
 
 @dataclass(frozen=True)
 class ClientFiles:
-    """Where a client's data and student are.
+    """The paths of a client's data and student.
 
     Attributes:
         data: The client's directory for one run.

@@ -19,10 +19,10 @@ from fedkd.models.architecture import has_same_architecture
 
 @dataclass(frozen=True)
 class RoundsForecast:
-    """What a run would do once its clients have said what they accept.
+    """A forecast of a run, given the steps that its clients accept.
 
     Attributes:
-        has_independent_teachers: Whether independent teachers would answer.
+        has_independent_teachers: Whether independent teachers would predict.
         warnings: Why the run would do less than the scenario asks for.
         schedule: The steps that any client would be asked for.
         members: The steps that each one would take.
@@ -97,7 +97,7 @@ def simulated_admission(scenario: Scenario, index: int, name: str) -> Admission:
 
 
 def _member(scenario: Scenario, schedule: Schedule, index: int, name: str, size: int) -> Member:
-    """Return what a simulated client would say about itself."""
+    """Return the description that a simulated client would send."""
     admission = simulated_admission(scenario, index, name)
     student = parse_model(scenario.student, "student")
     is_same = has_same_architecture(parse_teacher(admission.teacher, "teacher"), student)

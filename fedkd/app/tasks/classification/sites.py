@@ -1,4 +1,4 @@
-"""What each site gains: its own model, the student and the personalized student on its test data.
+"""Per-site evaluation of the local model, the student and the personalized student.
 
 All of this happens outside the protocol, and nothing is released. A simulation reads the clients'
 directories, as it does for the baselines. In a deployment, each operator runs it on their own.
@@ -55,7 +55,7 @@ Outcomes = dict[str, AnyArray]  # a site's predictions by model, and the truth, 
 
 @dataclass(frozen=True)
 class Site:
-    """What a client personalizes with.
+    """The inputs of a client's personalization.
 
     Attributes:
         config: Its settings.
@@ -123,7 +123,7 @@ class Site:
     def outcomes(
         self, student: FloatArray, own: FloatArray | None, personalized: FloatArray, blend: Blend
     ) -> Outcomes:
-        """Return what :func:`score_site` needs to know about the test set.
+        """Return the test set metadata for :func:`score_site`.
 
         Args:
             student: The student's test probabilities, shape (num_samples, num_classes).

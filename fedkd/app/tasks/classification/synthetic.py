@@ -313,7 +313,7 @@ def describe_sampling(
         data: Its clients.
         policies: Their policies by name, unless they have the default.
         sends_students: Whether they would take steps that read the student.
-        asks_teachers: Whether independent teachers would answer.
+        asks_teachers: Whether independent teachers would predict.
     """
     sampling = scenario.plan.sampling
     if sampling is None:

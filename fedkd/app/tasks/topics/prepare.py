@@ -146,7 +146,7 @@ def split_corpus(scenario: TopicScenario, corpus: TopicCorpus, seed: int) -> Cor
 
 
 def _num_public(scenario: TopicScenario, num_documents: int) -> int:
-    """Return how many of a corpus's documents the user has declared public.
+    """Return the number of a corpus's documents that the user has declared public.
 
     Raises:
         ScenarioError: If the run needs public documents, and the scenario does not say how many.

@@ -24,7 +24,7 @@ from fedkd.topics.word_queries import (
 
 
 def num_pseudo_documents(plan: TopicPlan) -> int:
-    """Return how many pseudo-documents a student trains on, besides any public ones."""
+    """Return the number of pseudo-documents a student trains on, besides any public ones."""
     transfer = plan.data.transfer
     if transfer.is_sampled and transfer.max_samples:
         return transfer.max_samples

@@ -19,7 +19,7 @@ MIN_SIZE_WEIGHT = 2.0**-20  # Smaller weights would lose the client's prediction
 
 @dataclass(frozen=True)
 class SumWeighting:
-    """How each client weights its predictions before masking them, as set by the approved job.
+    """The weighting of each client's predictions before masking, as set by the approved job.
 
     Attributes:
         weights: Weighting scheme on the transfer set.

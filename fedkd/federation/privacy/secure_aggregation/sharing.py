@@ -40,7 +40,7 @@ Hex32 = Annotated[str, Field(pattern="^[0-9a-f]{64}$")]
 
 
 class ShareCheck(NamedTuple):
-    """What one holder needs to verify its share: its commitment, d and z(i), all in hex."""
+    """The proof that verifies one holder's share: its commitment, d and z(i), all in hex."""
 
     commitment: str
     challenge: str

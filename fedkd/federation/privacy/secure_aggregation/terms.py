@@ -106,7 +106,7 @@ def max_noise_shares(policy: PrivacyPolicy, num_enrolled: int) -> int:
 
 
 def max_spare_clients(policy: PrivacyPolicy, num_members: int, num_enrolled: int = 0) -> int:
-    """Return how many members a sum can lose. It is negative if they are too few to start.
+    """Return a sum's dropout tolerance. It is negative if the members are too few to start.
 
     >>> [max_spare_clients(PrivacyPolicy(), count) for count in (3, 4, 5, 10)]
     [0, 1, 1, 3]
@@ -185,11 +185,11 @@ class Terms(BaseModel):
         return Committee(sorted(ranked[:size]), threshold, max_openings)
 
     def list_digest(self, step: str, names: list[str]) -> bytes:
-        """Return what a client signs to confirm the "participants" or the "survivors"."""
+        """Return the message a client signs to confirm the "participants" or the "survivors"."""
         return bytes.fromhex(fingerprint([self.digest, step, json.dumps(names)]))
 
     def signing_context(self, committee: Committee, run_dir: Path) -> str:
-        """Hash what deployed clients sign with their keys, given a party's own run directory."""
+        """Hash what deployed clients sign with their keys, given the caller's own run directory."""
         # The whole job, since a coordinator can search for two jobs with the same ID.
         job = hash_file(run_dir.parent / JOB_FILE)
         return fingerprint([job, run_name(run_dir), self.digest, *committee.members])

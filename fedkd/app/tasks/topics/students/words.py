@@ -1,4 +1,4 @@
-"""The students that learn from pseudo-documents, drawn from the summed answers to word queries."""
+"""The students that learn from pseudo-documents, drawn from the summed word query responses."""
 
 from __future__ import annotations
 
