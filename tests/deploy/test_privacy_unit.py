@@ -13,6 +13,7 @@ from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, DataError, PolicyError
 from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
+from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.guarantee import compose_guarantee
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.protocol.messages import parse_description, read_refusal
@@ -23,11 +24,15 @@ from tests.errors import codes, raises
 
 DATA = {"path": "private.csv", "class_names": [*WORDS], "num_samples": 50}
 GROUPS = {"group_column": "customer", "num_people": 10}
+VISITS = {"group_column": "visit", "num_people": 40}
 
 
 def write_rows(client, seed="a", prefix="c"):
-    rows = (f"{text},{label},{prefix}{i % 9}" for i, (text, label) in enumerate(reviews(40, seed)))
-    (client / "private.csv").write_text("\n".join(["text,label,customer", *rows]))
+    rows = (
+        f"{text},{label},{prefix}{i % 9},{seed}{i}"
+        for i, (text, label) in enumerate(reviews(40, seed))
+    )
+    (client / "private.csv").write_text("\n".join(["text,label,customer,visit", *rows]))
 
 
 def write_policy(client, text):
@@ -117,6 +122,55 @@ def test_new_records_of_the_same_people_get_no_new_budget(tmp_path, prefix, carr
     refresh_data(client)
     outcome = start_new_budget(client, "next year", print)
     assert (codes([outcome]) == ["budget_carried_over"]) == carries_over
+
+
+def spent(client):
+    return open_budget(client / "state", "").ledger.spent
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [(GROUPS, {}), (GROUPS, VISITS), ({}, GROUPS)],
+    ids=["removed", "changed", "added"],
+)
+def test_another_group_column_does_not_renew_known_peoples_budgets(tmp_path, before, after):
+    client = deploy(tmp_path / "d", **before)
+    release(client)
+    expected = spent(client).copy()
+    assert expected
+    write_rows(client, "next year")
+    configure(client, data=DATA | after)
+    for _ in range(2):  # The first attempt must not make the new column the known one.
+        start_new_budget(client, "", print)
+        assert spent(client) == expected
+
+    write_rows(client, "next year", "other")
+    configure(client, data=DATA | before)
+    start_new_budget(client, "", print)
+    assert not spent(client)
+
+
+@pytest.mark.parametrize(
+    ("after", "is_from_0_4"), [({}, False), (VISITS, False), ({}, True)], ids=str
+)
+def test_another_group_column_cannot_add_known_people_to_a_new_budget(tmp_path, after, is_from_0_4):
+    client = deploy(tmp_path / "d", **GROUPS)
+    release(client)
+    expected = spent(client).copy()
+    if is_from_0_4:
+        next(client.glob("state/rows/*.column")).unlink()
+    write_rows(client, "next year", "other")
+    start_new_budget(client, "", print)
+    assert not spent(client)
+
+    write_rows(client, "the first people again")
+    configure(client, data=DATA | after)
+    refresh_data(client)
+    with raises(BudgetError, key="data.group_column"):
+        release(client)
+    start_new_budget(client, "", print)
+    assert spent(client) == expected
+    release(client)
 
 
 @pytest.mark.parametrize("data", [{}, GROUPS], ids=["records", "people"])

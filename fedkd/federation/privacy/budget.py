@@ -38,6 +38,7 @@ from fedkd.federation.privacy.accountant import (
     threshold_delta,
 )
 from fedkd.federation.privacy.cohorts import (
+    COLUMN_SUFFIX,
     EQUAL_FILE,
     HASH_DIR,
     compare_cohort,
@@ -45,6 +46,7 @@ from fedkd.federation.privacy.cohorts import (
     find_people,
     hash_people,
     hash_samples,
+    other_group_columns,
 )
 from fedkd.federation.privacy.config import MAX_COORDINATOR_EPSILON, PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.guarantee import (
@@ -152,6 +154,11 @@ class Budget:
             return
         root = self.ledger.path.parent
         prefix = f"{self.ledger.budget_start}-"
+        column = private.with_suffix(COLUMN_SUFFIX)
+        if column.is_file():
+            copy = root / HASH_DIR / f"{prefix}{hash_file(column)[:16]}{COLUMN_SUFFIX}"
+            if not copy.is_file():
+                write_text(copy, column.read_text(encoding="utf-8"))
         file = root / HASH_DIR / f"{prefix}{hash_file(private)[:16]}{_WITH_PEOPLE}.txt"
         if not file.is_file():
             earlier = self._earlier_hashes()
@@ -165,6 +172,18 @@ class Budget:
                     hint=f"Run {_NEW_BUDGET_COMMAND} to carry their cost over.",
                 )
             write_text(file, "\n".join(sorted(hashes)) + "\n")
+
+    def check_group_column(self, column: str | None) -> None:
+        """Raise :class:`BudgetError` if ``column`` would hide the people of earlier budgets."""
+        others = other_group_columns(self.ledger.path.parent, column, self.ledger.budget_start)
+        if others:
+            raise BudgetError(
+                f"$key is $value, but it was {' and '.join(others)} under earlier privacy budgets, "
+                "whose people can no longer be recognized.",
+                key="data.group_column",
+                value=column,
+                hint=f"Restore it, or run {_NEW_BUDGET_COMMAND} to carry their cost over.",
+            )
 
     def cohort_rows(self, groups: Sequence[str]) -> list[int]:
         """Return the indices of the IDs that no earlier budget covers."""
@@ -344,7 +363,13 @@ def is_ledger_lost(root: Path) -> bool:
 
 
 def start_new_budget(
-    root: Path, client: str, reason: str, inputs: Sequence[str], groups: Sequence[str] = ()
+    root: Path,
+    client: str,
+    reason: str,
+    inputs: Sequence[str],
+    groups: Sequence[str] = (),
+    *,
+    column: str | None = None,
 ) -> bool:
     """Start a new privacy budget for a deployed client whose private data is now ``inputs``.
 
@@ -357,6 +382,7 @@ def start_new_budget(
         reason: The operator's explanation, for the ledger.
         inputs: The content keys of the client's private samples.
         groups: The ID of each one's person, if known. Earlier people stay in their own budget.
+        column: The name of the column with these IDs.
 
     Returns:
         Whether usage was reset to zero.
@@ -370,7 +396,7 @@ def start_new_budget(
         witnessed = [-1 if spent is None else spent.number, seen if isinstance(seen, int) else -1]
         number = max(*witnessed, *(stored.get("number", -1) for stored in entries), -1) + 1
         totals = Totals(events=[], units=[], num_samples=0, bytes=0)
-        cohort = compare_cohort(root, inputs, groups)
+        cohort = compare_cohort(root, inputs, groups, column)
         carry_over = not cohort.is_new
         if carry_over:
             totals = _total_usage(entries, totals if spent is None else spent.totals)
@@ -384,7 +410,7 @@ def start_new_budget(
         fsync(path)
         _write_spent(ledger)
         if carry_over:  # The new budget now covers all earlier samples.
-            for file in (root / HASH_DIR).glob("*.txt"):
+            for file in (root / HASH_DIR).glob("[0-9]*"):
                 file.replace(file.with_name(f"{number}-{file.name.partition('-')[2]}"))
         elif cohort.equal:
             hashes = hash_samples(root, (inputs[index] for index in cohort.equal))

@@ -2,6 +2,7 @@
 
 Budgets for disjoint cohorts do not add up (parallel composition; McSherry, 2009). A client
 recognizes its earlier cohorts by keyed hashes of their samples and of their people's IDs.
+Both depend on the group column, so only data with the same one can be compared.
 """
 
 from __future__ import annotations
@@ -14,10 +15,13 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from fedkd._utils.files import read_json
 from fedkd.federation.privacy.keystream import KEY_FILE, load_noise_secret
+from fedkd.federation.privacy.ledger import LEDGER_FILE, iter_entries
 
 HASH_DIR = "rows"  # Each file's name starts with the number of its budget's first ledger entry.
 EQUAL_FILE = "equal.txt"  # the earlier samples that an operator has confirmed as coincidences
+COLUMN_SUFFIX = ".column"  # of a JSON file that names a dataset's group column
 MAX_EQUAL_SHARE = 0.05  # of a cohort, beyond the share that also repeats within it
 
 
@@ -36,14 +40,19 @@ class Cohort:
     is_new: bool = False
 
 
-def compare_cohort(root: Path, keys: Sequence[str], groups: Sequence[str] = ()) -> Cohort:
+def compare_cohort(
+    root: Path, keys: Sequence[str], groups: Sequence[str] = (), column: str | None = None
+) -> Cohort:
     """Look up samples in the earlier budgets of a client.
 
     Args:
         root: The client's state directory.
         keys: The content key of each sample.
         groups: The ID of each sample's person, if known.
+        column: The name of the column with these IDs.
     """
+    if other_group_columns(root, column):
+        return Cohort()
     earlier = earlier_datasets(root)
     used = set[str]().union(*earlier)
     if used and not (root / KEY_FILE).is_file():  # An overlap cannot be ruled out.
@@ -61,6 +70,24 @@ def compare_cohort(root: Path, keys: Sequence[str], groups: Sequence[str] = ()) 
     includes_dataset = any(2 * len(old & counts.keys()) >= len(old) for old in earlier)
     is_new = len(equal) < limit and not includes_dataset
     return Cohort(tuple(sorted(known)), equal, is_new)
+
+
+def other_group_columns(root: Path, column: str | None, without: int | None = None) -> list[str]:
+    """Describe the group columns other than ``column`` by which a client's budgets know people.
+
+    Args:
+        root: The client's state directory.
+        column: Its current ``data.group_column``.
+        without: The number of the current budget, to consider only earlier ones.
+    """
+    files = (root / HASH_DIR).glob(f"*{COLUMN_SUFFIX}")
+    used = {read_json(file) for file in files if not file.name.startswith(f"{without}-")}
+    others = sorted(repr(name) if name else "unset" for name in used - {column})
+    ledger = root / LEDGER_FILE
+    if others or column or not (ledger.is_file() and earlier_datasets(root, without)):
+        return others
+    # fedkd 0.4 did not record the name, but person-level releases had such a column.
+    return ["set"] if any(entry["unit"] == "person" for entry in iter_entries(ledger)) else []
 
 
 def hash_samples(root: Path, keys: Iterable[str]) -> list[str]:

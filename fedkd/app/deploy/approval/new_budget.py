@@ -22,11 +22,12 @@ from fedkd.app.tasks.classification.deployment import read_labeled_file
 from fedkd.errors import DataError, Notice
 from fedkd.federation.client_settings import ClientSettings, PrivateFile
 from fedkd.federation.privacy import budget
-from fedkd.federation.privacy.cohorts import Cohort, compare_cohort
+from fedkd.federation.privacy.cohorts import Cohort, compare_cohort, other_group_columns
 from fedkd.federation.protocol.job import JOB_FILE
 from fedkd.topics.config import PreprocessingConfig
 
 _MAX_SHOWN = 50
+_CARRIES_OVER = "If you go on, the spending of all earlier budgets counts toward the current one."
 
 
 @dataclass
@@ -56,15 +57,26 @@ def start_new_budget(
     state = folder / STATE_DIR
     settings = load_settings(folder)
     samples = read_samples(folder, settings)
-    cohort = compare_cohort(state, samples.keys, samples.groups)
+    column = settings.data.group_column
+    cohort = compare_cohort(state, samples.keys, samples.groups, column)
     sizes = _cohort_sizes(settings, samples, cohort) if cohort.is_new else {}
-    confirm(list(_describe(samples, cohort, sizes, is_lost=budget.is_ledger_lost(state))))
+    if others := other_group_columns(state, column):
+        text = (
+            f"Earlier budgets were spent with `data.group_column` {' and '.join(others)}, so their "
+            "people cannot be recognized in this data. A new budget needs the same column as all "
+            "earlier jobs. If you have just changed it, stop here and restore it."
+        )
+        confirm([Notice(text, code="other_group_column"), _CARRIES_OVER])
+    else:
+        confirm(list(_describe(samples, cohort, sizes, is_lost=budget.is_ledger_lost(state))))
 
     name, user = operator_identity(by)
     claim = "a cohort of other people" if cohort.is_new else "that the spending carries over"
     record = f"{name} (user {user}) confirmed {claim}. {reason}".strip()
     code = "ledger_lost" if budget.is_ledger_lost(state) else "budget_started"
-    if not budget.start_new_budget(state, settings.name, record, samples.keys, samples.groups):
+    if not budget.start_new_budget(
+        state, settings.name, record, samples.keys, samples.groups, column=column
+    ):
         if has_changed(folder):  # Otherwise it keeps the teachers and open jobs that it paid for.
             refresh_data(folder)
         return Notice("All earlier spending still counts.", code="budget_carried_over")
@@ -100,7 +112,7 @@ def _describe(
             "get one, stop here and keep only other people in the training and test files. To use "
             "the same people again, raise `epsilon` in policy.toml."
         )
-        yield "If you go on, the spending of all earlier budgets counts toward the current one."
+        yield _CARRIES_OVER
         return
     if cohort.known:
         text = f"{len(cohort.known):,} samples have known IDs. Jobs will leave them out."

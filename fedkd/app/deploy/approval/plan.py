@@ -62,6 +62,7 @@ from fedkd.federation.privacy import policy as policies
 from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.budget import check_coordinator_epsilon, open_budget
 from fedkd.federation.privacy.budget_split import share_noise
+from fedkd.federation.privacy.cohorts import COLUMN_SUFFIX
 from fedkd.federation.privacy.config import (
     MechanismSpec,
     PrivacyPolicy,
@@ -429,7 +430,9 @@ class JobPlan:
 
     def _current_cohort(self, samples: Samples, file: PrivateFile) -> Samples:
         """Leave out the people whose privacy budget is an earlier one."""
-        rows = open_budget(self.state, "").cohort_rows(samples.group)
+        budget = open_budget(self.state, "")
+        budget.check_group_column(self.settings.data.group_column)
+        rows = budget.cohort_rows(samples.group)
         count = len(samples.group) - len(rows)
         if not count:
             return samples
@@ -458,6 +461,8 @@ class JobPlan:
         file = self.state / DATA_DIR / f"{digest([dataset, keys])}.jsonl"
         if not file.is_file():
             dataset.write(file, keys)
+        if dataset:
+            write_json(file.with_suffix(COLUMN_SUFFIX), self.settings.data.group_column)
         for part in file.parent.glob(f"{file.stem}.*"):
             link.with_suffix(part.suffix).unlink(missing_ok=True)
             link.with_suffix(part.suffix).symlink_to(os.path.relpath(part, link.parent))
