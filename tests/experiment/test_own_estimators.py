@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from sklearn.datasets import load_wine
 from sklearn.decomposition import PCA
 from sklearn.discriminant_analysis import LinearDiscriminantAnalysis
 from sklearn.ensemble import BaggingClassifier
+from sklearn.naive_bayes import GaussianNB
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import FunctionTransformer
 from sklearn.svm import SVC
@@ -21,7 +23,9 @@ import fedkd
 from fedkd._utils import user_code
 from fedkd.app.deploy.students.validation import check_student
 from fedkd.app.experiment.python_inputs import open_scenario
+from fedkd.data.types import to_inputs
 from fedkd.errors import FedkdError, ModelError
+from fedkd.models.tabular.estimator import SklearnModel
 from fedkd.models.tabular.own_estimator import OwnEstimator
 from tests.errors import raises
 
@@ -76,18 +80,63 @@ def test_estimator_that_cannot_be_saved_is_refused_before_training():
 
 def test_file_cannot_bring_types_that_the_registered_estimator_lacks(tmp_path):
     fedkd.register(pipeline)
-    own = OwnEstimator("pipeline", {}).fit(X, Y)
+    own = OwnEstimator("pipeline").fit(X, Y)
     skops.io.dump(own.inner, file := tmp_path / "model.skops")
-    loaded = OwnEstimator.load(file, own.record, X.shape[1])
+    loaded = OwnEstimator.load(file, own.record, X.shape[1], 3)
     np.testing.assert_array_equal(loaded.predict_proba(X), own.predict_proba(X))
     skops.io.dump(pipeline(FunctionTransformer(os.getenv)), file)
     with pytest.raises(ModelError):
-        OwnEstimator.load(file, own.record, X.shape[1])
+        OwnEstimator.load(file, own.record, X.shape[1], 3)
 
 
-def test_file_cannot_point_a_pipeline_at_a_cache_of_pickles(tmp_path):
-    fedkd.register(pipeline)
-    own = OwnEstimator("pipeline", {}).fit(X, Y)
-    skops.io.dump(own.inner, file := tmp_path / "model.skops")
-    OwnEstimator.load(file, own.record | {"params": {"memory": "planted"}}, X.shape[1])
-    assert not (tmp_path / "planted").exists()
+class Logged(LinearDiscriminantAnalysis):
+    """Like CatBoost with its `train_dir`, it writes to a path that an argument chooses."""
+
+    def __init__(self, log=None):
+        super().__init__()
+        self.log = log
+
+    def fit(self, rows, labels):
+        if self.log:
+            Path(self.log).touch()
+        return super().fit(rows, labels)
+
+
+def save_crafted(**record) -> Path:
+    """Save a registered pipeline, and edit its metadata as an attacker would."""
+    fedkd.register(lambda: make_pipeline(PCA(5), Logged()), "logged")
+    rows = to_inputs(X)
+    classifier = SklearnModel(estimator="logged").fit(rows, Y, 3, public=rows, seed=0)
+    classifier.save(folder := Path("saved"), ["a", "b", "c"])
+    metadata = json.loads((folder / "fedkd.json").read_text())
+    metadata["own_estimator"] |= record
+    (folder / "fedkd.json").write_text(json.dumps(metadata))
+    return folder
+
+
+@pytest.mark.parametrize("argument", ["memory", "logged__log"])
+def test_folder_cannot_set_arguments_of_the_registered_estimator(argument):
+    SklearnModel.load(save_crafted(params={argument: "planted"}))
+    assert not Path("planted").exists()
+
+
+@pytest.mark.parametrize("classes", [[0, 1, 3], [0, 1, 2] * 10])
+def test_folder_cannot_list_other_classes_than_the_model_has(classes):
+    with pytest.raises(ModelError):
+        SklearnModel.load(save_crafted(classes=classes))
+
+
+def test_job_cannot_set_arguments_of_the_registered_estimator():
+    fedkd.register(Logged)
+    model = SklearnModel(estimator="Logged", params={"log": "planted"})
+    with raises(ModelError, key="model.params"):
+        model.check_files()
+    with raises(ModelError, key="model.params"):
+        model.fit_estimator(X, Y, seed=0)
+    assert not Path("planted").exists()
+
+
+def test_built_in_estimator_is_not_looked_up_in_installed_packages(monkeypatch):
+    monkeypatch.delattr(user_code, "metadata")
+    with open_scenario(BASE, {"teachers": GaussianNB()}) as scenario:
+        assert scenario.folder()

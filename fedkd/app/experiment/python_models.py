@@ -20,7 +20,7 @@ from fedkd.errors import ArgumentError, ArgumentTypeError, ScenarioError
 from fedkd.models.determinism import fork_rng
 from fedkd.models.modules.adapter import copy_module
 from fedkd.models.modules.model import FACTORY_ARGUMENTS, call_factory
-from fedkd.models.tabular.estimator import describe_estimator
+from fedkd.models.tabular.estimator import ESTIMATORS, describe_estimator
 
 Table = dict[str, Any]
 FINGERPRINT_LENGTH = 12
@@ -187,7 +187,7 @@ def bind_modules(values: Table, session: Session, identify: Callable[[Function],
     slots = [(table, key, table[key]) for table in tables for key in _CODE_KEYS if key in table]
     for table, key, given in slots:
         function = given
-        if isinstance(given, str):
+        if isinstance(given, str) and given not in ESTIMATORS:
             with suppress(ScenarioError):  # It is reported only if the model is needed.
                 function = find_function(given, key)
         if not callable(function):

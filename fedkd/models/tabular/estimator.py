@@ -88,7 +88,7 @@ class SklearnModel(EstimatorModel):
         "function that returns any other estimator.",
     )
     params: dict[str, JsonValue] = Field(
-        {}, description="Arguments of the estimator, as in { max_depth = 3 }."
+        {}, description="Arguments of a built-in estimator, as in { max_depth = 3 }."
     )
 
     @property
@@ -99,7 +99,7 @@ class SklearnModel(EstimatorModel):
     def check_files(self) -> None:
         """Fit a toy dataset, since scikit-learn only validates its arguments in ``fit``."""
         if self.is_registered:  # It may need more rows or columns.
-            OwnEstimator(self.estimator, self.params).check_saving()
+            self._own_estimator().check_saving()
         else:
             self.fit_estimator(np.eye(20), np.arange(20) % 2, seed=0)
 
@@ -110,6 +110,13 @@ class SklearnModel(EstimatorModel):
             return self.estimator not in ESTIMATORS and bool(find_function(self.estimator, ""))
         except ScenarioError:
             return False
+
+    def _own_estimator(self, seed: int = 0) -> OwnEstimator:
+        if self.params:
+            message = "$key is $value, but only built-in estimators take it."
+            hint = "Set these arguments where you construct the estimator."
+            raise ModelError(message, key="model.params", value=self.params, hint=hint)
+        return OwnEstimator(self.estimator, seed)
 
     def files(self) -> Iterator[Path]:
         """Yield the source files of a registered function whose name has no fingerprint."""
@@ -191,7 +198,7 @@ class SklearnModel(EstimatorModel):
             return dummy.DummyClassifier().fit(features, label)
         if is_own:
             with single_thread():
-                return OwnEstimator(self.estimator, self.params, seed).fit(features, label)
+                return self._own_estimator(seed).fit(features, label)
         estimator = ESTIMATORS[self.estimator]()
         is_student = soft is not None
         if is_student and not has_fit_parameter(estimator, "sample_weight"):
@@ -230,7 +237,7 @@ class SklearnModel(EstimatorModel):
         encoder = TableEncoder.load(metadata.values)
         num_classes = len(metadata.class_names)
         if record := metadata.values.get("own_estimator"):
-            own = OwnEstimator.load(folder / _FILE, record, encoder.dim)
+            own = OwnEstimator.load(folder / _FILE, record, encoder.dim, num_classes)
             return EstimatorClassifier(num_classes, encoder, own)
         estimator = read_estimator(folder / _FILE, encoder.dim, num_classes)
         if "student" not in metadata.values:

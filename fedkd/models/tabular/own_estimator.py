@@ -1,6 +1,7 @@
 """Teachers with scikit-learn's interface that are not built in, such as pipelines or XGBoost.
 
 Like a module, such an estimator is known by the name of a registered function that returns it.
+Only that function sets its arguments. They can name files and code, so no job or saved model may.
 """
 
 from __future__ import annotations
@@ -27,19 +28,17 @@ class OwnEstimator:
 
     Args:
         name: The name of the function that returns it.
-        params: Arguments to change.
         seed: Any ``random_state`` that is not set.
 
     Raises:
-        ModelError: If it predicts no probabilities, or does not take ``params``.
+        ModelError: If it predicts no probabilities, or cannot be built.
     """
 
-    def __init__(self, name: str, params: dict[str, Any], seed: int = 0) -> None:
+    def __init__(self, name: str, seed: int = 0) -> None:
         self.name = name
-        self.params = params
         self.classes_: Int64Array = np.arange(0)
         try:
-            self.inner = clone(find_function(name, _KEY)()).set_params(**params)
+            self.inner = clone(find_function(name, _KEY)())
         except (TypeError, ValueError) as error:
             raise self._error(f"Cannot build $key $value. {error}") from error
         if not hasattr(self.inner, "predict_proba"):
@@ -76,20 +75,22 @@ class OwnEstimator:
     @property
     def record(self) -> dict[str, Any]:
         """The metadata that :meth:`load` needs besides the skops file of ``inner``."""
-        return {"name": self.name, "params": self.params, "classes": self.classes_.tolist()}
+        return {"name": self.name, "classes": self.classes_.tolist()}
 
     @classmethod
-    def load(cls, file: Path, record: dict[str, Any], num_features: int) -> OwnEstimator:
-        """Read a file that has only such types as the registered estimator has after a toy fit.
+    def load(
+        cls, file: Path, record: dict[str, Any], num_features: int, num_classes: int
+    ) -> OwnEstimator:
+        """Read a file with the types that skops trusts, or that a toy fit of the estimator has.
 
-        The file thus cannot choose what is imported. Its arrays are not checked.
+        The file thus cannot choose what is imported or fitted. Its arrays are not checked.
         """
         skops = import_module("skops.io")
         find_function(record["name"], _KEY)  # Its error says how to register the function.
-        # A pipeline's `memory` is a directory from which the toy fit would read pickles.
-        params = {k: v for k, v in record["params"].items() if k.split("__")[-1] != "memory"}
-        estimator = cls(record["name"], params)
-        classes = np.array(record["classes"], np.int64)
+        estimator = cls(record["name"])
+        classes = np.intersect1d(record["classes"], np.arange(num_classes)).astype(np.int64)
+        if classes.tolist() != record["classes"]:
+            raise corrupt_model_error("estimator", file, "its classes are unknown")
         label = np.resize(classes, _TOY_SAMPLES_PER_CLASS * len(classes) + num_features)
         rows = np.random.default_rng(0).random((len(label), num_features), np.float32)
         with warnings.catch_warnings(action="ignore"):

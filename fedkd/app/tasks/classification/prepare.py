@@ -53,7 +53,7 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods import Method, needs_bias, parse_methods
 from fedkd.methods.feature_distillation import FeatureMethod
-from fedkd.models import ModelConfig, TrainableModel, parse_model, parse_teachers
+from fedkd.models import MODELS, ModelConfig, TrainableModel, parse_model, parse_teachers
 from fedkd.models.base import EstimatorModel
 from fedkd.models.hf.hub import local_model_files
 from fedkd.models.modules.model import ModuleModel
@@ -132,13 +132,14 @@ def input_hashes(scenario: Scenario) -> dict[str, str]:
         with suppress(ModelError):  # reported when the teacher is checked
             files |= list_files(CallableTeacher(function=function).files())
     functions = (
-        model.settings.get(key)
-        for model in models
-        for key in ("factory", "training_step", "estimator")
+        model.settings.get(key) for model in models for key in ("factory", "training_step")
     )
     for function in filter(None, functions):
         with suppress(ScenarioError):  # reported when the model is checked
             files |= list_files(function_files(function, "model"))
+    for estimator in filter(None, (model.settings.get("estimator") for model in models)):
+        table = {"model": "sklearn", "estimator": str(estimator)}
+        files |= list_files(MODELS.parse(table, "teacher").files())
     for module in plugin_modules(scenario.plugins):  # the plugin itself is in the config hash
         files |= list_files(source_files(module)[1:])
     files |= local_model_files(names)
