@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import logging
 import os
+import random
 import sys
 from collections.abc import Callable, Iterator
 from functools import cache
@@ -20,6 +21,8 @@ from hypothesis import HealthCheck, settings
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.garbage_collection import tune_gc
 from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.generators.base import DEFAULT_PERTURBATION
+from tests.subprocess_site import seeded_secrets
 
 if TYPE_CHECKING:
     from fedkd.federation.run_directory import RunDirectory
@@ -36,8 +39,11 @@ os.environ.setdefault("HF_HUB_OFFLINE", "1")
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 tune_gc()
 # Hypothesis's time limits fail on a busy machine, above all while it fills an empty cache.
-settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("untimed")
+settings.register_profile("explore", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("reproducible", settings.get_profile("explore"), derandomize=True)
+settings.load_profile("reproducible")
+seeded_secrets.install()
+object.__setattr__(DEFAULT_PERTURBATION, "key", bytes(range(32)))  # It was drawn on import.
 # Typer would build all commands for each of several hundred calls, in a quarter of a second.
 typer.main.get_command = cache(typer.main.get_command)
 SUBPROCESS_SITE = str(Path(__file__).with_name("subprocess_site"))
@@ -91,6 +97,34 @@ def pytest_collection_finish() -> None:
     export = sys.modules.get("torch._export.utils")
     if hasattr(export, "_materialize_cpp_cia_ops"):
         export._materialize_cpp_cia_ops = cache(export._materialize_cpp_cia_ops)
+
+
+def seed_global_generators() -> None:
+    random.seed(0)
+    np.random.seed(0)
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.manual_seed(0)
+
+
+def pytest_collectstart() -> None:
+    """Seed the constants of each test module."""
+    seed_global_generators()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_fixture_setup(fixturedef):
+    """Seed each fixture by itself, so that it does not matter which test requests it first."""
+    seed_global_generators()
+    with seeded_secrets.seeded(fixturedef.argname):
+        return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item):
+    """Give a test the same noise in every session, whichever tests ran before it."""
+    seed_global_generators()
+    with seeded_secrets.seeded(item.name):
+        return (yield)
 
 
 @pytest.fixture(scope="session")

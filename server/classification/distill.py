@@ -150,14 +150,14 @@ class StudentTrainer:
             views: Each one's ensemble, by its key.
             spaces: Each one's classes and ground cost.
             positive: Index of the positive class.
-            start: The class prototypes, or the directory of the rounds' student, if any.
+            start: A classifier to warm-start from, or the directory of the rounds' student, if any.
         """
         trainer = replace(self, positive=positive)
         if isinstance(start, Path):
             trainer = replace(trainer, init_from=start, is_continued=True)
         elif start is not None:
-            trainer = replace(trainer, init_from=self.folder.root / "prototypes")
-            start.save(self.folder.root / "prototypes", self.class_names)
+            trainer = replace(trainer, init_from=self.folder.root / "warm_start")
+            start.save(self.folder.root / "warm_start", self.class_names)
         results = run_tasks(
             Task(
                 distill_student,

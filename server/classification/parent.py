@@ -1,7 +1,7 @@
 """The earlier student from which a retraining job starts.
 
-It teaches through its predictions on the new queries, not through its weights. The new student may
-thus have another architecture, and its preprocessing fits the clients' current data.
+It teaches through its predictions on the new queries. The new student may thus have another
+architecture, and its preprocessing fits the clients' current data.
 """
 
 from __future__ import annotations
@@ -23,10 +23,13 @@ from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.base import Method
 from fedkd.metrics.comparison import compare_models
+from fedkd.models import Classifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.training.trainer import predict_proba
+from fedkd.pipeline.fitting import StudentSetup
 from fedkd.pipeline.queries import Queries
 from fedkd.pipeline.rounds import RoundsResult
+from fedkd.pipeline.student import MAX_VERIFIED_SAMPLES
 from fedkd.transport.ground_cost import LabelSpace
 
 
@@ -78,6 +81,24 @@ class Parent:
         weights = [inherited or num_samples, num_samples]  # fedkd 0.4 recorded no size.
         pooled = softmax(np.average(logits, axis=0, weights=weights))
         return view.with_soft_labels(pooled.astype(np.float32))
+
+    @single_thread()
+    def warm_start(self, setup: StudentSetup) -> Classifier | None:
+        """Return a new student with the parent's weights, if they mean the same in its model.
+
+        Queries from a small, noisy cohort may lack whole categories, about which the parent's
+        predictions then teach nothing.
+        """
+        if setup.init_from is not None or not setup.model.uses_gradients:
+            return None
+        student = setup.build()
+        try:
+            student.module.load_state_dict(self.student.model.module.state_dict())
+        except RuntimeError:  # The architectures differ.
+            return None
+        samples = setup.transfer[:MAX_VERIFIED_SAMPLES]
+        is_same = np.allclose(predict_proba(student, samples), self.predict(samples), atol=1e-3)
+        return student if is_same else None
 
     def compare(self, test_probs: Float64Array | None, rounds: RoundsResult | None) -> str:
         """Say how the new student compares, as far as the server can tell.

@@ -102,14 +102,16 @@ def run_pipeline(
     targets: Mapping[str, TeacherPredictions] = views
     if soft_labels is not None:
         targets = {key: view.with_soft_labels(soft_labels) for key, view in views.items()}
+    inherited = None
     if parent is not None and kept is None:  # No validation has weighed it against the new data.
         targets = {m.key: parent.pool(queries, m, targets[m.key], spaces[m.key]) for m in methods}
+        inherited = parent.warm_start(setup)
     follow_ups = [q for m in methods for q in follow_up_queries(m, targets[m.key], spaces[m.key])]
     if follow_ups and rounds is not None and not settings.has_teachers:
         collector.answer_follow_ups(refit(0, targets[main.key], None, None), follow_ups)
         follow_ups = []
     targets = collector.follow_up(targets, follow_ups)
-    start = kept or start_from_prototypes(setup, queries)
+    start = kept or inherited or start_from_prototypes(setup, queries)
     students = trainer.train(methods, targets, spaces, positive=positive, start=start)
     learned_from_teachers = soft_labels is None and parent is None
     return Outcome(replies, targets if learned_from_teachers else views, students, rounds)

@@ -34,6 +34,7 @@ from tests.deploy.reviews import configure
 from tests.deploy.students import completed, download, serve
 from tests.errors import raises
 from tests.patients import patients
+from tests.subprocess_site.seeded_secrets import seeded
 
 pytestmark = pytest.mark.slow
 
@@ -112,13 +113,35 @@ def test_job_that_does_not_fit_its_parent_is_refused(root, first, setting):
         retrain(root, server_run(root, first), *PLAIN, setting)
 
 
-def test_private_job_inherits_its_parents_knowledge_and_missing_guarantee(root, first):
-    parent = server_run(root, first)
+def enroll_small_cohorts(root):
     for index, name in enumerate(hospitals.NAMES):
         client = root / "clients" / name
         set_policy(client, TEACHING)
         patients(50, 40 + index).to_csv(client / "test.csv", index=False)
         assert new_cohort(client, patients(20, 30 + index))[0] == "budget_started"
+
+
+def test_small_private_job_does_not_learn_as_much_without_a_parent(root, first):
+    enroll_small_cohorts(root)
+    runs = server_run(root, first), run_job(root, submit(root, *PRIVATE))
+    before, after = (fedkd.load_student(run.root).predict(patients(500, 50)) for run in runs)
+    assert np.mean(before == after) < 0.85
+
+
+def test_private_job_may_have_another_architecture_than_its_parent(root, first):
+    enroll_small_cohorts(root)
+    parent = server_run(root, first)
+    run = run_job(root, retrain(root, parent, *PRIVATE, "student.hidden_sizes=[64]"))
+    assert (2, 64) in [tensor.shape for tensor in read_weights(run.root / "student").values()]
+    queries = run.public_inputs("transfer")
+    before, after = (fedkd.load_student(each.root).predict(queries) for each in (parent, run))
+    assert np.mean(before == after) > 0.9
+
+
+def test_private_job_inherits_its_parents_knowledge_and_missing_guarantee(root, first):
+    parent = server_run(root, first)
+    client = root / "clients/d"
+    enroll_small_cohorts(root)
     job = retrain(root, parent, *PRIVATE)
     rows = patients(500, 50)
     before = fedkd.load_student(parent.root).predict(rows)
@@ -178,3 +201,15 @@ def test_known_people_stay_out_of_a_new_budget(tmp_path):
         approve(client, job)
     (client / "lost.key").rename(client / "state/noise.key")
     assert new_cohort(client, old.assign(id="x" + old["id"]))[0] == "budget_carried_over"
+
+
+def test_private_jobs_differ_only_by_the_clients_secrets(root, tmp_path):
+    """Every threshold on a deployed job's result relies on this."""
+    enroll_small_cohorts(root)
+    votes = []
+    for index, seed in enumerate("aab"):
+        copy = shutil.copytree(root, tmp_path / str(index), symlinks=True)
+        with seeded(seed):
+            run = run_job(copy, submit(copy, *PRIVATE))
+        votes.append({e["sha256"] for e in run.records("ledger") if e["kind"] == "votes"})
+    assert votes[0] == votes[1] != votes[2]

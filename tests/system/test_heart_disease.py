@@ -18,6 +18,7 @@ from fedkd.app.deploy import daemon
 from fedkd.data.catalog.recipes import bundled_schema
 from fedkd.federation.run_directory import RunDirectory
 from tests.shell import run_script, shell_script
+from tests.subprocess_site.seeded_secrets import SEED_VARIABLE
 from tests.system.deployment import free_ports
 
 PAGE = heart_tutorial.PAGE.read_text(encoding="utf-8")
@@ -78,6 +79,7 @@ def test_tutorial_deploys_a_private_job_and_no_patient_reaches_the_server(tmp_pa
     for seed, (name, (size, rate)) in enumerate(HOSPITALS.items()):
         generate_patients(size, rate, seed).to_csv(dataset / f"{name}.csv", index=False)
     monkeypatch.setenv("FEDKD_DATA", str(dataset.parent))
+    monkeypatch.setenv(SEED_VARIABLE, "0")
     monkeypatch.chdir(tmp_path)
     try:
         run_script(shell_script(PAGE).replace("18443", str(*free_ports(1))), shrink)
@@ -93,7 +95,7 @@ def test_tutorial_deploys_a_private_job_and_no_patient_reaches_the_server(tmp_pa
     new = generate_patients(1000, 0.5, seed=99)
     for run in ("runs/heart", "runs/private", deployed / "student", "cleveland/personalized"):
         risks = fedkd.load_student(run).predict_proba(new)[:, 1]
-        assert roc_auc_score(new.disease, risks) > 0.75, run  # a deployment's noise is not seeded
+        assert roc_auc_score(new.disease, risks) > 0.75, run
     assert len(pd.read_csv("risks.csv")) == 60
 
     for name in HOSPITALS:
