@@ -62,7 +62,7 @@ class Callback:
         """Handle the start of a seed's run."""
 
     def on_round_end(self, metrics: RoundMetrics) -> None:
-        """Handle the outcome of a round, before the next one starts."""
+        """Handle the ``metrics`` of a round, before the next one starts."""
 
     def on_train_end(self, seed: int) -> None:
         """Handle the completion of a seed's students. It is not called if their training fails."""

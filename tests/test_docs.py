@@ -51,7 +51,8 @@ def page_text(name: str) -> str:
 
 
 def commands() -> list[str]:
-    lines = (line for block in code_blocks("") for line in block.splitlines())
+    lines = [line for block in code_blocks("") for line in block.splitlines()]
+    lines += re.findall(r"`(fedkd [^`]+)`", PAGES[0].read_text("utf-8"))
     return sorted({line for line in lines if re.match(r"(FEDKD_DATA=\S+ )?fedkd ", line)})
 
 

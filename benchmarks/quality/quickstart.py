@@ -1,4 +1,4 @@
-"""Record the quickstart's table for the README: ``python -m benchmarks.quality.quickstart``."""
+"""Update the quickstart's table in the docs: ``python -m benchmarks.quality.quickstart``."""
 
 from __future__ import annotations
 
@@ -11,11 +11,15 @@ from fedkd.app.report.summary import summarize
 from fedkd.app.report.summary_text import overview_header, overview_rows
 from fedkd.app.report.terminal.table import format_table
 
-RESULT = Path(__file__).parents[1] / "results" / "quickstart.txt"
+ROOT = Path(__file__).parents[2]
+RESULT = ROOT / "benchmarks" / "results" / "quickstart.txt"
+PAGES = (ROOT / "README.md", ROOT / "docs" / "index.md")
 
 if __name__ == "__main__":
     with TemporaryDirectory() as folder:
         results = load_results(fedkd.run("quickstart", {"run.output_dir": folder}).folder)
         summary = summarize(results)
         table = format_table(overview_header(summary), overview_rows(results, summary))
-    RESULT.write_text(f"{table}\n", encoding="utf-8")
+    previous = RESULT.read_text("utf-8")
+    for file in (RESULT, *PAGES):
+        file.write_text(file.read_text("utf-8").replace(previous, f"{table}\n"), "utf-8")

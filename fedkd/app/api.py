@@ -36,6 +36,13 @@ def plan(
     The arguments and errors are those of :func:`run`. Printing the plan shows each client's dataset
     size, uploads and privacy guarantee, like ``fedkd check``.
 
+    Args:
+        scenario: The name of a bundled example, a TOML file, a dict or a ``Scenario``.
+        overrides: Settings to change, with dotted keys or as nested dicts. None removes a key.
+        student: A built-in model's name, an estimator or a function that returns an ``nn.Module``.
+        teachers: One such model for all clients, a list with one per client, or a dict by name.
+        training_step: A function ``(module, inputs, loss_fn) -> loss`` that trains your modules.
+
     Example:
         >>> len(plan("quickstart", {"clients.count": 3}).clients)
         3

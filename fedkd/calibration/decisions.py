@@ -222,7 +222,7 @@ class DecisionRule:
         return replace(rule, name=name or self.name)
 
     def decide(self, probs: FloatArray) -> Int64Array:
-        """Return class indices, shape (num_samples,), for probabilities (num_samples, num_classes).
+        """Return class indices, shape (num_samples,), for ``probs`` (num_samples, num_classes).
 
         Raises:
             ValueError: If the rule's parameter does not fit the number of classes.
@@ -236,12 +236,12 @@ class DecisionRule:
         return np.asarray(probs.argmax(axis=1), np.int64)
 
     def save(self, folder: Path) -> None:
-        """Write ``decision_rule.json`` to a model's directory."""
+        """Write ``decision_rule.json`` to a model's ``folder``."""
         write_json(folder / RULE_FILE, asdict(self))
 
     @classmethod
     def load(cls, folder: Path) -> DecisionRule:
-        """Read the rule of a saved model, which is ``argmax`` if it has none.
+        """Read the rule of the model in ``folder``, which is ``argmax`` if it has none.
 
         Raises:
             ModelError: If the file is corrupt.

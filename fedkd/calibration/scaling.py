@@ -65,7 +65,7 @@ class Calibration:
     temperature_source: TemperatureSource = "none"
 
     def apply(self, probs: FloatArray) -> Float64Array:
-        """Calibrate probabilities of shape (num_samples, num_classes)."""
+        """Calibrate the probabilities ``probs``, shape (num_samples, num_classes)."""
         logits = np.log(np.maximum(probs, TINY, dtype=np.float64))
         return softmax(logits / self.temperature + self._offsets)
 
@@ -91,12 +91,12 @@ class Calibration:
         return prior if is_checked else f"{prior} {UNCHECKED_CONFIDENCE}"
 
     def save(self, folder: Path) -> None:
-        """Write ``calibration.json`` to a model's directory."""
+        """Write ``calibration.json`` to a model's ``folder``."""
         write_json(folder / CALIBRATION_FILE, asdict(self))
 
     @classmethod
     def load(cls, folder: Path) -> Calibration:
-        """Read the calibration that a saved model includes, which is the identity if it has none.
+        """Read the calibration that the model in ``folder`` includes, or else the identity.
 
         Raises:
             ModelError: If the file is corrupt.

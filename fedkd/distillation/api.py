@@ -106,7 +106,11 @@ class DistillResult(TrainedClassifier):
         return self.model.module if self._takes_raw_inputs else self
 
     def save(self, folder: str | Path) -> None:
-        """Save a built-in student for ``load_student``, or your module's weights as safetensors."""
+        """Save a built-in student for ``load_student``, or your module's weights as safetensors.
+
+        Args:
+            folder: The output directory.
+        """
         folder = Path(folder)
         (folder / LAYOUT_FILE).unlink(missing_ok=True)  # of an earlier LELP student
         if self._takes_raw_inputs:

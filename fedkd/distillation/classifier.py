@@ -79,7 +79,12 @@ class TrainedClassifier:
 
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> TrainedClassifier:
-        """Load a student's directory. ``fedkd.load_student`` also finds it in a run."""
+        """Load a student's directory. ``fedkd.load_student`` also finds it in a run.
+
+        Args:
+            folder: The directory of a saved student.
+            cache_dir: A directory in which to cache a frozen encoder's embeddings.
+        """
         return cls(
             load_classifier(folder, cache_dir),
             load_class_names(folder),
@@ -117,17 +122,30 @@ class TrainedClassifier:
         return len(self.spec.schema.get("columns", self.feature_names_in_))
 
     def predict(self, inputs: Any) -> AnyArray:
-        """Return the label that ``rule`` picks for each sample, shape (num_samples,)."""
+        """Return the label that ``rule`` picks for each sample, shape (num_samples,).
+
+        Args:
+            inputs: A batch of raw samples like those in training, such as a DataFrame, an array, or
+                a list of texts or images. The student does its own preprocessing.
+        """
         probs = self.output_probabilities(inputs)
         labels: AnyArray = self.labels.decode(self.class_names)[self.rule.decide(probs)]
         return labels
 
     def predict_proba(self, inputs: Any) -> Float64Array:
-        """Return probabilities in the order of ``classes_``, shape (num_samples, num_classes)."""
+        """Return probabilities in the order of ``classes_``, shape (num_samples, num_classes).
+
+        Args:
+            inputs: Raw samples, as in :meth:`predict`.
+        """
         return self.output_probabilities(inputs)[:, self._class_order]
 
     def predict_log_proba(self, inputs: Any) -> Float64Array:
-        """Return the logarithm of :meth:`predict_proba`, shape (num_samples, num_classes)."""
+        """Return the logarithm of :meth:`predict_proba`, shape (num_samples, num_classes).
+
+        Args:
+            inputs: Raw samples, as in :meth:`predict`.
+        """
         probs = self.predict_proba(inputs)
         with np.errstate(divide="ignore"):  # As in scikit-learn, a probability of 0 gives -inf.
             return np.log(probs)
@@ -139,6 +157,9 @@ class TrainedClassifier:
     def predict_expected(self, inputs: Any) -> Float64Array:
         """Return the expected value of a binned continuous target, shape (num_samples,).
 
+        Args:
+            inputs: Raw samples, as in :meth:`predict`.
+
         Raises:
             TypeError: If the student was not trained with ``labels.bins``.
         """
@@ -148,7 +169,12 @@ class TrainedClassifier:
         return expected_values(self.output_probabilities(inputs), np.array(self.bins.values))
 
     def score(self, inputs: Any, y: Any, sample_weight: Any = None) -> float:
-        """Return the accuracy of :meth:`predict` on the labels ``y``, shape (num_samples,).
+        """Return the accuracy of :meth:`predict`.
+
+        Args:
+            inputs: Raw samples, as in :meth:`predict`.
+            y: True labels, shape (num_samples,).
+            sample_weight: Weights of the samples, shape (num_samples,). They are equal by default.
 
         Raises:
             ValueError: If ``y`` has another shape, or only one of ``y`` and ``classes_`` is text.
@@ -173,11 +199,11 @@ class TrainedClassifier:
         )
 
     def get_params(self, deep: bool = True) -> dict[str, Any]:
-        """Return no hyperparameters, since a student cannot be fit again."""
+        """Return no hyperparameters, whatever ``deep`` is, since a student cannot be fit again."""
         return {}
 
     def set_params(self, **params: Any) -> Self:
-        """Return the student, or raise ``ValueError`` for any hyperparameter, since it has none."""
+        """Return the student, or raise ``ValueError`` for any ``params``, since it has none."""
         for name, value in params.items():
             hint = "Use `with_rule` to change its decisions, or distill another student."
             message = "Cannot set $key of a distilled student."
@@ -278,7 +304,7 @@ class TrainedClassifier:
         return table.drop(list(map(inspection.missing_indicator, complete)), errors="ignore")
 
     def format_tree(self, max_depth: int = 10) -> str:
-        """Return the top levels of a decision tree student as text, in the original units.
+        """Return the top ``max_depth`` levels of a tree student as text, in the original units.
 
         Raises:
             TypeError: If the student is not a ``DecisionTreeClassifier``.
@@ -305,7 +331,11 @@ class TrainedClassifier:
         return TableMasker(background, columns)
 
     def check_coverage(self, datasets: Mapping[str, Inputs]) -> list[Notice]:
-        """Return warnings about what the model cannot see in named inputs, or has never seen."""
+        """Return warnings about what the model cannot see in named inputs, or has never seen.
+
+        Args:
+            datasets: The inputs to check, by the name to use in warnings.
+        """
         if self.reference is None:
             return []
         texts = [text for inputs in datasets.values() for text in inputs.as_text()]

@@ -59,7 +59,7 @@ class ReceivedStudent:
         return load_classifier(self._folder, self._cache_dir)
 
     def logits(self, inputs: Inputs) -> Float64Array:
-        """Predict any samples, shape (num_samples, num_classes)."""
+        """Return the logits of any ``inputs``, shape (num_samples, num_classes)."""
         from fedkd.models.training.trainer import predict_logits  # noqa: PLC0415  # imports PyTorch
 
         return predict_logits(self._classifier, inputs)
@@ -130,10 +130,10 @@ class Site(Protocol):
         """A private directory for the features of frozen encoders."""
 
     def seed(self, purpose: str) -> int:
-        """Derive a seed for this run, client and round. It is not secret."""
+        """Derive a seed for this run, client, round and ``purpose``. It is not secret."""
 
     def cached(self, key: str, compute: Callable[[], Float64Array]) -> Float64Array:
-        """Compute a private array once. Besides the data, it may depend only on ``key``."""
+        """Call ``compute`` once. Its private array may depend only on the data and on ``key``."""
 
     def log(self, error: Exception) -> None:
         """Record an error for the client's operator, without telling the server."""
@@ -263,23 +263,31 @@ class Federation(Protocol):
         """Within the ``rounds`` of ``students.distill``, trains the students of those rounds."""
 
     def begin_round(self, index: int, among: Collection[str]) -> None:
-        """Start a round that has its own sample of clients, and its own students."""
+        """Start round ``index``, with the sampled clients ``among`` and its own students."""
 
     def present(self, *, sampled_only: bool = True) -> Mapping[str, Member]:
-        """Ask which of the round's clients, or of all, are there now. The reply is not journaled.
+        """Ask which clients are available now. The reply is not journaled.
+
+        Args:
+            sampled_only: Whether to return only the clients that were sampled for this round.
 
         Raises:
             QuorumError: If they are too few.
         """
 
     def require_quorum(self, stage: str, clients: Collection[str]) -> None:
-        """Raise ``QuorumError`` if these clients are too few for the round."""
+        """Raise ``QuorumError`` for the named ``stage`` if ``clients`` are too few."""
 
     def lacks_budget(self, error: QuorumError) -> bool:
         """Return whether exhausted privacy budgets caused an error, so that no retry can help."""
 
     def send(self, name: str, index: int, value: Mapping[str, Any] | RoundStudent) -> None:
         """Set the input of round ``index``. A client gets it before the first step that reads it.
+
+        Args:
+            name: The name of an ``Input`` in the schedule.
+            index: Its round.
+            value: Arrays by name, with the declared shapes, or a student.
 
         Raises:
             ReleaseError: If the input is not scheduled, has other shapes or had another value.
@@ -332,10 +340,15 @@ class Federation(Protocol):
         """
 
     def once(self, key: str, compute: Callable[[], Arrays]) -> Arrays:
-        """Compute arrays that a resumed run could not reproduce, such as those trained on a GPU."""
+        """Compute arrays that a resumed run could not reproduce, such as those trained on a GPU.
+
+        Args:
+            key: A name for the result that is unique in the run.
+            compute: Returns the arrays by name. It is not called if they are already stored.
+        """
 
     def report(self, event: RoundMetrics | Notice) -> None:
-        """Show the user the outcome of a round, or a warning."""
+        """Show the user an ``event``: the outcome of a round, or a warning."""
 
 
 @dataclass(frozen=True)
@@ -385,11 +398,19 @@ class Algorithm(BaseConfig):
 
     @abstractmethod
     def schedule(self, facts: Facts) -> Iterable[Step]:
-        """Yield every step that :meth:`run` may ask for, in order."""
+        """Yield every step that :meth:`run` may ask for, in order.
+
+        Args:
+            facts: The job's public facts, such as its number of classes.
+        """
 
     @abstractmethod
     def run(self, federation: Federation) -> Arrays | None:
-        """Run the server's side, and return the arrays to save. With a student, it need not."""
+        """Run the server's side, and return the arrays to save. With a student, it need not.
+
+        Args:
+            federation: Sends inputs to the clients, and sums or gathers their steps.
+        """
 
     def opening(
         self,
@@ -408,7 +429,11 @@ class Algorithm(BaseConfig):
         return Opening()
 
     def checked_schedule(self, facts: Facts) -> Schedule:
-        """Return the steps of :meth:`schedule`, or raise ``ScenarioError`` if they are invalid."""
+        """Return the steps of :meth:`schedule`, or raise ``ScenarioError`` if they are invalid.
+
+        Args:
+            facts: The job's public facts, such as its number of classes.
+        """
         schedule = Schedule.of(self.schedule(facts), facts)
         lacks_student = schedule.sends_students and not self.has_student
         needs_teachers = any(step.on_teacher for step in schedule)

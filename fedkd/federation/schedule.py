@@ -111,7 +111,7 @@ class Input:
         return data
 
     def decode(self, data: bytes) -> Values:
-        """Return the arrays in untrusted bytes, or raise ``ReleaseError`` if they are invalid."""
+        """Return the arrays in untrusted ``data``, or raise ``ReleaseError`` if it is invalid."""
         shapes = self.shapes or {}
         if self.at_most:
             shapes, data = unpack_shapes(data, shapes)

@@ -75,7 +75,12 @@ class KDLoss(nn.Module):
         self.validate_args = validate_args
 
     def forward(self, logits: Tensor, targets: TensorLike) -> Tensor:
-        """Compute the loss of logits, shape (..., num_classes), for probabilities or indices."""
+        """Compute :func:`kd_loss`.
+
+        Args:
+            logits: Student logits, shape (..., num_classes).
+            targets: Teacher probabilities of the same shape, or class indices.
+        """
         return kd_loss(
             logits,
             targets,

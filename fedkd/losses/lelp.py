@@ -95,6 +95,9 @@ class SubclassProjection:
     def transform(self, embeddings: Embeddings) -> Embeddings:
         """Return p(pseudo-subclass | class), shape (num_samples, num_classes, num_subclasses).
 
+        Args:
+            embeddings: The teacher's embeddings, shape (num_samples, embedding_dim).
+
         Raises:
             ValueError: If :meth:`fit` has not been called, or an argument is invalid.
         """
@@ -111,7 +114,7 @@ class SubclassProjection:
     def fit_transform(
         self, embeddings: Embeddings, targets: TensorLike, head_weight: TensorLike | None = None
     ) -> Embeddings:
-        """Call :meth:`fit` and then :meth:`transform` on the same embeddings."""
+        """Call ``fit(embeddings, targets, head_weight)``, and then ``transform(embeddings)``."""
         return self.fit(embeddings, targets, head_weight).transform(embeddings)
 
 
@@ -214,7 +217,13 @@ class LELPLoss(nn.Module):
         self.validate_args = validate_args
 
     def forward(self, logits: Tensor, targets: TensorLike, subclass_probs: TensorLike) -> Tensor:
-        """Compute the loss of logits, shape (batch_size, ..., num_classes, num_subclasses)."""
+        """Compute :func:`lelp_loss`.
+
+        Args:
+            logits: Student logits, shape (batch_size, ..., num_classes, num_subclasses).
+            targets: The teacher's class probabilities, as in :func:`lelp_loss`.
+            subclass_probs: p(pseudo-subclass | class), from :class:`SubclassProjection`.
+        """
         return lelp_loss(
             logits,
             targets,

@@ -184,6 +184,10 @@ class Method(BaseConfig):
 
         This is also called on the test set, where clients only release probabilities. By default it
         therefore returns None if the method needs anything else.
+
+        Args:
+            predictions: The teachers' predictions.
+            space: The classes and their ground cost.
         """
         if self.requirements.follow_ups:
             return None
@@ -196,6 +200,10 @@ class Method(BaseConfig):
 
         They are all close to the student. The default is :meth:`ensemble` or, if the method only
         reads their mean, that mean.
+
+        Args:
+            predictions: The teachers' predictions.
+            space: The classes and their ground cost.
         """
         own = None if self.requirements.predictions == "mean" else self.ensemble(predictions, space)
         return mixture(predictions, self.weights) if own is None else own
@@ -222,6 +230,10 @@ class Method(BaseConfig):
         """Return any soft labels, shape (num_samples, num_classes), to fit before :meth:`loss`.
 
         Cross-entropy to them gives a start to a loss whose gradient can vanish.
+
+        Args:
+            predictions: The teachers' predictions.
+            space: The classes and their ground cost.
         """
         return None
 
@@ -238,7 +250,11 @@ class Method(BaseConfig):
         return ()
 
     def iter_chunks(self, predictions: Ensemble) -> Iterator[tuple[Float32Array, Float32Array]]:
-        """Yield chunks of probs (samples, teachers, classes) and weights (samples, teachers)."""
+        """Yield chunks of probs (samples, teachers, classes) and weights (samples, teachers).
+
+        Args:
+            predictions: The teachers' predictions, which need not fit in memory.
+        """
         chunks = iter_chunks(predictions, self.weights, normalize=self.normalize_weights)
         return ((probs.swapaxes(0, 1), weights.T) for probs, weights in chunks)
 

@@ -32,10 +32,13 @@ class Student(Protocol):
         """The class labels, or the top words of each topic, shape (num_classes,)."""
 
     def predict(self, inputs: Any, /) -> AnyArray:
-        """Return each sample's label or largest topic, shape (num_samples,)."""
+        """Return the label or largest topic of each of the ``inputs``, shape (num_samples,)."""
 
     def predict_proba(self, inputs: Any, /) -> Float64Array:
         """Return class probabilities or topic proportions, shape (num_samples, num_classes).
 
         Rows sum to 1, or are NaN if no word of the text is in a topic model's vocabulary.
+
+        Args:
+            inputs: A batch of raw samples, such as a DataFrame or a list of texts.
         """

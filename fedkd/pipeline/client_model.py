@@ -87,7 +87,12 @@ class ClientModel:
         return self.data.training_labels
 
     def train(self, epochs: int, added_loss: Callable[[Batch], Tensor] | None = None) -> None:
-        """Train on the private samples with cross-entropy, plus any ``added_loss`` of a batch."""
+        """Train on the private samples with cross-entropy, plus any ``added_loss`` of a batch.
+
+        Args:
+            epochs: Number of passes over the samples.
+            added_loss: Maps a :class:`Batch` to a differentiable scalar.
+        """
         classifier = self.classifier
         num_classes = classifier.num_classes
         labels = torch.from_numpy(self.labels)
@@ -133,7 +138,7 @@ class ClientModel:
         return embeddings.embed(self.classifier, self._inputs if inputs is None else inputs)
 
     def save(self, folder: Path) -> None:
-        """Save the model for ``fedkd.load_student``. The runtime does this after each step."""
+        """Save to ``folder`` for ``fedkd.load_student``, as the runtime does after each step."""
         self.classifier.save(folder, self.class_names)
         InputSpec.of(self.data.inputs).save(folder)
         (folder / README_FILE).unlink(missing_ok=True)  # The card describes a shareable student.

@@ -15,7 +15,7 @@ from fedkd.app.report.formatting import format_bytes
 from fedkd.app.report.opening import opening_html
 from fedkd.app.report.results import read_result
 from fedkd.app.report.summary import summarize
-from fedkd.app.report.summary_text import overview_rows
+from fedkd.app.report.summary_text import describe_charged_rounds, overview_rows
 from fedkd.app.scenario.baselines import BaselineConfig
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.fedavg import FedAvgTrainer, tune_learning_rate
@@ -122,11 +122,26 @@ def test_run_reports_fedavg_accuracy_and_bytes(tmp_path: Path) -> None:
     local = max(s["accuracy"] for name, s in result.baselines.items() if "teacher/" in name)
     assert local < fedavg["accuracy"] == pytest.approx(fedavg["rounds"][-1]["accuracy"])
     assert 0 < result.training_bytes[0] < sum(up for up, _ in result.traffic.values())
-    rounds = fedavg["rounds"]
-    rows = {name: cells for name, *cells in overview_rows([result], summarize([result]))}
-    assert rows["fedavg"][2:4] == [str(len(rounds)), format_bytes(rounds[-1]["up"])]
     opening = opening_html([result], summarize([result]))
     assert f"{fedavg['accuracy']:.3f}" in opening.split("FedAvg")[1].split("</div>")[0]
+
+    (student,) = result.methods.values()
+    size = fedavg["rounds"][0]["up"]
+    for curve, accuracy, num_charged in [
+        ([0.5, 0.7, 0.6, 0.9], 0.7, 2),
+        ([0.5, 0.8, 0.8, 0.8], 0.9, 2),  # It never matches the student.
+        ([0.5, 0.6, 0.7, 0.9], 0.8, 4),
+    ]:
+        student["accuracy"] = accuracy
+        fedavg["rounds"] = [
+            {"accuracy": value, "up": index * size, "down": 0}
+            for index, value in enumerate(curve, 1)
+        ]
+        summary = summarize([result])
+        rows = {name: cells for name, *cells in overview_rows([result], summary)}
+        assert rows["fedavg"][2:4] == [str(num_charged), format_bytes(num_charged * size)]
+        notes = [note.details["num_rounds"] for note in describe_charged_rounds([result], summary)]
+        assert notes == ([4] if num_charged < 4 else [])
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,7 @@ from benchmarks.quality.full.records import RESULTS, Results
 from benchmarks.quality.full.runs import CLINICAL, LOSSES, NON_IID, PRIVATE, SEEDS, SKEWED
 from benchmarks.quality.round_leakage import __main__ as round_leakage
 from fedkd.app.report.formatting import DASH, format_interval, format_number
+from fedkd.app.report.summary_text import rounds_to_match
 from fedkd.metrics.intervals import paired_difference
 
 PAGE = Path(__file__).parents[3] / "docs" / "benchmark.md"
@@ -93,8 +94,7 @@ def format_difference(values: Mapping[int, float], baseline: Mapping[int, float]
 def fedavg_cost(fedavg: Record, accuracy: float) -> Record:
     """Return FedAvg's rounds and bytes until it first has ``accuracy``, or else its final one."""
     curve = fedavg["accuracy_by_round"]
-    goal = min(accuracy, curve[-1])
-    needed = next(number for number, value in enumerate(curve, 1) if value >= goal)
+    needed = rounds_to_match(curve, accuracy)
     return {name: fedavg[name] * needed / len(curve) for name in ("num_rounds", "up", "down")}
 
 

@@ -101,7 +101,7 @@ class RunResults:
             _ = self.student
 
     def with_warnings(self, warnings: tuple[str, ...]) -> RunResults:
-        """Return a copy with these ``fit_warnings``, which keeps the loaded models."""
+        """Return a copy whose ``fit_warnings`` are ``warnings``. It keeps the loaded models."""
         results = copy(self)
         vars(results)["fit_warnings"] = warnings
         return results

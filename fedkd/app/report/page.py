@@ -44,6 +44,7 @@ from fedkd.app.report.summary import (
     write_summary,
 )
 from fedkd.app.report.summary_text import (
+    describe_charged_rounds,
     describe_outliers,
     overview_header,
     overview_rows,
@@ -121,6 +122,7 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         client_rows=_client_rows(results),
         communication=draw_communication(results, summary),
         overview=(overview_header(summary), overview_rows(results, summary)),
+        charged_rounds=" ".join(describe_charged_rounds(results, summary)),
         rounds=rounds_section(results),
         subclasses=subclass_section(results),
         audit=audit_section(results),

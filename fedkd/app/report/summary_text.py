@@ -191,6 +191,47 @@ def baseline_histories(results: Sequence[SeedResult], name: str) -> list[list[di
     return [history for history in histories if history]
 
 
+def rounds_to_match(accuracies: Sequence[float], target: float) -> int:
+    """Count a baseline's rounds until it reaches ``target``, or its final accuracy if lower.
+
+    Example:
+        >>> rounds_to_match([0.5, 0.7, 0.9, 0.9], 0.6)
+        2
+    """
+    is_reached = np.asarray(accuracies) >= min(target, accuracies[-1])
+    return int(is_reached.argmax()) + 1
+
+
+def _charged_histories(
+    results: Sequence[SeedResult], summary: Summary, name: str
+) -> list[list[dict[str, float]]]:
+    """Cut each seed's history of a baseline at the round where it matches the first student."""
+    if "accuracy" not in overview_metrics(summary):  # A history records no other metric.
+        return baseline_histories(results, name)
+    charged = []
+    for result in results:
+        if history := result.baselines.get(name, {}).get("rounds"):
+            target = result.methods[summary.students[0].name]["accuracy"]
+            count = rounds_to_match([entry["accuracy"] for entry in history], target)
+            charged.append(history[:count])
+    return charged
+
+
+def describe_charged_rounds(results: Sequence[SeedResult], summary: Summary) -> Iterator[Notice]:
+    """Explain each of the :func:`overview_rows` whose scores took more rounds than it shows."""
+    for name in _REFERENCES:
+        histories = baseline_histories(results, name)
+        charged = _charged_histories(results, summary, name)
+        if charged != histories:
+            accuracy = format_number(fmean(history[-1]["accuracy"] for history in charged))
+            num_rounds = fmean(map(len, histories))
+            text = (
+                f"{name} is charged only until it matches the student or its own final accuracy, "
+                f"at {accuracy}. Its scores are those after {num_rounds:.0f} rounds."
+            )
+            yield Notice(text, code="charged_rounds", baseline=name, num_rounds=num_rounds)
+
+
 def overview_header(summary: Summary) -> tuple[str, ...]:
     """Return the column titles for :func:`overview_rows`."""
     return ("", *overview_metrics(summary).values(), "rounds", "upload", "download", "ε")
@@ -215,7 +256,7 @@ def overview_rows(results: Sequence[SeedResult], summary: Summary) -> list[list[
     algorithms = {row.name: results[0].experiment(row.name).algorithm for row in summary.students}
     for row in filter(None, (local, *summary.students, *map(summary.row, _REFERENCES))):
         cost = None  # rounds, uploaded bytes and downloaded bytes
-        if seeds := baseline_histories(results, row.name):
+        if seeds := _charged_histories(results, summary, row.name):
             cost = np.mean([(len(h), h[-1]["up"], h[-1]["down"]) for h in seeds], axis=0)
         elif row.is_method:
             cost = np.mean([result.student_cost(row.name) for result in results], axis=0)
@@ -245,9 +286,11 @@ def print_results(config_folder: Path) -> None:
     elif summary.sites:
         print_sites(summary.sites)
         print_table(("all sites", *overview_header(summary)[1:]), overview_rows(results, summary))
+        notes += describe_charged_rounds(results, summary)
         notes += _caveats(summary)
     else:
         print_table(overview_header(summary), overview_rows(results, summary))
+        notes += describe_charged_rounds(results, summary)
         notes += _caveats(summary)
     notes += _describe_own_accuracy(summary)
     notes += describe_kept_rounds(results)

@@ -115,7 +115,7 @@ class SweepResults:
         return next(filter(self.varies, costs), costs[-1])
 
     def varies(self, name: str) -> bool:
-        """Return whether the relative range of a metric across trials exceeds the tolerance."""
+        """Return whether the metric ``name`` differs across trials, beyond a relative tolerance."""
         means = [self.mean(index, name) for index in self.ranking]
         values = [mean for mean in means if mean is not None]
         return bool(values) and max(values) - min(values) > TIE_TOLERANCE * max(map(abs, values))
@@ -143,12 +143,12 @@ class SweepResults:
         return self.objective.startswith("test/")
 
     def get_stats(self, trial_index: int, name: str) -> MetricStats:
-        """Aggregate one metric of a trial over seeds, for the sweep's method."""
+        """Aggregate metric ``name`` of trial ``trial_index`` over seeds, for the sweep's method."""
         result = self.trials[trial_index].result
         return aggregate_seeds([result.score(seed, self.method, name) for seed in self.seeds])
 
     def cells(self, trial_index: int) -> list[str]:
-        """Format a trial's parameters and shown metrics as table cells."""
+        """Format the parameters and shown metrics of trial ``trial_index`` as table cells."""
         params = self.trials[trial_index].trial.params
         return [to_toml(params[key]) for key in self.keys] + [
             format_interval(self.get_stats(trial_index, name).interval, metric.decimals)
@@ -156,7 +156,10 @@ class SweepResults:
         ]
 
     def mean(self, trial_index: int, name: str) -> float | None:
-        """Return the mean of a metric over seeds, or None if any seed lacks it."""
+        """Return the mean over seeds of metric ``name`` in trial ``trial_index``.
+
+        It is None if any seed lacks the metric.
+        """
         stats = self.get_stats(trial_index, name)
         if stats.interval is None or None in stats.values:
             return None

@@ -70,7 +70,7 @@ class Facts:
 
     @classmethod
     def of(cls, class_names: Sequence[str], inputs: object, num_queries: int) -> Self:
-        """Describe a job with these classes, whose queries have the type of ``inputs``."""
+        """Describe a job with ``class_names``, and ``num_queries`` queries like ``inputs``."""
         if not isinstance(inputs, TableRows):
             return cls(len(class_names), num_queries)
         return cls(

@@ -193,7 +193,7 @@ class Mechanism(BaseConfig):
         return float(getattr(self, self.noise_setting))
 
     def conflicts_with(self, unit: PrivacyUnit | None) -> bool:
-        """Return whether this is a DP mechanism for other privacy units than the given one."""
+        """Return whether this is a DP mechanism for other privacy units than ``unit``."""
         if unit == "person" and self.unit == "record":
             return not self.protects_people
         if unit == "client" and self.unit == "record":
@@ -205,7 +205,13 @@ class Mechanism(BaseConfig):
         return self if self.is_calibrated else self.model_copy(update={self.noise_setting: noise})
 
     def planned_event(self, num_samples: int, num_classes: int, noise: float) -> PrivacyEvent:
-        """Return the cost of ``num_samples`` predictions after :meth:`with_noise`."""
+        """Return the cost of ``num_samples`` predictions after :meth:`with_noise`.
+
+        Args:
+            num_samples: Number of predictions.
+            num_classes: Number of classes in each.
+            noise: The noise level to pass to :meth:`with_noise`.
+        """
         cost = self.with_noise(noise).event(num_samples, num_classes)
         assert cost is not None, "the mechanism must have a cost per prediction"
         return cost
@@ -224,15 +230,29 @@ class Mechanism(BaseConfig):
         return type(self)(**values)
 
     def event(self, num_samples: int, num_classes: int) -> PrivacyEvent | None:
-        """Return the privacy event for ``num_samples`` predictions, or None if there is no cost."""
+        """Return the privacy event for ``num_samples`` predictions, or None if there is no cost.
+
+        Args:
+            num_samples: Number of predictions.
+            num_classes: Number of classes in each.
+        """
         return None
 
     def apply(self, probs: Float64Array, stream: NoiseStream) -> Float64Array:
-        """Map probabilities of shape (num_samples, num_classes) to the distributions to release."""
+        """Map probabilities of shape (num_samples, num_classes) to the distributions to release.
+
+        Args:
+            probs: The teacher's predictions.
+            stream: The source of all noise.
+        """
         return probs
 
     def training_event(self, setup: TeacherSetup) -> PrivacyEvent | None:
-        """Return the privacy event for training the teacher, or None if there is no cost."""
+        """Return the privacy event for training the teacher, or None if there is no cost.
+
+        Args:
+            setup: The teacher's model and training settings.
+        """
         return None
 
     def fit_teacher(
@@ -249,7 +269,12 @@ class Mechanism(BaseConfig):
         return False
 
     def validation_indices(self, setup: TeacherSetup, inputs: Sequence[Any]) -> Int64Array:
-        """Return the indices of the private samples used only for early stopping."""
+        """Return the indices of the private samples used only for early stopping.
+
+        Args:
+            setup: The teacher's model and training settings.
+            inputs: The client's private samples.
+        """
         from fedkd.models.training import trainer  # noqa: PLC0415  # imports PyTorch
 
         if not is_trainable(setup.model.model):
@@ -258,7 +283,12 @@ class Mechanism(BaseConfig):
         return trainer.validation_indices(len(inputs), model, setup.seed, setup.groups)
 
     def predict_ensemble(self, setup: TeacherSetup, inputs: Sequence[Any]) -> Float64Array | None:
-        """Return ensemble predictions (num_samples, num_classes), or None for a single teacher."""
+        """Return ensemble predictions (num_samples, num_classes), or None for a single teacher.
+
+        Args:
+            setup: The teacher's model and training settings.
+            inputs: The queries.
+        """
         return None
 
 

@@ -1,4 +1,4 @@
-"""The README's table of methods and privacy settings agrees with ``fedkd check``."""
+"""The documented table of methods and privacy settings agrees with ``fedkd check``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import ScenarioError
 from tests.errors import raises
 
-README = Path(__file__).parents[2] / "README.md"
+PAGE = Path(__file__).parents[2] / "docs" / "sweep.md"
 # For each row, the origin of the transfer set and the [privacy] table.
 SETTINGS = {
     "No public data": ("synthetic", {}),
@@ -26,7 +26,7 @@ SETTINGS = {
 
 def read_cells() -> Iterator[tuple[str, str, str]]:
     """Yield the setting, method and text of each cell."""
-    section = README.read_text("utf-8").split("## Compare methods under privacy")[1]
+    section = PAGE.read_text("utf-8").split("## Methods under privacy")[1]
     lines = re.findall(r"^\|(.*)\|$", section.split("\n## ")[0], re.MULTILINE)
     header, _, *rows = ([cell.strip() for cell in line.split("|")] for line in lines)
     assert [row[0] for row in rows] == list(SETTINGS)
