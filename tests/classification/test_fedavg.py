@@ -128,7 +128,7 @@ def test_run_reports_fedavg_accuracy_and_bytes(tmp_path: Path) -> None:
     (student,) = result.methods.values()
     size = fedavg["rounds"][0]["up"]
     for curve, accuracy, num_charged in [
-        ([0.5, 0.7, 0.6, 0.9], 0.7, 2),
+        ([0.6, 0.7, 0.8, 0.6], 0.7, 2),
         ([0.5, 0.8, 0.8, 0.8], 0.9, 2),  # It never matches the student.
         ([0.5, 0.6, 0.7, 0.9], 0.8, 4),
     ]:

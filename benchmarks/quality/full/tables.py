@@ -94,7 +94,7 @@ def format_difference(values: Mapping[int, float], baseline: Mapping[int, float]
 def fedavg_cost(fedavg: Record, accuracy: float) -> Record:
     """Return FedAvg's rounds and bytes until it first has ``accuracy``, or else its final one."""
     curve = fedavg["accuracy_by_round"]
-    needed = rounds_to_match(curve, accuracy)
+    needed = rounds_to_match(curve, min(accuracy, curve[-1]))
     return {name: fedavg[name] * needed / len(curve) for name in ("num_rounds", "up", "down")}
 
 

@@ -192,14 +192,14 @@ def baseline_histories(results: Sequence[SeedResult], name: str) -> list[list[di
 
 
 def rounds_to_match(accuracies: Sequence[float], target: float) -> int:
-    """Count a baseline's rounds until it reaches ``target``, or its final accuracy if lower.
+    """Count a baseline's rounds until it reaches ``target``, or failing that its final accuracy.
 
     Example:
         >>> rounds_to_match([0.5, 0.7, 0.9, 0.9], 0.6)
         2
     """
-    is_reached = np.asarray(accuracies) >= min(target, accuracies[-1])
-    return int(is_reached.argmax()) + 1
+    goal = target if max(accuracies) >= target else accuracies[-1]
+    return next(count for count, accuracy in enumerate(accuracies, 1) if accuracy >= goal)
 
 
 def _charged_histories(
@@ -226,8 +226,8 @@ def describe_charged_rounds(results: Sequence[SeedResult], summary: Summary) -> 
             accuracy = format_number(fmean(history[-1]["accuracy"] for history in charged))
             num_rounds = fmean(map(len, histories))
             text = (
-                f"{name} is charged only until it matches the student or its own final accuracy, "
-                f"at {accuracy}. Its scores are those after {num_rounds:.0f} rounds."
+                f"{name} is charged only until it reaches an accuracy of {accuracy}. "
+                f"Its scores are those after {num_rounds:.0f} rounds."
             )
             yield Notice(text, code="charged_rounds", baseline=name, num_rounds=num_rounds)
 
