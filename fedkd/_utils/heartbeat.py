@@ -41,7 +41,7 @@ class Activity:
 
     def report(self, progress: str = "") -> None:
         """Record that the task has advanced."""
-        now = _idle_clock()  # a system call, made at every training step
+        now = _idle_clock()
         self._longest = self._max_idle_at(now)
         self._last = now
         self.progress = progress or self.progress

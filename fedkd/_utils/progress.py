@@ -25,6 +25,7 @@ LogFunction = Callable[[str], None]  # receives progress messages for the user
 
 STAGE_LISTENERS: list[LogFunction] = []  # called with the label of each task that starts
 BAR_DELAY_SECONDS = 2.0
+MIN_UPDATE_SECONDS = 0.05  # An update makes a system call, and a small model's step is shorter.
 LOG_INTERVAL_SECONDS = 10.0
 
 
@@ -164,6 +165,7 @@ class Progress:
         self._total = total
         self._start = monotonic()
         self._done = 0
+        self._updated_at = float("-inf")
         self._bar: TaskID | None = None
 
     def __enter__(self) -> Self:
@@ -185,6 +187,9 @@ class Progress:
         """Advance the counter by ``steps`` and show ``postfix`` next to it."""
         self._done += steps
         seconds = monotonic() - self._start
+        if seconds - self._updated_at < MIN_UPDATE_SECONDS and self._done != self._total:
+            return
+        self._updated_at = seconds
         count = str(self._done) if self._total is None else f"{self._done}/{self._total}"
         text = ", ".join(part for part in (count, f"{seconds:.0f} s", postfix) if part)
         ACTIVITY.report(f"{self._label}: {text}" if self._label else "")

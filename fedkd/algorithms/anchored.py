@@ -423,12 +423,14 @@ class _Rounds:
             if self.first_sums:
                 self._interrupt(self.best)
             return False
-        if now < before:
-            self.best = index
-            self._report("best so far")
-            return True
         num_teachers = len(self._rule.trusted(self.roster.sizes))
         others_could_help = len(asked) < num_teachers and index < self.last
+        if now < before:
+            self.best = index
+            tolerance = self._rule.total(sums).negligible_gain(self.roster.validators.values())
+            goes_on = others_could_help or before - now >= tolerance
+            self._report("best so far" if goes_on else "best, by a negligible gain")
+            return goes_on
         self._report(
             f"no better than round {self.best}" if others_could_help else "discarded: no better"
         )

@@ -7,7 +7,7 @@ inverse temperature. All values are additive, so that secure aggregation can sum
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, fields, replace
 
 import numpy as np
@@ -24,6 +24,8 @@ SCALES = np.linspace(0, 1.8, 13)  # the values of a and of b
 TOTAL_SCALE_STD = 0.25  # Gaussian prior that keeps a + b near 1 on small samples
 MAX_LOSS = 10.0  # in nats per sample, so that one wrong label cannot decide
 MAX_MEAN_DIFFERENCE = 1.0  # the strict bound on a client's loss, in nats per held-out sample
+NEGLIGIBLE_GAIN = 0.02  # in nats per sample of the smallest group
+SUBGROUP_SHARE = 0.05  # of the smallest group that is neither a class nor a client
 UNITS = 16  # per nat and per sample, to which clients round their sums
 _MAX_HELD_OUT_FRACTION = 5 * VALIDATION_FRACTION  # People with many samples can exceed the usual.
 
@@ -174,6 +176,19 @@ class ValidationSums:
         """The posterior means of a and b, which are steadier than the best point of the grid."""
         posterior = scipy.special.softmax(_LOG_PRIOR - self.losses)
         return float((posterior * _CURRENT).sum()), float((posterior * _FIRST).sum())
+
+    def negligible_gain(self, client_sizes: Collection[int]) -> float:
+        """Return the decrease of :attr:`loss` below which another round is not worth its cost.
+
+        A mean hides what a few samples gain. So this is at most ``NEGLIGIBLE_GAIN`` even if all of
+        it belongs to the rarest class, the smallest client, or any ``SUBGROUP_SHARE`` of the samples.
+
+        Args:
+            client_sizes: The number of samples of each client.
+        """
+        class_sizes = self.observed.clip(min=1)
+        shares = class_sizes.min() / class_sizes.sum(), min(client_sizes) / sum(client_sizes)
+        return NEGLIGIBLE_GAIN * float(min(SUBGROUP_SHARE, *shares))
 
     def blend(self, current: FloatArray, first: FloatArray) -> Float64Array:
         """Return the selected logits from both students', each (num_samples, num_classes)."""

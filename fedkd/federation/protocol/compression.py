@@ -106,6 +106,7 @@ def _decode_text(data: bytes) -> str:
     raise _unknown_encoding()
 
 
+@lru_cache(maxsize=1)  # Simulated clients share a process, and receive the same student in turn.
 def _decompress_field(data: bytes, max_bytes: int) -> bytes:
     """Return the UTF-8 of the original string, which has at most ``max_bytes``."""
     if data.startswith(_BASE64):

@@ -33,6 +33,7 @@ MAX_Z_SCORE = 1e6  # keeps extreme values finite in float32
 # So few are expanded at once, for faster batches. A limit that involved the number of rows would
 # let a job under DP make one record change the time of every step.
 MAX_DENSE_INDICATORS = 64
+SMALL_TABLE_FLOATS = 2**21  # Such a table is expanded once, which is faster than in every batch.
 MIN_WORD_COUNT = 3  # in distinct public texts
 TOKENIZER_VERSION = 2  # Increase it whenever `find_words` splits some text differently.
 _MIN_SCALING_ROWS = 100  # to overrule a declared range
@@ -201,7 +202,8 @@ class TableEncoder(BaseModel, frozen=True):
             if self.words.get(name):
                 words.append(_bag_of_words(cells, self.words[name]))
         features = TableFeatures(scores, flags, active, tuple(words), self.dim)
-        return features[:] if self.dim - len(self.center) <= MAX_DENSE_INDICATORS else features
+        is_narrow = self.dim - len(self.center) <= MAX_DENSE_INDICATORS
+        return features[:] if is_narrow or len(rows) * self.dim <= SMALL_TABLE_FLOATS else features
 
     def _encode_numbers(self, numbers: Float64Array, *, squash: bool) -> tuple[AnyArray, AnyArray]:
         """Return the z-scores, and the indicators of missing values and codes."""
