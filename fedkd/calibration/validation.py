@@ -181,7 +181,7 @@ class ValidationSums:
         """Return the decrease of :attr:`loss` below which another round is not worth its cost.
 
         A mean hides what a few samples gain. So this is at most ``NEGLIGIBLE_GAIN`` even if all of
-        it belongs to the rarest class, the smallest client, or any ``SUBGROUP_SHARE`` of the samples.
+        it belongs to the rarest class, the smallest client, or any ``SUBGROUP_SHARE`` of the data.
 
         Args:
             client_sizes: The number of samples of each client.

@@ -4,7 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any, Literal, Protocol, Self, runtime_checkable
+from typing import (
+    TYPE_CHECKING,
+    Annotated,
+    Any,
+    ClassVar,
+    Literal,
+    Protocol,
+    Self,
+    runtime_checkable,
+)
 
 from pydantic import Field, model_validator
 
@@ -35,6 +44,7 @@ class ShallowModel(TrainableModel):
     """Base class for a linear classifier, or one with a hidden layer, on frozen features."""
 
     max_small_samples = 1000
+    anchored_iterations: ClassVar[int] = 15  # of L-BFGS, for a teacher in one round
 
     solver: Literal["lbfgs", "sgd"] = Field(
         "lbfgs",

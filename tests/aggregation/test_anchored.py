@@ -111,3 +111,30 @@ def test_liar_cannot_overrule_a_unanimous_validation(bounded, gain, before, afte
     rounds = _Rounds(AnchoredRounds(bounded=bounded), federation, Roster(sizes))
     rounds.begin()
     assert rounds.judge(Mock(), "anchored", asked=sizes) == (gain > 0)
+
+
+@pytest.mark.parametrize(
+    ("gain", "rarest_class", "smallest_client", "asked", "goes_on"),
+    [
+        (0.0005, 1.0, 1000, "ab", False),
+        (0.005, 1.0, 1000, "ab", True),
+        (0.0005, 0.01, 1000, "ab", True),
+        (0.0005, 1.0, 5, "ab", True),
+        (0.0005, 1.0, 1000, "a", True),
+    ],
+)
+def test_small_gain_ends_the_rounds_unless_it_could_matter_to_a_few(
+    gain, rarest_class, smallest_client, asked, goes_on
+):
+    sizes = {"a": 1000, "b": smallest_client}
+    view = ArrayEnsemble(300, 5, np.ones(1), probs=distributions(0)[:, None])
+    federation = Mock(members={name: Mock(num_samples=size) for name, size in sizes.items()})
+    federation.distiller = Mock(starts={"generator": view}, method=KNOT())
+    replies = [validation("a", 1.0), validation("a", 1.0 - gain)]
+    for reply in replies:
+        reply.arrays["observed"] = 200 * np.array([rarest_class, 1, 1, 1, 1])
+    federation.sum.side_effect = [Mock(parts=[reply]) for reply in replies]
+    rounds = _Rounds(AnchoredRounds(), federation, Roster(sizes))
+    rounds.begin()
+    assert rounds.judge(Mock(), "anchored", asked=list(asked)) == goes_on
+    assert rounds.best == 1

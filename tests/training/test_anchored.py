@@ -13,14 +13,14 @@ from sklearn.linear_model import LinearRegression, LogisticRegression
 from fedkd.aggregation.anchored import anchored_targets
 from fedkd.calibration.scaling import fit_to_labels
 from fedkd.data.types import to_inputs
-from fedkd.models.bow.model import BagOfWords
 from fedkd.models.head import output_layer
+from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.training.anchored import AnchoredTask
 from fedkd.models.training.trainer import predict_logits, predict_proba
 
 LINEAR = MLP(hidden_sizes=())
-LBFGS = BagOfWords(l2_strength=1e-3)  # Only its solver is used, on the student's weights.
+LBFGS = EncoderModel(name="", l2_strength=1e-3)  # Only its solver for dense features is used.
 RNG = np.random.default_rng(0)
 X, QUERY_X = RNG.uniform(-1, 1, (2, 600, 4))
 Y = (X @ RNG.normal(size=(4, 3)) + RNG.gumbel(size=(600, 3))).argmax(axis=1)

@@ -67,6 +67,7 @@ class BagOfWords(ShallowModel):
 
     input_types = ("text", "pair")
     cpu_only = cheap_training = True
+    anchored_iterations = 6  # Sparse features are less correlated than embeddings.
     cosine_decay: ClassVar[bool] = True
     needs_smoke_test: ClassVar[bool] = False
     is_portable: ClassVar[bool] = True

@@ -221,8 +221,8 @@ class AnchoredTask:
             return False
         # The penalty pulls toward the student, as strongly as pooled training would toward zero.
         l2_strength = settings.l2_strength * len(inputs) * self.share / len(self.labels)
-        short = settings if settings.max_steps else settings.with_steps(NUM_STEPS)
-        short = short.model_copy(update={"l2_strength": l2_strength})
+        max_steps = settings.max_steps or settings.anchored_iterations
+        short = settings.model_copy(update={"max_steps": max_steps, "l2_strength": l2_strength})
         full_batch = loss(len(self.labels) / len(inputs))
         rows = np.arange(len(inputs))
         with torch.autocast("cpu", enabled=False):  # a line search needs precise losses
