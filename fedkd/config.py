@@ -70,7 +70,7 @@ class BaseConfig(BaseModel):
 class OverrideConfig(BaseModel):
     """Settings that override the shared ones for specific clients."""
 
-    clients: ClientKeys = Field(min_length=1, description="Clients to override, by name or index.")
+    clients: ClientKeys = Field(min_length=1, description="Affected clients, by name or index.")
 
     def applies_to(self, index: int, name: str) -> bool:
         """Return whether this override lists the client, by index or by name."""

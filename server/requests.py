@@ -61,6 +61,7 @@ from fedkd.federation.schedule import Step
 from .outages import Availability, Patience, is_transient
 from .store import ReleaseStore
 
+BACKOFF_SECONDS = 0.2  # before the first retry, and twice as long before each further one
 logger = logging.getLogger(__name__)
 
 NODE_WAIT_SECONDS = 120.0
@@ -115,7 +116,6 @@ class RequestDispatcher:
         folder: Run directory.
         retries: Maximum number of retries per request.
         timeout: Time limit of each attempt in seconds.
-        backoff: Delay before the first retry in seconds; it doubles with each retry.
         nodes: Flower node IDs by client name.
         sizes: The capped size of each client, as it last described itself.
         noise_multipliers: The DP noise that each client requires of a masked sum.
@@ -136,7 +136,6 @@ class RequestDispatcher:
     folder: RunDirectory
     retries: int
     timeout: float
-    backoff: float = 0.0
     nodes: dict[str, int] = field(default_factory=dict)
     sizes: dict[str, int] = field(default_factory=dict, init=False)
     noise_multipliers: dict[str, float] = field(default_factory=dict, init=False)
@@ -190,7 +189,7 @@ class RequestDispatcher:
                 if not waiting:
                     break
                 if attempt:
-                    time.sleep(self.backoff * 2 ** (attempt - 1))
+                    time.sleep(BACKOFF_SECONDS * 2 ** (attempt - 1))
                 failures = self._patient_attempt(waiting, failures, attempt, accept_one)
                 succeeded += [r.client for r in waiting if r.request_id not in failures]
                 failed = [r for r in waiting if r.request_id in failures]

@@ -53,7 +53,7 @@ class Context(Generic[PlanT_co]):
             self.transfer = PublicSet("transfer", folder.public_inputs("transfer"), run.chunk_size)
         test = folder.public_inputs("test") if plan.data.has_test_set else self.transfer.inputs[:0]
         self.test = PublicSet("test", test, run.chunk_size)
-        self.dispatcher = RequestDispatcher(grid, folder, run.max_retries, run.timeout, run.backoff)
+        self.dispatcher = RequestDispatcher(grid, folder, run.max_retries, run.timeout)
 
     @contextmanager
     def in_round(self, index: int, stage: str, *, reveals: str = "") -> Iterator[None]:

@@ -154,6 +154,15 @@ def public_run(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
     return run(small(tmp_path_factory.mktemp("public_run"), public=True))
 
 
+@pytest.fixture(scope="session", autouse=True)
+def immediate_retries() -> Iterator[None]:
+    """Do not wait before repeating a request to a client or an endpoint."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("server.requests.BACKOFF_SECONDS", 0.0)
+        patch.setattr("fedkd.models.teachers.endpoint.BACKOFF_SECONDS", 0.001)
+        yield
+
+
 @pytest.fixture(autouse=True)
 def reset_logging() -> Iterator[None]:
     """Undo the logging setup of in-process CLI commands, whose stream closes with the test."""

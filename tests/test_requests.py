@@ -42,7 +42,8 @@ def test_no_entry_allows_what_the_mechanism_does_not_protect(mechanism, refused)
     teachers = TeacherRequests(
         20, lelp.requirements.follow_ups[:1], predicts_test=True, evaluates=True
     )
-    steps = AnchoredRounds(count=1, teachers=teachers).checked_schedule(Facts(3, 50, num_test=5))
+    algorithm = AnchoredRounds(rounds={"count": 1}, teachers=teachers)
+    steps = algorithm.checked_schedule(Facts(3, 50, num_test=5))
     entries = [*steps.allow_entries, "exact_statistics", "noisy_statistics"]
     policy = PrivacyPolicy(
         allow=entries, mechanism={"name": mechanism}, statistics=[{"name": "class_sums"}]

@@ -140,7 +140,7 @@ SCENARIOS: dict[str, dict[str, Any]] = {
         "teacher": BOW | {"override": [{"clients": [3]} | SMALL_TRANSFORMER]},
         "release": {"encoding": "top-k", "top_k": 3},
         "faults": {"rate": 0.15, "kinds": ["drop", "nan", "corrupt", "replay"]},
-        "run": {"chunk_size": 64, "max_retries": 2, "backoff": 0.0},
+        "run": {"chunk_size": 64, "max_retries": 2},
     },
     "topics": {
         "data": {"source": "generated:topics", "transfer": {"from": "train", "max_samples": 120}},

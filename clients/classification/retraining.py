@@ -82,7 +82,7 @@ def train_on_soft_labels(
     except ModelError as error:  # A refusal would reveal at no cost that a DP teacher diverged.
         if not (config.deployed and mechanism.unit and error.code == "non_finite_loss"):
             raise
-    if client.last_trained.round != client.round:  # private_training = "first-round"
+    if client.last_trained.round != client.round:  # revisit_epochs = 0
         return teacher
     data = client.training_data(model)
     label = np.asarray(data["label"], np.int64)

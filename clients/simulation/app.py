@@ -42,7 +42,7 @@ class SimulatedClientApp(ClientApp):
         else:
             reply = honest_app(message, context)
         if fault is not None and read_refusal(reply.content) is None:
-            reply.content = inject_fault(fault, reply.content, folder, misbehavior.faults.delay)
+            reply.content = inject_fault(fault, reply.content, folder)
         return reply
 
 

@@ -19,6 +19,7 @@ from fedkd.federation.releases.steps import Outputs, Scalars
 from fedkd.federation.requests import request_kind
 from fedkd.federation.schedule import Schedule
 
+DELAY_SECONDS = 0.5
 OVERSIZE_BYTES = 1_000_000
 # The value of `faults.stages` that selects each kind of request or release. Other kinds never fail.
 FAULT_STAGES: Mapping[str, FaultStage] = {
@@ -53,7 +54,7 @@ def sample_fault(faults: FaultsConfig, folder: Path, message: Message) -> FaultK
     if faults.clients is not None and config.name not in faults.clients:
         return None
     fields = parse_request(message.content)
-    purpose = f"fault {faults.seed} in {fields.get('request_id')}"
+    purpose = f"fault in {fields.get('request_id')}"
     generator = make_rng(config.seed, config.name, int(fields.get("attempt", 0)), purpose)
     if generator.random() >= faults.rate:
         return None
@@ -71,14 +72,13 @@ def _stage(schedule: Schedule, message: Message) -> FaultStage | None:
     return FAULT_STAGES.get(request_kind(message.metadata.message_type))
 
 
-def inject_fault(fault: FaultKind, content: RecordDict, folder: Path, delay: float) -> RecordDict:
+def inject_fault(fault: FaultKind, content: RecordDict, folder: Path) -> RecordDict:
     """Delay, replay or corrupt a reply, or raise :class:`ClientCrashError` to drop it.
 
     Args:
         fault: The fault to inject.
         content: The client's reply.
         folder: The client's directory, which keeps the last faulty reply for replays.
-        delay: Duration of a delay, in seconds.
     """
     original = encode_content(content)
     last = folder / "last-reply.bin"
@@ -86,7 +86,7 @@ def inject_fault(fault: FaultKind, content: RecordDict, folder: Path, delay: flo
         case "drop" | "crash-after":
             raise ClientCrashError(fault)
         case "delay":
-            time.sleep(delay)
+            time.sleep(DELAY_SECONDS)
         case "replay" if last.is_file():
             content = decode_content(last.read_bytes())
         case "replay" if METADATA in content.config_records:

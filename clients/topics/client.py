@@ -29,6 +29,7 @@ from fedkd.federation.topics.vocabulary import release_word_counts
 from fedkd.models.determinism import single_thread
 from fedkd.models.training.checkpoints import checkpointing
 from fedkd.models.training.rare_features import common_terms
+from fedkd.topics.config import NUM_POSTERIOR_SAMPLES
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.method import TopicQuery
 from fedkd.topics.model.factory import load_embeddings
@@ -136,7 +137,7 @@ class TopicClient:
                 load_topic_network(folder / "model")[0],
                 self._documents("transfer", public, vocabulary),
                 query,
-                samples=upload.num_posterior_samples,
+                samples=NUM_POSTERIOR_SAMPLES,
                 top_k=upload.effective_top_k,
                 seed=derive_seed(config.seed, config.name, 0, query.name),
             )

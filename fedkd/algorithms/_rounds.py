@@ -1,16 +1,24 @@
-"""The loop of the algorithms that distill new students in every round."""
+"""The settings of all built-in rounds, and the loop of those that distill new students in each."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
+from pydantic import Field
+
 from fedkd.callbacks import RoundMetrics
 from fedkd.errors import Notice, QuorumError
-from fedkd.federation.algorithm import Federation
-from fedkd.federation.rounds import BaseRoundsConfig
+from fedkd.federation.algorithm import Algorithm, Federation
+from fedkd.federation.rounds import BaseRoundsConfig, RoundsConfig
 
 OutcomeT = TypeVar("OutcomeT")
+
+
+class MultiRound(Algorithm):
+    """Base class for the built-in algorithms that a scenario's ``[rounds]`` table configures."""
+
+    rounds: RoundsConfig = Field(RoundsConfig(), description="The scenario's [rounds] table.")
 
 
 def run_rounds(
@@ -32,7 +40,6 @@ def run_rounds(
     """
     history: list[OutcomeT] = []
     scores: list[float] = []
-    stopping = rounds.early_stopping
     for index in range(rounds.count):
         if rounds.count > 1:
             sampled = rounds.sample_clients(federation.clients, federation.seed, index)
@@ -46,13 +53,13 @@ def run_rounds(
             federation.report(Notice(text, code="rounds_out_of_budget", num_rounds=index))
             break
         federation.report(RoundMetrics(index + 1, rounds.count))
-        if stopping is None or len(history) == rounds.count:
+        if rounds.patience is None or len(history) == rounds.count:
             continue
         scores.append(score(history[-1]))
-        if stopping.should_stop(scores):
+        if rounds.should_stop(scores):
             text = (
                 f"Stopped early after {len(history)} of {rounds.count} rounds, because the "
-                f"{stopping.metric!r} metric stopped improving."
+                "student's score stopped improving."
             )
             federation.report(Notice(text, code="early_stopping", num_rounds=len(history)))
             break

@@ -32,6 +32,7 @@ from fedkd.aggregation.chunks import iter_chunks, read_teacher
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.priors import cap_client_sizes
+from fedkd.algorithms._rounds import MultiRound
 from fedkd.algorithms._rule import Change, Rule, Validation
 from fedkd.algorithms.one_shot import OneShot
 from fedkd.calibration.validation import (
@@ -42,7 +43,6 @@ from fedkd.calibration.validation import (
     ValidationSums,
 )
 from fedkd.callbacks import RoundMetrics
-from fedkd.config import PositiveInt
 from fedkd.data.samples import format_truncated
 from fedkd.errors import ModelError, Notice
 from fedkd.federation.algorithm import Federation, Member, Opening, ReceivedStudent, Site
@@ -61,7 +61,7 @@ from fedkd.pipeline.rounds import (
     Teachers,
     can_validate,
 )
-from fedkd.pipeline.settings import DEFAULT_NUM_ROUNDS, query_range
+from fedkd.pipeline.settings import query_range
 
 VALIDATION = "validation"
 TEACHING = "anchored_teacher"
@@ -121,12 +121,12 @@ def _check_validation(arrays: Values, num_samples: int, num_clients: int) -> Non
     ValidationSums(**arrays).check(num_samples, COUNT_NOISE * num_clients**0.5)
 
 
-class AnchoredRounds(OneShot):
+class AnchoredRounds(OneShot, MultiRound):
     """The default algorithm without DP. A scenario's ``[rounds]`` table gives its settings.
 
     Example:
         >>> facts = Facts(num_classes=3, num_queries=50)
-        >>> schedule = AnchoredRounds(count=2).checked_schedule(facts)
+        >>> schedule = AnchoredRounds(rounds={"count": 2}).checked_schedule(facts)
         >>> len(schedule), schedule.num_queries  # three validations and two predictions
         (5, 103)
     """
@@ -134,15 +134,6 @@ class AnchoredRounds(OneShot):
     depends_on_method = True
 
     name: Literal["anchored"] = "anchored"
-    count: PositiveInt = Field(
-        DEFAULT_NUM_ROUNDS, description="Largest number of rounds in which teachers predict."
-    )
-    bounded: bool = Field(
-        False, description="Limit each client's influence on the targets and on validation."
-    )
-    clients_per_round: PositiveInt | None = Field(
-        None, description="Number of clients that teach in each round. By default, all do."
-    )
     starts_independent: bool = Field(
         False, description="Whether independent teachers always predict in the first round."
     )
@@ -159,7 +150,7 @@ class AnchoredRounds(OneShot):
             precision=1 / UNITS,
             check=_check_validation,
         )
-        for index in range(1, self.count + 2):
+        for index in range(1, self.rounds.count + 2):
             student = Input("student", index)
             yield Step(
                 VALIDATION,
@@ -172,7 +163,7 @@ class AnchoredRounds(OneShot):
                 holds_out=True,
                 consent=("validation",),
             )
-            if self.count > 1 and index <= self.count:
+            if self.rounds.count > 1 and index <= self.rounds.count:
                 yield Step(
                     TEACHING,
                     index,
@@ -203,10 +194,10 @@ class AnchoredRounds(OneShot):
         """
         roster = Roster.of(members)
         cap = aggregation.max_client_weight
-        notices = tuple(_explain_roster(roster, cap, has_rounds=self.count > 1))
+        notices = tuple(_explain_roster(roster, cap, has_rounds=self.rounds.count > 1))
         if not roster.can_judge or roster.is_capped(cap):
             return Opening(asks_teachers=True, runs=False, notices=notices)
-        all_continue = self.count > 1 and not (roster.others or roster.has_corrections)
+        all_continue = self.rounds.count > 1 and not (roster.others or roster.has_corrections)
         asks_teachers = self.starts_independent or not (has_generator and all_continue)
         return Opening(asks_teachers, notices=notices)
 
@@ -371,7 +362,7 @@ class _Rounds:
         """Distill and judge student 1, and return whether more rounds could help."""
         view = self._view
         refit = self.federation.distiller.refit
-        if self.settings.bounded and self._num_anchored:
+        if self.settings.rounds.bounded and self._num_anchored:
             # One client can bring about this round, so it must not be a way around the bound.
             rows = range(view.num_samples)
             pulls = self._pulls(view.teacher_names, rows)
@@ -387,7 +378,7 @@ class _Rounds:
         order = make_rng(self.federation.seed, "", self.index, "participants").permutation(
             len(names)
         )
-        return [names[k] for k in sorted(order[: self.settings.clients_per_round])]
+        return [names[k] for k in sorted(order[: self.settings.rounds.clients_per_round])]
 
     def aggregate(self, teachers: Collection[str]) -> Float64Array | None:
         """Combine the teachers' departures from the student, shape (num_queries, num_classes).
@@ -445,7 +436,7 @@ class _Rounds:
             total = self._rule.total(self.validations[self.best])
             logits = total.blend(best, first)
             # A client could claim any class sizes, and a biased one has the wrong ones.
-            if not (self.settings.bounded or self._rule.follows_majority):
+            if not (self.settings.rounds.bounded or self._rule.follows_majority):
                 noise = COUNT_NOISE * len(self.roster.validators) ** 0.5
                 logits = logits + total.intercepts(best, first, noise)
             probs = self._with_unheard_clients(softmax(logits))
@@ -454,7 +445,7 @@ class _Rounds:
     @property
     def _num_anchored(self) -> int:
         has_independent = "independent" in self.federation.distiller.starts
-        return self.settings.count - has_independent if self.roster.sizes else 0
+        return self.settings.rounds.count - has_independent if self.roster.sizes else 0
 
     @cached_property
     def _view(self) -> Ensemble:
@@ -486,7 +477,7 @@ class _Rounds:
             sums = {part.clients: ValidationSums(**part.arrays) for part in total.parts}
         if not self.history:
             self.first_sums = sums
-        if self.settings.bounded:
+        if self.settings.rounds.bounded:
             sizes = self.roster.validators
             sums = {
                 group: part.bounded(self.first_sums[group], sum(sizes[name] for name in group))
@@ -568,7 +559,7 @@ class _Rounds:
 
     def _bounded(self, anchor: Float64Array, change: Float64Array, share: float) -> Float64Array:
         """Apply any bound, which a client must not escape by declining the rounds either."""
-        return bound_change(anchor, change, share) if self.settings.bounded else change
+        return bound_change(anchor, change, share) if self.settings.rounds.bounded else change
 
     def _share(self, client: str) -> float:
         return self._rule.weight([client]) / self._rule.weight(self._rule.sizes)

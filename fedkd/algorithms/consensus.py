@@ -17,7 +17,7 @@ from functools import partial
 
 from pydantic import Field
 
-from fedkd.algorithms._rounds import run_rounds
+from fedkd.algorithms._rounds import MultiRound, run_rounds
 from fedkd.algorithms.one_shot import TRAIN, IndependentTeachers, OneShot, TeacherRequests
 from fedkd.data.transfer import held_out_start
 from fedkd.errors import Notice, ReleaseError
@@ -25,7 +25,6 @@ from fedkd.federation.algorithm import Federation
 from fedkd.federation.protocol.client_config import Facts
 from fedkd.federation.releases.replies import CodistillationMetrics
 from fedkd.federation.releases.steps import Scalars, Values
-from fedkd.federation.rounds import RoundsConfig
 from fedkd.federation.schedule import Input, Step
 from fedkd.federation.teachers import Distilled, Teacher
 
@@ -46,11 +45,11 @@ def _check_consensus(consensus: Values) -> None:
         raise ReleaseError("Each row of $key must be a probability distribution.", key="probs")
 
 
-class ConsensusRounds(OneShot):
+class ConsensusRounds(OneShot, MultiRound):
     """The algorithm of ``rounds.protocol = "consensus"``.
 
     Example:
-        >>> rounds = RoundsConfig(count=3, samples_per_round=10)
+        >>> rounds = {"count": 3, "samples_per_round": 10}
         >>> ConsensusRounds(rounds=rounds).checked_schedule(Facts(3, 50)).num_queries
         30
     """
@@ -59,7 +58,6 @@ class ConsensusRounds(OneShot):
 
     name: str = "consensus"
     teachers: TeacherRequests = Field(TeacherRequests(), description="What teachers send.")
-    rounds: RoundsConfig = Field(RoundsConfig(), description="The scenario's [rounds] table.")
     has_test_set: bool = Field(
         True, description="If not, some queries evaluate the students, and get no consensus."
     )

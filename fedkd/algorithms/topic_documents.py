@@ -18,7 +18,7 @@ from typing import ClassVar
 import numpy as np
 from pydantic import Field
 
-from fedkd.algorithms._rounds import run_rounds
+from fedkd.algorithms._rounds import MultiRound, run_rounds
 from fedkd.algorithms._vocabulary import TRAIN, VOCABULARY, TopicAlgorithm, as_vocabulary
 from fedkd.errors import Notice, ReleaseError
 from fedkd.federation.algorithm import Federation, Member, Site
@@ -72,7 +72,7 @@ def _check_width(vocabulary: Arrays, student: Values) -> None:
         raise ReleaseError(f"$key must have {size} columns, one per word.", key="beta")
 
 
-class DocumentQueries(TopicAlgorithm):
+class DocumentQueries(TopicAlgorithm, MultiRound):
     """The algorithm of ``topics.queries = "documents"``.
 
     Example:

@@ -26,10 +26,10 @@ import scipy
 from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array, FloatArray, softmax
+from fedkd.algorithms._rounds import MultiRound
 from fedkd.callbacks import RoundMetrics
-from fedkd.config import PositiveInt
 from fedkd.errors import Notice
-from fedkd.federation.algorithm import Algorithm, Federation, Record
+from fedkd.federation.algorithm import Federation, Record
 from fedkd.federation.protocol.client_config import Facts
 from fedkd.federation.releases.steps import ClippedSums, Values
 from fedkd.federation.schedule import Input, Step
@@ -107,11 +107,11 @@ def bounded_sum(votes: Float64Array, sizes: Sequence[int]) -> Float64Array:
     return np.tensordot(factors, votes, axes=1)
 
 
-class PrivateVotes(Algorithm):
+class PrivateVotes(MultiRound):
     """The default algorithm under DP without public data. The plan gives its settings.
 
     Example:
-        >>> schedule = PrivateVotes(count=4).checked_schedule(Facts(3, num_queries=8000))
+        >>> schedule = PrivateVotes(rounds={"count": 4}).checked_schedule(Facts(3, 8000))
         >>> len(schedule), schedule.budget_share
         (4, 0.2)
     """
@@ -121,9 +121,7 @@ class PrivateVotes(Algorithm):
     depends_on_method: ClassVar[bool] = False
 
     name: Literal["votes"] = "votes"
-    count: PositiveInt = Field(DEFAULT_NUM_ROUNDS, description="Number of rounds.")
     on_words: bool = Field(False, description="Whether each query is one word of a bag of words.")
-    bounded: bool = Field(False, description="Clip each client's votes by those of the others.")
 
     @property
     def statistics_share(self) -> float:
@@ -134,7 +132,7 @@ class PrivateVotes(Algorithm):
         """Ask for the votes on the current scores, once per round."""
         size = self._size(facts)
         shape = (size, facts.num_classes)
-        for index in range(1, self.count + 1):
+        for index in range(1, self.rounds.count + 1):
             yield Step(
                 VOTES,
                 index,
@@ -165,25 +163,26 @@ class PrivateVotes(Algorithm):
         log_prior = np.log(classifier.class_prior.clip(_MIN_PROBABILITY))
         probs = classifier.read(0, slice(0, len(features)))
         start = _fit_classifier(features, probs, log_prior, math.sqrt(self.statistics_share))
-        descent = Descent(start, features[:MAX_CALIBRATION_QUERIES], log_prior, self.count)
-        for index in range(1, self.count + 1):
+        num_rounds = self.rounds.count
+        descent = Descent(start, features[:MAX_CALIBRATION_QUERIES], log_prior, num_rounds)
+        for index in range(1, num_rounds + 1):
             # A run may resume on a machine that rounds differently, and clients pin the scores.
             model = {"scores": basis @ descent.coefficients}
             federation.send("model", index, federation.once(f"model {index}", model.copy))
             total = federation.sum(VOTES, index)
             if not total:
-                federation.report(RoundMetrics(index, self.count, kept=False, note=UNANSWERED))
-                text = f"Too few clients voted, so only {index - 1} of {self.count} rounds count."
+                federation.report(RoundMetrics(index, num_rounds, kept=False, note=UNANSWERED))
+                text = f"Too few clients voted, so only {index - 1} of {num_rounds} rounds count."
                 federation.report(Notice(text, code="rounds_interrupted", num_rounds=index - 1))
                 break
             sizes = {name: federation.members[name].num_samples for name in total.clients}
-            if self.bounded:
+            if self.rounds.bounded:
                 own = {part.clients[0]: basis.T @ part.arrays[VOTES] for part in total.parts}
                 votes = bounded_sum(np.stack(list(own.values())), [sizes[name] for name in own])
             else:
                 votes = basis.T @ total[VOTES]
             descent.step(votes, total.stddev, sum(sizes.values()))
-            federation.report(RoundMetrics(index, self.count, note="noisy votes"))
+            federation.report(RoundMetrics(index, num_rounds, note="noisy votes"))
         logits = features @ descent.coefficients
         return RoundsResult((), 0, softmax(logits + clipping_bias(logits)).astype(np.float32))
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import ClassVar
+
 from pydantic import Field
 
-from fedkd.config import BaseConfig, Fraction, PositiveInt
+from fedkd.config import BaseConfig, PositiveInt
 
 SERVER = "server"  # name of the server teacher in lists of clients
 SERVER_MODEL = "server-model"  # name of the server model among the baselines
@@ -18,6 +21,13 @@ class ServerConfig(BaseConfig):
     In the KNOT paper, this model initializes the student and acts as an additional teacher.
     """
 
+    removed: ClassVar[Mapping[str, str]] = {
+        "validation_fraction": "A quarter of the server's data is held out, or all of it with "
+        "`server.model_path`.",
+        "select_on_validation": "Students stop early on held-out soft labels. To select settings"
+        " on the server's data, set `sweep.objective = 'server/nll'`.",
+    }
+
     from_: str = Field("train", alias="from", description="Dataset split for the server's data.")
     source: str | None = Field(
         None,
@@ -27,9 +37,6 @@ class ServerConfig(BaseConfig):
     domain: str | None = Field(None, description="Restrict the server's data to this domain.")
     max_samples: PositiveInt | None = Field(
         None, description="Maximum number of labeled samples on the server. Unlimited by default."
-    )
-    validation_fraction: Fraction = Field(
-        0.25, description="Fraction of the server's labeled data held out as a validation set."
     )
     model_path: str | None = Field(
         None, description="Directory of a saved student to use as the server's pretrained model."
@@ -46,9 +53,4 @@ class ServerConfig(BaseConfig):
     calibrate: bool = Field(
         True,
         description="Fit the students' temperature and intercepts on the server's validation set.",
-    )
-    select_on_validation: bool = Field(
-        False,
-        description="Use the server's validation set, instead of the teachers' consensus, for "
-        "early stopping and hyperparameter selection.",
     )

@@ -15,6 +15,8 @@ from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import DataError, Notice
 
+VALIDATION_FRACTION = 0.25
+
 
 @dataclass(frozen=True)
 class ServerDataset:
@@ -116,7 +118,7 @@ def split_server_data(
         warnings.append(
             Notice(message, code="server_missing_classes", shareable=True, classes=missing)
         )
-    fraction = server.validation_fraction if server.model_path is None else 1
+    fraction = VALIDATION_FRACTION if server.model_path is None else 1
     num_val = max(1, round(fraction * len(samples)))
     while 0 < num_val < len(samples.group) and samples.group[num_val - 1] == samples.group[num_val]:
         num_val += 1

@@ -7,7 +7,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
-from fedkd.config import BaseConfig, ClientKeys, unknown_client_error
+from fedkd.config import BaseConfig, OverrideConfig, unknown_client_error
 from fedkd.errors import ScenarioError
 
 AttackKind = Literal["flip", "constant", "least-likely", "farthest", "noise", "collude", "backdoor"]
@@ -39,10 +39,8 @@ class AttackConfig(BaseConfig):
         return self
 
 
-class AdversaryConfig(AttackConfig):
+class AdversaryConfig(OverrideConfig, AttackConfig):
     """A poisoning attack and the clients that carry it out."""
-
-    clients: ClientKeys = Field(min_length=1, description="Attacking clients, by name or index.")
 
 
 def attacks_by_client(

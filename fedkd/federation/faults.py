@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, get_args
+from collections.abc import Mapping
+from typing import Annotated, ClassVar, Literal, get_args
 
 from pydantic import Field
 
@@ -19,7 +20,12 @@ _DEFAULT_STAGES: tuple[FaultStage, ...] = ("describe", "train", "predict", "bias
 class FaultsConfig(BaseConfig):
     """Random faults injected into the replies of simulated clients."""
 
-    seed: Annotated[int, Field(ge=0)] = Field(0, description="Random seed for fault injection.")
+    removed: ClassVar[Mapping[str, str]] = {
+        "seed": "Faults follow the run's seed. List several in `seeds`.",
+        "delay": "Delete the key. A delay takes half a second; lower `run.timeout` to make it "
+        "fail.",
+    }
+
     rate: Annotated[float, Field(ge=0, le=1)] = Field(
         0.0, description="Probability of injecting a fault into a client's reply."
     )
@@ -31,9 +37,6 @@ class FaultsConfig(BaseConfig):
     )
     clients: tuple[str, ...] | None = Field(
         None, description="Names of the clients to inject faults into. Defaults to all."
-    )
-    delay: Annotated[float, Field(ge=0)] = Field(
-        0.5, description="Duration of an injected delay, in seconds."
     )
 
     @property

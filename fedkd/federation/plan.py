@@ -66,7 +66,6 @@ class RequestSettings:
     chunk_size: int
     max_retries: int
     timeout: float
-    backoff: float
     baselines: bool
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Annotated, ClassVar, Literal, Self
+from typing import Annotated, ClassVar, Self
 
 from pydantic import Field, model_validator
 
@@ -11,26 +11,6 @@ from fedkd._utils.seeds import make_rng
 from fedkd.config import BaseConfig, PositiveInt
 from fedkd.errors import ScenarioError
 from fedkd.pipeline.settings import DEFAULT_NUM_ROUNDS
-
-
-class EarlyStoppingConfig(BaseConfig):
-    """The criterion for stopping co-distillation before the last round. It uses no test data."""
-
-    removed: ClassVar[Mapping[str, str]] = {
-        "metric=agreement": "Use 'server' with labeled data in [server], or remove "
-        "`rounds.early_stopping` and set `rounds.count`.",
-    }
-
-    metric: Literal["server", "coherence"] = Field(
-        description="Metric to maximize: the first student's log-likelihood on the server's "
-        "validation set (server), or its topic coherence on the public documents.",
-    )
-    patience: PositiveInt = Field(1, description="Rounds without improvement before stopping.")
-
-    def should_stop(self, scores: Sequence[float]) -> bool:
-        """Return whether the last ``patience`` of the rounds' scores failed to beat the best."""
-        best_round = scores.index(max(scores))
-        return len(scores) - 1 - best_round >= self.patience
 
 
 class BaseRoundsConfig(BaseConfig):
@@ -44,7 +24,10 @@ class BaseRoundsConfig(BaseConfig):
         ("consensus", "uniformity_weight"),
         "Delete the key: all clients train on the same consensus. To adapt the student to one "
         "client, run `fedkd personalize`.",
-    )
+    ) | {
+        "early_stopping": "Set `rounds.patience`, for example to 1. The task determines the "
+        "metric.",
+    }
 
     count: PositiveInt = Field(3, description="Number of communication rounds.")
     clients_per_round: Annotated[int, Field(ge=1, strict=True)] | None = Field(
@@ -54,8 +37,11 @@ class BaseRoundsConfig(BaseConfig):
     client_fraction: Annotated[float, Field(gt=0, le=1)] | None = Field(
         None, description="Fraction of clients sampled per round. By default, all participate."
     )
-    early_stopping: EarlyStoppingConfig | None = Field(
-        None, description="Stop co-distillation when a metric no longer improves."
+    patience: PositiveInt | None = Field(
+        None,
+        description="Stop co-distillation after this many rounds without improvement in the "
+        "student's log-likelihood on the server's validation set, or in its topic coherence on "
+        "the public documents. By default, all rounds run.",
     )
 
     @model_validator(mode="after")
@@ -64,6 +50,11 @@ class BaseRoundsConfig(BaseConfig):
             message = "$key cannot be combined with `clients_per_round`. Remove one of them."
             raise ScenarioError(message, key="client_fraction", value=self.client_fraction)
         return self
+
+    def should_stop(self, scores: Sequence[float]) -> bool:
+        """Return whether the last ``patience`` of the rounds' scores failed to beat the best."""
+        best_round = scores.index(max(scores))
+        return self.patience is not None and len(scores) - 1 - best_round >= self.patience
 
     def num_sampled(self, num_clients: int) -> int:
         """Return the number of clients sampled per round."""
@@ -80,6 +71,11 @@ class BaseRoundsConfig(BaseConfig):
 class RoundsConfig(BaseRoundsConfig):
     """The number of rounds, their queries, and the local training between them."""
 
+    removed: ClassVar[Mapping[str, str]] = {
+        **BaseRoundsConfig.removed,
+        "private_training": "For 'first-round', set `rounds.revisit_epochs = 0`.",
+    }
+
     count: PositiveInt = Field(
         DEFAULT_NUM_ROUNDS, description="Largest number of rounds in which teachers predict."
     )
@@ -88,24 +84,26 @@ class RoundsConfig(BaseRoundsConfig):
         description="Number of new transfer samples queried in each co-distillation round (DS-FL). "
         "By default, every round uses the whole transfer set.",
     )
-    private_training: Literal["every-round", "first-round"] = Field(
-        "every-round",
-        description="Co-distillation rounds in which teachers train on private data. With "
-        "first-round and DP training, later rounds consume no additional privacy budget.",
-    )
     digest_epochs: PositiveInt = Field(
         5,
         description="Maximum teacher epochs on aggregated predictions per round (FedMD's digest).",
     )
-    revisit_epochs: PositiveInt = Field(
+    revisit_epochs: Annotated[int, Field(ge=0)] = Field(
         5,
-        description="Maximum epochs of training on private data per round (FedMD's revisit phase).",
+        description="Maximum epochs of training on private data per round (FedMD's revisit phase). "
+        "With 0 and DP training, later rounds consume no additional privacy budget.",
+    )
+    bounded: bool | None = Field(
+        None,
+        description="Strictly limit each client's influence on each round, which stops "
+        "backdoors but slows learning. It is off in simulations by default, and a job with "
+        "unmasked rounds that start from the student must state it.",
     )
 
     @property
     def num_trainings(self) -> int:
         """Number of rounds in which a client trains on its private data."""
-        return self.count if self.private_training == "every-round" else 1
+        return self.count if self.revisit_epochs else 1
 
     def num_queries(self, num_transfer: int) -> int:
         """Return the number of transfer samples queried per round; all if there is one round."""

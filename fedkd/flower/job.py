@@ -50,7 +50,7 @@ JOIN = "query.join"
 ADMITTED = datetime.fromtimestamp(0, UTC)
 NEW_RUN_HINT = "To start a new run, change the scenario's `name` on the server and all nodes."
 DEFAULT_TIMEOUT = 3600.0  # A stock SuperLink cannot tell a training node from a silent one.
-_SERVER_KEYS = ("run.timeout", "run.max_retries", "run.backoff")
+_SERVER_KEYS = ("run.timeout", "run.max_retries")
 
 
 @contextmanager

@@ -55,9 +55,9 @@ def run_server(
         scenario: A TOML file or dict as in ``fedkd.run``, with one seed and only public data. Every
             node needs an equal copy. In a dict, ``student`` or its ``model`` may be a PyTorch
             module from texts or numeric rows to logits, which gets the trained weights.
-        overrides: Settings to change. Only ``output_dir``, ``timeout``, ``max_retries`` and
-            ``backoff`` in ``run`` may differ from the nodes'. The timeout includes training, and is
-            an hour by default.
+        overrides: Settings to change. Only ``output_dir``, ``timeout`` and
+            ``max_retries`` in ``run`` may differ from the nodes'. The timeout includes training,
+            and is an hour by default.
         callbacks: ``fedkd.Callback`` objects, which receive each round's validation loss live.
 
     Returns:

@@ -39,6 +39,7 @@ from fedkd.transport.solver import EntropicTransport, Solver, build_transport
 
 MAX_IN_MEMORY_FLOATS = 2**26  # 256 MiB of float32; larger targets are memory-mapped
 TEMPERATURE_GRID = (2.0, 1.0, 4.0)  # the first is used if tuning is skipped
+SINKHORN_TOLERANCE = 1e-2  # on the L1 error of the marginals
 MIN_TEACHERS_FOR_MAJORITY = 3
 MIN_START_REG = 0.01  # Unlike the loss, the barycenter has no solver in the log domain.
 
@@ -102,6 +103,7 @@ class KNOT(Method, TunableMixin):
         "solver=geomloss_compat": "It did not converge. Use the default, 'auto'.",
         "debias": "Delete the key. For a loss without entropic bias, set `solver = 'pot'`.",
         "reach": "Delete the key. To limit the cost of distant classes, lower `labels.power`.",
+        "tolerance": "Delete the key. For an exact loss, set `solver = 'pot'`.",
     }
 
     name: Literal["knot"] = "knot"
@@ -115,9 +117,6 @@ class KNOT(Method, TunableMixin):
         0.05, description="Entropic regularization, as a fraction of the largest ground cost."
     )
     max_iter: PositiveInt = Field(200, description="Maximum number of Sinkhorn iterations.")
-    tolerance: PositiveFloat = Field(
-        1e-2, description="Sinkhorn stops when the L1 error of the marginals is below this value."
-    )
     solver: Solver = Field(
         "auto",
         description="Transport solver. `auto` uses a closed form if any, else Sinkhorn. `pot` "
@@ -215,7 +214,7 @@ class KNOT(Method, TunableMixin):
             solver=self.solver,
             epsilon=self.relative_reg,
             iterations=self.max_iter,
-            tolerance=self.tolerance,
+            tolerance=SINKHORN_TOLERANCE,
         )
         probs = mixture(predictions, self.weights, normalize=self.normalize_weights)
         if self.objective == "mixture":

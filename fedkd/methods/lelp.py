@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 from itertools import product
-from typing import Annotated, Literal, Self
+from typing import ClassVar, Literal, Self
 
 import numpy as np
 from pydantic import Field, model_validator
@@ -25,7 +26,7 @@ from fedkd.methods.base import (
     TunableMixin,
     concat_chunks,
 )
-from fedkd.methods.kd import ConsensusMethod, SoftTargets, soft_cross_entropy
+from fedkd.methods.kd import ConsensusMethod, SoftTargets
 from fedkd.methods.subclass.decoupled import SubclassTargets, subclass_balance
 from fedkd.methods.subclass.query import FollowUpKind, FollowUpQuery
 from fedkd.methods.subclass.targets import (
@@ -70,13 +71,21 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
     subclasses and the index of the nearest k-means center. Both are declared in ``requirements``.
 
     Summing subclass outputs makes the student a mixture model, which helps if the classes have real
-    subclasses. With ``label_head = "separate"``, subclasses only train the hidden layers.
+    subclasses.
 
     ``splitter = "learned"`` is subclass distillation (Müller et al., arXiv 2002.03936): teachers
     are trained with ``teacher.num_subclasses`` outputs per class and release those. With the joint
     objective, the loss is that paper's τ² KL(softmax(z/τ) ‖ softmax(f/τ)) for any β. Changing the
     number of subclasses retrains all teachers, and it only beats LELP if real subclasses exist.
     """
+
+    removed: ClassVar[Mapping[str, str]] = {
+        **ConsensusMethod.removed,
+        "label_head": "Students sum their subclass outputs. For a separate class loss, set "
+        "`objective = 'decoupled'`.",
+        "subclass_weight": "Delete the key: the weight follows the teachers' confidence. In your"
+        " own training loop, `lelp_loss` still takes it.",
+    }
 
     name: Literal["lelp"] = "lelp"
     split_at: Literal["client", "server"] = Field(
@@ -88,11 +97,6 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
         "tuned",
         description="Use separate class and LELP pseudo-subclass losses (`decoupled`), the paper's "
         "single loss (`joint`), or select one on held-out transfer samples (`tuned`).",
-    )
-    label_head: Literal["none", "separate"] = Field(
-        "none",
-        description="Predict classes by summing pseudo-subclass outputs (`none`), or with a "
-        "separate head (`separate`), which needs the `decoupled` objective.",
     )
     num_subclasses: PositiveInt | None = Field(
         None,
@@ -109,11 +113,6 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
         description="Softmax temperature of the class targets. By default, it is 4 for the "
         "`decoupled` and 1 for the `joint` candidate. If `objective` is set, 2 or 4 is also tried.",
     )
-    subclass_weight: Annotated[float, Field(ge=0)] = Field(
-        1.0,
-        description="Weight of the LELP pseudo-subclass loss in the `decoupled` objective. It is "
-        "scaled down further if the teachers' confidence is low.",
-    )
     splitter: Splitter | Literal["tuned", "oracle"] = Field(
         "tuned",
         description="Within-class clustering algorithm. The LELP paper uses `pca`. With `tuned`, "
@@ -128,10 +127,6 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
 
     @model_validator(mode="after")
     def _check_combination(self) -> Self:
-        if self.objective == "joint" and self._decoupled_keys:
-            key = self._decoupled_keys[0]
-            message = "$key cannot be $value with `objective = 'joint'`."
-            raise ScenarioError(message, key=key, value=getattr(self, key), hint="Remove it.")
         if self.splitter in ("oracle", "learned") and self.split_at != "client":
             message = f"$key must be 'client' with `splitter = {self.splitter!r}`, not $value."
             raise ScenarioError(message, key="split_at", value=self.split_at)
@@ -144,7 +139,6 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
             self.objective if self.objective != "tuned" else None,
             self.splitter if self.splitter != "tuned" else None,
             self.weights if self.weights != "size" else None,
-            None if self.label_head == "none" else f"label-head-{self.label_head}",
         )
         return "/".join(("lelp", self.split_at, *(e for e in extras if e)))
 
@@ -219,17 +213,16 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
             text = f"{incomplete} samples are missing the subclasses of at least one teacher."
             notes = (*notes, Notice(text, code="missing_subclasses", count=incomplete))
         subclasses = concat_chunks([masses])
-        weight = self.subclass_weight * subclass_balance(soft.soft_probs, subclasses, temperature)
+        weight = subclass_balance(soft.soft_probs, subclasses, temperature)
         # The temperature at which subclass probabilities sum to class probabilities.
         factorized = objective == "joint" and not self._tempers_subclasses
         sum_temperature = temperature if factorized else 1.0
-        separate = self.label_head == "separate"
         return SubclassTargets(
             probs=soft.probs,
             soft_probs=soft.soft_probs,
             subclasses=subclasses,
             weight=float(np.float32(weight)),
-            layout=OutputLayout(masses.shape[1], masses.shape[3], sum_temperature, separate),
+            layout=OutputLayout(masses.shape[1], masses.shape[3], sum_temperature),
             notes=notes,
         )
 
@@ -248,11 +241,6 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
         objective, temperature = self._losses[0]
         p = take_rows(targets.soft_probs, indices).to(outputs)
         q = take_rows(targets.subclasses, indices).to(outputs)
-        if targets.layout.label_head:
-            class_logits = targets.layout.class_logits(logits)
-            within = -(q * outputs.log_softmax(dim=3)).sum() / len(outputs)
-            class_loss = soft_cross_entropy(class_logits, targets, indices, temperature)
-            return class_loss + targets.weight * within
         if objective == "joint":
             return joint_cross_entropy(outputs, q, temperature).mean()
         return decoupled_cross_entropy(outputs, p, q, temperature, targets.weight).mean()
@@ -285,20 +273,10 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
     @property
     def _losses(self) -> list[tuple[Objective, float]]:
         """The pairs of objective and temperature to try."""
-        if self.objective == "tuned" and not self._decoupled_keys:
+        if self.objective == "tuned":
             return [(name, self.temperature or grid[0]) for name, grid in TEMPERATURE_GRID.items()]
-        objective: Objective = "joint" if self.objective == "joint" else "decoupled"
-        grid = TEMPERATURE_GRID[objective] if self.temperature is None else (self.temperature,)
-        return [(objective, temperature) for temperature in grid]
-
-    @property
-    def _decoupled_keys(self) -> list[str]:
-        """The keys whose values only the decoupled objective supports."""
-        is_used = {
-            "label_head": self.label_head != "none",
-            "subclass_weight": self.subclass_weight != 1,
-        }
-        return [key for key, used in is_used.items() if used]
+        grid = TEMPERATURE_GRID[self.objective] if self.temperature is None else (self.temperature,)
+        return [(self.objective, temperature) for temperature in grid]
 
     @property
     def _tempers_subclasses(self) -> bool:

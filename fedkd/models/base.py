@@ -151,7 +151,6 @@ class StepConfig:
 
     Attributes:
         num_microbatches: Number of microbatches over which a batch's gradient is accumulated.
-        max_grad_norm: Maximum L2 norm of the gradient, or None to disable clipping.
         warmup_ratio: Fraction of steps with linear warmup, followed by linear decay to 0. None
             keeps the learning rate constant.
         min_steps: Number of steps before which neither ``epochs`` nor ``patience`` ends training.
@@ -161,7 +160,6 @@ class StepConfig:
     """
 
     num_microbatches: int = 1
-    max_grad_norm: float | None = None
     warmup_ratio: float | None = None
     min_steps: int = 0
     head_learning_rate: float | None = None

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from typing import TypeVar
 
 import numpy as np
 import torch
@@ -11,6 +12,8 @@ from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
 from fedkd.models.inputs import ModelInputs
+
+LayerT = TypeVar("LayerT", bound=nn.Module)
 
 
 def output_layer(module: nn.Module) -> nn.Linear | None:
@@ -20,8 +23,12 @@ def output_layer(module: nn.Module) -> nn.Linear | None:
     base = module if get_base_model is None else get_base_model()
     named = base.named_modules()
     layers = [m for name, m in named if isinstance(m, nn.Linear) and not name.startswith(prefix)]
-    layers.sort(key=lambda layer: "is_output" in vars(layer))  # See `find_head`.
-    return layers[-1] if layers else None
+    return output_layer_among(layers)
+
+
+def output_layer_among(layers: Sequence[LayerT]) -> LayerT | None:
+    """Return the layer that ``find_head`` saw being called last, or else the last one, if any."""
+    return max(reversed(layers), key=lambda layer: "is_output" in vars(layer), default=None)
 
 
 @contextmanager

@@ -18,18 +18,16 @@ class OutputLayout:
         num_heads: Number of subclass heads. Teachers with different subclasses need separate heads.
         num_subclasses: Number of subclasses per class.
         temperature: Training temperature τ of the softmax over all subclasses of a head.
-        label_head: Whether separate class logits precede the subclass logits.
     """
 
     num_heads: int = 1
     num_subclasses: int = 1
     temperature: float = 1.0
-    label_head: bool = False
 
     @property
     def outputs_per_class(self) -> int:
         """Number of output logits per class."""
-        return self.num_heads * self.num_subclasses + self.label_head
+        return self.num_heads * self.num_subclasses
 
     def num_outputs(self, num_classes: int) -> int:
         """Return the total number of output logits for ``num_classes`` classes."""
@@ -42,32 +40,28 @@ class OutputLayout:
             outputs: The network's outputs, shape (batch_size, num_classes * outputs_per_class).
         """
         num_classes = outputs.shape[1] // self.outputs_per_class
-        logits = outputs[:, num_classes * self.label_head :]
-        return logits.reshape(outputs.shape[0], self.num_heads, num_classes, self.num_subclasses)
+        return outputs.reshape(outputs.shape[0], self.num_heads, num_classes, self.num_subclasses)
 
     def class_logits(self, outputs: Tensor) -> Tensor:
         """Return class logits, shape (batch_size, num_classes).
 
-        Without a separate class head, these are τ log Σ_s exp(f_s/τ) of the subclass logits f,
-        averaged over heads. For one head, this sums the subclass probabilities at temperature τ.
+        These are τ log Σ_s exp(f_s/τ) of the subclass logits f, averaged over heads.
+        For one head, this sums the subclass probabilities at temperature τ.
 
         Args:
             outputs: The network's outputs, shape (batch_size, num_classes * outputs_per_class).
         """
-        if self.label_head:
-            return outputs[:, : outputs.shape[1] // self.outputs_per_class]
         scores = (self.subclass_logits(outputs) / self.temperature).logsumexp(dim=3)
         return self.temperature * scores.mean(dim=1)
 
     def output_names(self, class_names: Sequence[str]) -> tuple[str, ...]:
         """Name each logit after its class, or ``class/head.index`` for a LELP pseudo-subclass."""
-        subclasses = tuple(
+        return tuple(
             f"{name}/{head}.{index}"
             for head in range(self.num_heads)
             for name in class_names
             for index in range(self.num_subclasses)
         )
-        return (*class_names, *subclasses) if self.label_head else subclasses
 
 
 DEFAULT_LAYOUT = OutputLayout()

@@ -46,6 +46,9 @@ class ShallowModel(TrainableModel):
     max_small_samples = 1000
     anchored_iterations: ClassVar[int] = 15  # of L-BFGS, for a teacher in one round
 
+    hidden_size: Annotated[int, Field(ge=0)] = Field(
+        0, description="Size of the hidden layer, or 0 for a linear model."
+    )
     solver: Literal["lbfgs", "sgd"] = Field(
         "lbfgs",
         description="`lbfgs` fits a linear model on the full batch with L2 regularization, for at "

@@ -65,9 +65,7 @@ def make_standalone(folder: Path, cache: StageCache | None = None) -> None:
         return
     names, layout = read_layout(folder) or (metadata.class_names, DEFAULT_LAYOUT)
     lines = ["```python", CARD["snippets"][library], f"labels = {list(names)!r}"]
-    if layout.label_head:
-        lines.append("logits = logits[:, : len(labels)]  # drop the subclass logits")
-    elif layout != DEFAULT_LAYOUT:
+    if layout != DEFAULT_LAYOUT:
         heads = layout.num_heads
         subclasses = layout.num_subclasses
         lines += [

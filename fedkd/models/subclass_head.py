@@ -80,9 +80,7 @@ class MarginalizedClassifier:
 def describe_layout(layout: OutputLayout) -> str:
     """Return model card text on converting LELP pseudo-subclass outputs to class probabilities."""
     tau = layout.temperature
-    if layout.label_head:
-        rule = "ignore the outputs named `class/…`"
-    elif tau == 1 and layout.num_heads == 1:
+    if tau == 1 and layout.num_heads == 1:
         rule = "sum the probabilities of the outputs named `class/…` for each class"
     else:
         mean = "" if layout.num_heads == 1 else ", averaged over heads"
@@ -105,11 +103,12 @@ def read_layout(folder: Path) -> tuple[tuple[str, ...], OutputLayout] | None:
         return None
     try:
         metadata = read_json(file)
+        if metadata.get("label_head"):
+            raise ValueError("`label_head` was removed, so train this student again")
         layout = OutputLayout(
             int(metadata["num_heads"]),
             int(metadata["num_subclasses"]),
             float(metadata["temperature"]),
-            bool(metadata["label_head"]),
         )
         return tuple(str(name) for name in metadata["labels"]), layout
     except (ValueError, KeyError, TypeError) as error:

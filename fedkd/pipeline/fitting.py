@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -23,7 +23,6 @@ from fedkd.methods.base import Method, Targets, checked_targets
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.methods.feature_distillation import FeatureMethod
 from fedkd.methods.transfer import StudentSamples
-from fedkd.metrics.calibration import negative_log_likelihood
 from fedkd.models import Classifier, TrainableModel, classifier
 from fedkd.models.base import SCHEDULE_KEYS
 from fedkd.models.determinism import fork_rng, single_thread
@@ -42,7 +41,6 @@ from fedkd.models.training.trainer import (
     as_inputs,
     fit,
     mean_loss,
-    predict_proba,
     reindex,
 )
 from fedkd.transport.ground_cost import LabelSpace
@@ -62,7 +60,6 @@ class StudentSetup:
         seed: Seed of initialization and shuffling; see ``student_seed``.
         samples: Which transfer samples to train and validate on.
         fit_inputs: Samples to fit the featurizer on, if not ``transfer``.
-        validation: Labeled data for model selection. If None, held-out soft labels are used.
         calibration_set: Labeled data on which the calibration is refined, if any.
         init_from: Directory of a saved classifier to warm-start from, if any.
         is_continued: Whether that is the student of the method's own rounds.
@@ -78,7 +75,6 @@ class StudentSetup:
     seed: int
     samples: StudentSamples = field(default_factory=StudentSamples)
     fit_inputs: Sequence[Any] | None = None
-    validation: Samples | None = None
     calibration_set: Samples | None = None
     init_from: Path | None = None
     is_continued: bool = False
@@ -131,14 +127,6 @@ class StudentSetup:
         inputs = self.featurize(student, "transfer", self.transfer)
         return inputs if len(indices) == len(inputs) else Subset(inputs, indices)
 
-    def labeled_loss(self, student: Classifier) -> Callable[[], float] | None:
-        """Return a function that computes the NLL on the labeled validation set, if any."""
-        if self.validation is None:
-            return None
-        inputs = self.featurize(student, "validation", self.validation.inputs)
-        label = self.validation.label
-        return lambda: negative_log_likelihood(predict_proba(student, inputs), label)
-
 
 def min_epochs(num_samples: int, batch_size: int) -> int:
     """Return the number of epochs that make about ``MIN_STEPS`` optimizer steps."""
@@ -182,7 +170,6 @@ def fit_student(
         result = MarginalizedClassifier(setup.num_classes, student, targets.layout)
     train, val = setup.samples.split(predictions) if subset is None else (subset, subset[:0])
     data = setup.transfer_inputs(student, train)
-    labeled_loss = setup.labeled_loss(result)
     loss = _checked_loss(method, targets)
     settings = setup.settings
 
@@ -190,11 +177,11 @@ def fit_student(
         trained: Classifier,
         loss: LossFunction,
         title: str,
-        val_loss_fn: Callable[[], float] | None = labeled_loss,
         *,
         retry: bool = setup.init_from is None,
     ) -> History:
-        if val_loss_fn is None and len(val):
+        val_loss_fn = None
+        if len(val):
             inputs = setup.transfer_inputs(student, val)
             val_loss_fn = partial(
                 mean_loss, trained, inputs, reindex(loss, val), np.arange(len(val))
@@ -229,7 +216,7 @@ def fit_student(
     wrapper = FeatureDistillationWrapper(student, auxiliary.to(device))
     if not method.pretrain_auxiliary:
         return result, fit_stage(wrapper, wrapper.with_auxiliary(loss), title)
-    fit_stage(wrapper, wrapper.auxiliary_loss, f"{title}, hints", None)
+    fit_stage(wrapper, wrapper.auxiliary_loss, f"{title}, hints")
     return result, fit_stage(student, loss, title)
 
 

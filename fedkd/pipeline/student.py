@@ -255,7 +255,7 @@ def _match_confidence(
     A high training temperature leaves a student overconfident, and subclasses underconfident.
     """
     train, val = setup.samples.split(predictions)
-    if not len(val) and setup.validation is None:
+    if not len(val):
         val = train[validation_indices(len(train), setup.settings, setup.seed)]
     # The user sums the subclass outputs of their own module, at the temperature that they expect.
     has_fixed_layout = setup.model.fixed_outputs and targets.layout != DEFAULT_LAYOUT

@@ -82,17 +82,14 @@ def _score(
 ) -> float:
     """Train a trial student on the samples ``train`` and return its validation cross-entropy.
 
-    This uses the labeled validation set, if any, or else the soft labels of the samples ``val``.
-    The latter is measured after temperature scaling, since the final student is scaled too.
+    This uses the soft labels of the samples ``val``.
+    It is measured after temperature scaling, since the final student is scaled too.
     """
     trial = replace(setup, model=deepcopy(setup.model))  # a user's module is trained in place
     targets = checked_targets(method, predictions, space)
     student, _ = fit_student(
         method, targets, predictions, space, trial, subset=train, stage="tuning"
     )
-    labeled_loss = setup.labeled_loss(student)
-    if labeled_loss:
-        return labeled_loss()
     probs = predict_proba(student, setup.transfer_inputs(student, val))
     consensus = targets.probs.double().numpy()[val]
     probs = temper(probs, estimate_temperature(probs, consensus))

@@ -25,18 +25,21 @@ _DocFraction = Annotated[float, Field(gt=0, le=1, strict=True)]
 TopicInputs = Literal["bow", "combined", "zero-shot"]
 HiddenSizes = Annotated[tuple[PositiveInt, ...], Field(min_length=1)] | Literal["vocabulary"]
 DEFAULT_NUM_TOPICS = 20
+NUM_POSTERIOR_SAMPLES = 10  # averaged for each document's word distribution
 # Responses to word queries take 8 bytes per pair of words: 32 MB and 134 MB at these sizes.
 DEFAULT_NUM_QUERIED_WORDS = 2000
 MAX_QUERIED_WORDS = 4096
 MAX_VOCAB_SIZE = 65_535  # Words are sent as 16-bit indices.
-_NEURAL_KEYS = frozenset(
-    {"inputs", "hidden_sizes", "arch", "encoder"}
-    | {"dropout", "batch_size", "learning_rate", "patience"}
-)
+_NEURAL_KEYS = ("inputs", "hidden_sizes", "arch", "encoder", "batch_size", "learning_rate")
 
 
 class TopicModelConfig(BaseConfig):
     """Topic model hyperparameters. Defaults differ between teachers and the student."""
+
+    removed: ClassVar[Mapping[str, str]] = {
+        "dropout": "Delete the key. The rate is 0.2, as in the published models.",
+        "patience": "Set `epochs` instead.",
+    }
 
     model: Literal["lda", "neural"] | None = Field(
         None,
@@ -63,9 +66,6 @@ class TopicModelConfig(BaseConfig):
         "(collapsed), or keep the published architecture.",
     )
     encoder: str | None = Field(None, description="Text encoder, overriding `topics.encoder`.")
-    dropout: Annotated[float, Field(ge=0, lt=1)] | None = Field(
-        None, description="Dropout rate. Defaults to 0.2."
-    )
     epochs: PositiveInt | None = Field(
         None,
         description="Number of training epochs. Defaults to 100 or, on small corpora, enough for "
@@ -76,11 +76,6 @@ class TopicModelConfig(BaseConfig):
     )
     learning_rate: PositiveFloat | None = Field(
         None, description="Learning rate of Adam. Defaults to 0.002."
-    )
-    patience: PositiveInt | None = Field(
-        None,
-        description="Early stopping patience in epochs. If set, 10% of the documents are held out "
-        "to compute the validation loss.",
     )
 
     @property
@@ -188,21 +183,21 @@ class VocabularyConfig(BaseConfig):
 class TopicUploadConfig(BaseConfig):
     """The encoding of the word distributions that clients send for public documents."""
 
-    encoding: Literal["top-k", "dense"] = Field(
-        "top-k",
-        description="Send only the word probabilities that differ most from the client's average "
-        "(top-k), or all of them as float16 (dense).",
-    )
-    top_k: PositiveInt = Field(64, description="Words sent per document with the top-k encoding.")
-    num_posterior_samples: PositiveInt = Field(
-        10,
-        description="Number of posterior samples averaged for each document's word distribution.",
+    removed: ClassVar[Mapping[str, str]] = {
+        "encoding": "For 'dense', set `top_k = 'all'`.",
+        "num_posterior_samples": "Delete the key. Teachers average ten samples.",
+    }
+
+    top_k: PositiveInt | Literal["all"] = Field(
+        64,
+        description="Words sent per document: those whose probabilities differ most from the "
+        "client's average, or 'all' of them as float16.",
     )
 
     @property
     def effective_top_k(self) -> int | None:
         """The number of words sent per document, or None for all."""
-        return None if self.encoding == "dense" else self.top_k
+        return None if self.top_k == "all" else self.top_k
 
 
 class TopicsConfig(BaseConfig):

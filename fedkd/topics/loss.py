@@ -69,7 +69,7 @@ class TopicDistillationLoss:
         terms["cross_entropy"] = tempered_cross_entropy(
             output.logits, probs, method.temperature, "sum"
         )
-        distillation = method.temperature**2 * terms["cross_entropy"] * method.word_loss
+        distillation = method.temperature**2 * terms["cross_entropy"]
         if method.latent_weight and targets.mean is not None and targets.std is not None:
             distance = self._latent_distance(output, targets.mean[indices], targets.std[indices])
             terms["transport"] = distance.sum()

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Literal, Self
+from collections.abc import Mapping, Sequence
+from typing import ClassVar, Literal
 
-from pydantic import Field, model_validator
+from pydantic import Field
 
 from fedkd._utils.registry import parse_config
 from fedkd.config import BaseConfig, PositiveFloat
 from fedkd.errors import ScenarioError
 from fedkd.methods.spec import MethodSpec, check_student_names
-from fedkd.topics.config import HiddenSizes
 
 TransportPlanKind = Literal["index", "permutation", "soft", "unbalanced"]
 SoftLabel = Literal["bn", "repo"]
@@ -33,6 +32,11 @@ class TopicQuery(BaseConfig):
 class TopicMethod(BaseConfig):
     """One student topic model. The keys from ``alpha`` on need ``topics.queries = "documents"``."""
 
+    removed: ClassVar[Mapping[str, str]] = {
+        "hidden_sizes": "Set `topics.student.hidden_sizes`, or compare several with `fedkd sweep`.",
+        "word_loss": "Delete the key. To emphasize the latent loss, raise `latent_weight`.",
+    }
+
     name: Literal["topics"] = "topics"
     display_name: str | None = Field(
         None, description="Name of the student in results. Derived from its settings by default."
@@ -46,7 +50,6 @@ class TopicMethod(BaseConfig):
         description="Compute the teachers' word distributions with the decoder's batch norm (bn), "
         "or without it as in the code of Adhya & Sanyal (repo).",
     )
-    word_loss: bool = Field(True, description="Distill the teachers' word distributions.")
     weights: Literal["uniform", "size"] = Field(
         "size", description="Weight teachers equally (uniform) or by training set size (size)."
     )
@@ -62,20 +65,6 @@ class TopicMethod(BaseConfig):
     control: Literal["uniform", "shuffled"] | None = Field(
         None, description="Ablation that makes soft labels uniform or shuffles them by document."
     )
-    hidden_sizes: HiddenSizes | None = Field(
-        None, description="Hidden layer sizes for this student, overriding `topics.student`."
-    )
-
-    @model_validator(mode="after")
-    def _check_terms(self) -> Self:
-        if self.alpha and not (self.word_loss or self.latent_weight):
-            raise ScenarioError(
-                "$key is false and `latent_weight` is 0, so there is nothing to distill.",
-                key="word_loss",
-                value=False,
-                hint="Enable it, set `latent_weight`, or set `alpha = 0`.",
-            )
-        return self
 
     @property
     def key(self) -> str:

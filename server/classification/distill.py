@@ -72,7 +72,6 @@ class StudentTrainer:
         test: Texts of the public test set.
         init_from: Directory of a saved classifier to warm-start from, if any.
         is_continued: Whether that is the student of the method's own rounds.
-        validation: Labeled data for model selection. If None, held-out soft labels are used.
         calibration_set: Labeled data on which the calibration is refined, if any.
         previous_round: Directory of the previous round, whose students are trained further.
         fit_inputs: Samples to fit the featurizer on, if ``transfer`` is only this round's subset.
@@ -92,7 +91,6 @@ class StudentTrainer:
     test: Sequence[str]
     init_from: Path | None = None
     is_continued: bool = False
-    validation: Samples | None = None
     calibration_set: Samples | None = None
     previous_round: RunDirectory | None = None
     fit_inputs: Sequence[Any] | None = None
@@ -123,7 +121,6 @@ class StudentTrainer:
             student_seed(self.seed, self.folder.round or 0),
             samples=self.samples,
             fit_inputs=self.fit_inputs,
-            validation=self.validation,
             calibration_set=self.calibration_set,
             init_from=self.init_from,
             is_continued=self.is_continued,

@@ -48,11 +48,10 @@ class ServerTeacher:
         self.probs = {name: array.astype(np.float64) for name, array in read_arrays(file).items()}
 
     def configure_trainer(self, trainer: StudentTrainer) -> StudentTrainer:
-        """Return ``trainer`` with the configured warm start, model selection and calibration."""
+        """Return ``trainer`` with the configured warm start and calibration."""
         return replace(
             trainer,
             init_from=self.model_dir if self.settings.warm_start else None,
-            validation=self.validation if self.settings.select_on_validation else None,
             calibration_set=self.validation if self.settings.calibrate else None,
         )
 

@@ -70,17 +70,17 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "privacy.override.*": {"privacy.override": [{"clients": [0], "max_queries": 999}]},
     "faults.*": {"faults": {"rate": 0.1, "kinds": ["crash-after"]}, "run.max_retries": 9},
     "*.positions": {"labels.override": [{"clients": [0], "positions": {"low": 0, "high": 3}}]},
-    "*.early_stopping.*": {"server": {"max_samples": 24, "use_as_teacher": False}},
-    "*.early_stopping.patience": {"rounds.early_stopping.metric": "server"},
+    "rounds.patience": {"server": {"max_samples": 24, "use_as_teacher": False}},
     "topics.centralized": {"clients.count": 1},
     "topics.queries": {"topics.upload": None},
     "privacy.mechanism.name": {"privacy.mechanism": None, "privacy.epsilon": None},
+    "*.max_iter": {"method.0.solver": "sinkhorn"},
+    "*.relative_reg": {"method.0.solver": "sinkhorn"},
     "*.normalize_weights": {"method.0.objective": "sum"},
     "teacher.l2_strength": {"teacher.epochs": None},
     "student.l2_strength": {"student.epochs": None},
     "teacher.solver": {"teacher.epochs": None},
     "student.solver": {"student.epochs": None},
-    "*.word_loss": {"method.0.latent_weight": 0.1},
     "adversary.*": {"adversary": [{"kind": "farthest", "clients": [0]}]},
     "adversary.0.trigger": {"adversary": [{"kind": "backdoor", "trigger": "zagq", "clients": [0]}]},
 }
@@ -92,6 +92,7 @@ VALUES: dict[str, Any] = {
     "metrics": ["nll"],
     "labels.min_frequency": 0.1,
     "rounds.count": 3,
+    "rounds.revisit_epochs": 0,
     "faults.clients": ["client-0"],
     "*.max_df": 0.3,
     "*.public_fraction": 0.3,
@@ -180,7 +181,7 @@ FIELDS = {
 IGNORED = {*stages._UNRELATED, *stages._AFTER_TRAINING}
 ALWAYS = {key for key in FIELDS if key.rpartition(".")[2] in IGNORED} | {
     *("seeds", "teacher.epochs", "student.epochs", "labels.power", "adversary.0.kind"),
-    *("aggregation.robust", "rounds.private_training", "server.max_samples", "privacy.epsilon"),
+    *("aggregation.robust", "rounds.revisit_epochs", "server.max_samples", "privacy.epsilon"),
     *("topics.teacher.epochs", "topics:method.0.alpha"),
 }
 

@@ -65,7 +65,7 @@ def tiny(folder: Path, *changes: dict[str, Any], public: bool = False) -> Scenar
         "teacher": dict(MODEL),
         "student": dict(MODEL),
         "method": [{"name": "cross-entropy"}],
-        "run": {"output_dir": str(folder / "runs"), "backoff": 0},
+        "run": {"output_dir": str(folder / "runs")},
     }
     for key, value in (item for change in deepcopy(changes) for item in change.items()):
         set_value(values, key, value)

@@ -108,7 +108,7 @@ def test_robust_aggregation_ignores_the_class_counts_of_an_attacker():
     np.testing.assert_allclose(prior.frequencies, risks(X).mean(axis=0), atol=1e-3)
 
 
-@pytest.mark.parametrize("layout", [OutputLayout(2, 3, 4.0), OutputLayout(2, 3, 4.0, True)])
+@pytest.mark.parametrize("layout", [OutputLayout(2, 3, 4.0), OutputLayout(1, 2)])
 def test_calibration_is_folded_into_subclass_outputs(layout):
     texts, _ = sentences(20)
     size = layout.num_outputs(3)

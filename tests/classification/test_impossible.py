@@ -154,6 +154,6 @@ def test_privacy_forecast_splits_budget_across_seeds_only_in_deployment(
 @pytest.mark.parametrize("mechanism", ["gaussian", "none"])
 def test_single_round_refuses_early_stopping(mechanism: str) -> None:
     privacy = {"mechanism": {"name": mechanism}, "epsilon": None if mechanism == "none" else 1}
-    rounds = {"count": 1, "early_stopping": {"metric": "coherence"}}
-    with raises(ScenarioError, key="rounds.early_stopping", code="unused_key"):
+    rounds = {"count": 1, "patience": 1}
+    with raises(ScenarioError, key="rounds.patience", code="unused_key"):
         plan(privacy=privacy, rounds=rounds)

@@ -84,7 +84,7 @@ def test_dp_sgd_noise_is_independent_in_every_training(deployed):
 def test_codistilled_non_private_teacher_is_discarded_when_switching_to_dp_sgd(deployed, codistill):
     run = RUNS[0]
     deployed.set_policy(run, allow=["defaults", "codistillation"])
-    codistill(run, 1, private_training="first-round")
+    codistill(run, 1, revisit_epochs=0)
     deployed.set_policy(
         run,
         allow=["defaults", "codistillation"],

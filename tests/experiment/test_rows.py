@@ -13,6 +13,7 @@ from fedkd.app.deploy.submit import JobClient
 from fedkd.app.experiment.results import find_ledger_dirs
 from fedkd.app.report.results import read_result
 from fedkd.app.report.summary import summarize
+from fedkd.app.scenario.bound import check_bound_choice
 from fedkd.app.scenario.published import describe_deviations
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import DeployError, ScenarioError
@@ -137,10 +138,7 @@ def test_each_experiment_is_deployed_as_its_own_job(tmp_path, monkeypatch):
         ({"rounds": {"count": 1, "client_fraction": 0.5}}, "rounds.client_fraction"),
         ({"rounds": {"protocol": "one-shot", "digest_epochs": 2}}, "rounds.digest_epochs"),
         ({"rounds": {"protocol": "one-shot", "bounded": True}}, "rounds.bounded"),
-        (
-            {"rounds": {"private_training": "first-round", "revisit_epochs": 2}},
-            "rounds.revisit_epochs",
-        ),
+        ({"release": {"top_k": 2}}, "release.top_k"),
         ({"release": {"num_bias_inputs": 7}}, "release.num_bias_inputs"),
         (
             {"public": True, "aggregation": {"prior_correction": "none", "prior_strength": 0.5}},
@@ -153,6 +151,11 @@ def test_each_experiment_is_deployed_as_its_own_job(tmp_path, monkeypatch):
             "release.encoding",
         ),
         ({"method": [PLAIN, BARYCENTER | {"ce_weight": 0.5}]}, "method.1.ce_weight"),
+        ({"method": [KNOT | {"geometry": "onehot", "max_iter": 5}]}, "method.0.max_iter"),
+        (
+            {"method": [PLAIN, KNOT | {"geometry": "onehot", "relative_reg": 0.2}]},
+            "method.1.relative_reg",
+        ),
         ({"method": [BARYCENTER | {"max_iter": 5}]}, "method.0.max_iter"),
         ({"method": [KNOT | {"solver": "pot", "relative_reg": 0.2}]}, "method.0.relative_reg"),
     ],
@@ -166,6 +169,18 @@ def test_setting_that_no_row_reads_is_refused(tmp_path, changes, key):
 def test_barycenter_accepts_its_defaults_and_its_regularization(tmp_path):
     method = BARYCENTER | {"ce_weight": 0, "max_iter": 200, "relative_reg": 0.2}
     assert make_plan(tiny(tmp_path, [method])).clients
+
+
+def test_sinkhorn_accepts_its_settings_on_any_ground_cost(tmp_path):
+    method = KNOT | {"geometry": "onehot", "solver": "sinkhorn", "max_iter": 5, "relative_reg": 0.2}
+    assert make_plan(tiny(tmp_path, [method])).clients
+
+
+def test_job_must_state_the_bound_if_a_later_row_has_anchored_rounds(tmp_path):
+    scenario = tiny(tmp_path, [{"name": "feddf"}, PLAIN]).model_copy(update={"rounds": None})
+    assert [e.plan.algorithm.name for e in scenario.experiments] == ["consensus", "anchored"]
+    with raises(ScenarioError, key="rounds.bounded", code="missing_key"):
+        check_bound_choice(scenario)
 
 
 def test_setting_that_one_row_reads_is_accepted(tmp_path):

@@ -38,7 +38,6 @@ COMMON = {
     "labels.keep": CLASSES,
     "clients.count": 3,
     "clients.evaluate_student": False,
-    "run.backoff": 0,
 }
 MODELS = {"student": MODEL, "teacher": MODEL}
 SYNTHETIC = COMMON | MODELS | {"rounds.count": 2, "rounds.bounded": True}

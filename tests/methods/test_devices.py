@@ -73,8 +73,7 @@ ALL_METHODS: dict[str, Method] = {name: kind() for name, kind in METHODS.built_i
     SMALL_EPSILON: KNOT(objective="sum", relative_reg=8e-4),
     "knot, closed form": KNOT(objective="sum", geometry="onehot"),
     "lelp, joint": LELP(objective="joint"),
-    "lelp, separate label head": LELP(label_head="separate"),
-    "lelp, server split": LELP(split_at="server", label_head="none"),
+    "lelp, server split": LELP(split_at="server"),
 }
 
 

@@ -96,7 +96,7 @@ def test_lelp_pseudo_subclass_targets_sum_to_class_probabilities(with_follow_ups
 
 def test_lelp_loss_matches_reference_class_plus_within_class_terms(with_follow_ups, space):
     """Subclass targets are class probabilities times conditionals, divided by the head count."""
-    method = LELP(temperature=3, subclass_weight=0.7)
+    method = LELP(temperature=3)
     predictions, indices = with_follow_ups(method, 3), torch.arange(NUM_SAMPLES)
     targets = replace(method.build_targets(predictions, space), weight=0.7)
     logits = outputs(3 * NUM_CLASSES * 5)
@@ -110,31 +110,6 @@ def test_lelp_loss_matches_reference_class_plus_within_class_terms(with_follow_u
     result = method.loss(logits, targets, indices)
     assert abs(result - expected.mean()).item() < 1e-6
     assert torch.allclose(targets.layout.class_logits(logits), label)
-
-
-def test_lelp_separate_class_head_gets_vanilla_kd_gradient(with_follow_ups, space):
-    """Without a hidden layer the heads share no parameters, so the student equals that of KD."""
-    method, kd = LELP(label_head="separate"), KD(temperature=4)
-    predictions, indices, logits = (
-        with_follow_ups(method, 3),
-        torch.arange(NUM_SAMPLES),
-        outputs(NUM_CLASSES * 16),
-    )
-    targets = method.build_targets(predictions, space)
-    result = gradient(method.loss(logits, targets, indices), logits)
-    class_logits = targets.layout.class_logits(logits).detach().requires_grad_()
-    expected = gradient(
-        kd.loss(class_logits, kd.build_targets(predictions, space), indices), class_logits
-    )
-    torch.testing.assert_close(result[:, :NUM_CLASSES], expected, atol=1e-8, rtol=0)
-    conditional = targets.layout.subclass_logits(logits).softmax(dim=3)
-    masses = targets.subclasses.sum(dim=3, keepdim=True)
-    torch.testing.assert_close(
-        result[:, NUM_CLASSES:],
-        (targets.weight * (masses * conditional - targets.subclasses) / NUM_SAMPLES).flatten(1),
-        atol=1e-8,
-        rtol=0,
-    )
 
 
 def test_single_head_class_probabilities_sum_over_lelp_pseudo_subclasses():
@@ -247,8 +222,6 @@ def test_lelp_within_class_loss_weight_is_confidence_scaled(make_predictions, sp
         query = follow_up_queries(method, predictions, space)[0]
         np.save(predictions.folder / predictions.clients[0] / f"{query.name}.npy", conditional)
         result.append(method.build_targets(predictions, space).weight)
-        half = LELP(subclass_weight=0.5).build_targets(predictions, space)
-        assert half.weight == pytest.approx(result[-1] / 2)
     assert result[0] == pytest.approx(0, abs=1e-6) and result[3] == 1
     assert result[0] < result[1] < result[2] < 1
     # For small gaps, the class term is gap²/8 at any τ and the subclass term is about log 5.
@@ -261,7 +234,7 @@ def test_lelp_within_class_loss_weight_is_confidence_scaled(make_predictions, sp
         ({}, ["pca", "k-means"], [("decoupled", 4), ("joint", 1)]),
         ({"splitter": "random"}, ["random"], [("decoupled", 4), ("joint", 1)]),
         ({"temperature": 3}, ["pca", "k-means"], [("decoupled", 3), ("joint", 3)]),
-        ({"label_head": "separate"}, ["pca", "k-means"], [("decoupled", 4), ("decoupled", 2)]),
+        ({"objective": "decoupled"}, ["pca", "k-means"], [("decoupled", 4), ("decoupled", 2)]),
         ({"splitter": "pca", "objective": "joint", "temperature": 2}, ["pca"], [("joint", 2)]),
     ],
     ids=str,
@@ -304,8 +277,6 @@ def test_classes_with_too_few_samples_give_one_warning_for_all_teachers():
         ({"temperature": -1}, "temperature"),
         ({"num_subclasses": 0}, "num_subclasses"),
         ({"splitter": "oracle", "split_at": "server"}, "split_at"),
-        ({"objective": "joint", "label_head": "separate"}, "label_head"),
-        ({"objective": "joint", "subclass_weight": 0.5}, "subclass_weight"),
         ({"splitter": "learned", "split_at": "server"}, "split_at"),
         ({"normalize_weights": False}, "normalize_weights"),
     ],

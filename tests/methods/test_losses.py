@@ -96,12 +96,17 @@ def test_knot_sum_and_mixture_losses_equal_the_linear_program(
 
 
 @pytest.mark.parametrize("objective", ["sum", "mixture", "barycenter"])
-def test_knot_method_matches_knot_loss(objective, make_predictions: MakePredictions) -> None:
+def test_knot_method_matches_knot_loss(
+    objective, make_predictions: MakePredictions, monkeypatch
+) -> None:
+    monkeypatch.setattr("fedkd.methods.knot.SINKHORN_TOLERANCE", 1e-4)
     predictions, space = make_predictions(teacher_probs(), SIZES), make_space("hybrid")
     logits, probs = student_logits()[:2], reference_probs(predictions).swapaxes(0, 1)[:2]
     for solver in ("auto", "pot"):
-        options = {"objective": objective, "solver": solver, "tolerance": 1e-4}
-        expected = knot_loss(logits, probs, space.cost, weights=size_weights(), **options)
+        options = {"objective": objective, "solver": solver}
+        expected = knot_loss(
+            logits, probs, space.cost, weights=size_weights(), tolerance=1e-4, **options
+        )
         value = loss_value(KNOT(**options), predictions, [0, 1], space=space)
         assert value == pytest.approx(float(expected), abs=1e-4)
 
@@ -197,10 +202,11 @@ def test_tempered_cross_entropy_is_scaled_by_the_temperature_squared(
 @pytest.mark.parametrize("method", ALL_METHODS, ids=lambda method: method.key)
 @pytest.mark.parametrize("geometry", ["ordinal", "hybrid"])
 def test_loss_gradient_matches_finite_differences(
-    method: Method, geometry: str, make_predictions: MakePredictions
+    method: Method, geometry: str, make_predictions: MakePredictions, monkeypatch
 ) -> None:
+    monkeypatch.setattr("fedkd.methods.knot.SINKHORN_TOLERANCE", 1e-10)
     if isinstance(method, KNOT):
-        method = method.model_copy(update={"max_iter": 2000, "tolerance": 1e-10})
+        method = method.model_copy(update={"max_iter": 2000})
     predictions, indices = make_predictions(teacher_probs(), SIZES), torch.tensor([2, 5])
     targets = method.build_targets(predictions, make_space(geometry))
     logits = student_logits()[indices].requires_grad_()
@@ -254,8 +260,11 @@ def test_distillation_loss_is_zero_for_empty_batch(
     assert float(loss.detach()) == 0
 
 
-def test_warns_if_sinkhorn_does_not_converge(make_predictions: MakePredictions) -> None:
-    method = KNOT(objective="sum", solver="sinkhorn", max_iter=1, tolerance=1e-6)
+def test_warns_if_sinkhorn_does_not_converge(
+    make_predictions: MakePredictions, monkeypatch
+) -> None:
+    monkeypatch.setattr("fedkd.methods.knot.SINKHORN_TOLERANCE", 1e-6)
+    method = KNOT(objective="sum", solver="sinkhorn", max_iter=1)
     targets = method.build_targets(make_predictions(teacher_probs(), SIZES), make_space())
     assert targets.warnings == ()
     method.loss(student_logits(), targets, torch.arange(NUM_SAMPLES))

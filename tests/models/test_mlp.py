@@ -109,7 +109,7 @@ def test_embed_rejects_bow_without_hidden_layer():
     [
         (MLP_CONFIG, OutputLayout(2, 4)),
         (MLP_CONFIG, OutputLayout(2, 4, temperature=4.0)),
-        (MLP_CONFIG, OutputLayout(2, 4, label_head=True)),
+        (MLP_CONFIG, OutputLayout(2, 4)),
         (BagOfWords(), OutputLayout(2, 4)),
         (SMALL_TRANSFORMER, OutputLayout(2, 4)),
     ],
@@ -156,9 +156,7 @@ def test_subset_predictions_match_indexed_predictions():
     )
 
 
-@pytest.mark.parametrize(
-    "layout", [OutputLayout(2, 3, temperature=4.0), OutputLayout(1, 2, label_head=True)]
-)
+@pytest.mark.parametrize("layout", [OutputLayout(2, 3, temperature=4.0), OutputLayout(1, 2)])
 def test_lelp_student_is_temperature_scaled_on_class_probabilities(layout, tmp_path):
     inner = MLP_CONFIG.build(layout.num_outputs(3), seed=0, public_inputs=ROWS, fit_inputs=ROWS)
     student = MarginalizedClassifier(3, inner, layout)

@@ -58,7 +58,7 @@ def random_student(kind: str, tiny_bert: str, layout: OutputLayout) -> tuple[Cla
     [
         ("bow", OutputLayout(2, 3)),
         pytest.param("mlp", OutputLayout(1, 2, temperature=4.0), marks=pytest.mark.slow),
-        pytest.param("encoder", OutputLayout(1, 2, label_head=True), marks=pytest.mark.slow),
+        pytest.param("encoder", OutputLayout(1, 2), marks=pytest.mark.slow),
         pytest.param("transformer", DEFAULT_LAYOUT, marks=pytest.mark.slow),
     ],
 )

@@ -57,7 +57,7 @@ def test_model_card_examples_reproduce_student_predictions_without_fedkd(tiny_be
         save_random(
             tmp_path / "joint",
             EncoderModel(hidden_size=64, **base),
-            OutputLayout(1, 2, label_head=True),
+            OutputLayout(1, 2),
         ),
         save_random(tmp_path / "frozen", EncoderModel(name=save_model2vec(tmp_path / "static"))),
         save_random(tmp_path / "bert", Transformer(**base)),

@@ -57,7 +57,7 @@ OPTIONS = {
     "topics": {"topics.queries": "documents", "method": [{"name": "topics"}]},
     "words": {"topics.queries": "words", "method": [{"name": "topics"}]},
     "lda": {"topics.student.model": "lda"},
-    "dense": {"topics.upload.encoding": "dense"},
+    "dense": {"topics.upload.top_k": "all"},
     "public-fraction": {"topics.public_fraction": 0.2},
     "noisy-words": {"topics.vocabulary.epsilon": 1},
     "word-answers": {"privacy.statistics": [{"name": "word_answers"}]},
@@ -80,7 +80,7 @@ OPTIONS = {
     "fraction": rounds(client_fraction=0.5),
     "one-sampled": rounds(clients_per_round=1),
     "slices": rounds(samples_per_round=50),
-    **{f"stop-{m}": rounds(early_stopping={"metric": m}) for m in ("server", "coherence")},
+    "patience": rounds(patience=1),
     "quorum": {"clients.quorum": 5},
     "two-clients": {"clients.count": 2},
     "three-clients": {"clients.count": 3},
@@ -142,7 +142,7 @@ OPTIONS = {
     "sweep": {"sweep.grid": {"privacy.epsilon": [1, 2]}},
 }
 MECHANISM, SECURE = "privacy.mechanism", "privacy.secure_aggregation"
-METHOD, METRIC = "method.0.name", "rounds.early_stopping.metric"
+METHOD, PATIENCE = "method.0.name", "rounds.patience"
 # The blamed keys, once per reason. Pairs of MAIN and with methods that are not listed must work.
 EXPECTED = {
     # Methods
@@ -192,7 +192,7 @@ EXPECTED = {
     "secure slices": [],
     "secure fraction": ["rounds.client_fraction"],
     "secure one-sampled": ["rounds.clients_per_round"],
-    "secure stop-server server": [],
+    "secure patience server": [],
     "secure consensus declines": ["privacy.override.0.allow"],
     "secure consensus file-teacher": ["teacher.model"],
     # Mechanisms
@@ -243,8 +243,7 @@ EXPECTED = {
     "pretraining saved-model": ["server.pretrain_teachers"],
     "consensus fraction quorum": ["clients.quorum"],
     "slices server": ["rounds.samples_per_round"],
-    "stop-server": [METRIC],
-    "stop-coherence": [METRIC],
+    "patience": [PATIENCE],
     "evaluate transformer": ["student.model"],
     "evaluate transformer checkpoint": [],
     "evaluate transformer checkpoint lora": ["student.model"],
@@ -289,9 +288,8 @@ EXPECTED = {
     "topics no-test": ["data.test_size"],
     "topics no-test deployed": [],
     "topics domain": ["clients.partition.by"],
-    "topics stop-server": [METRIC],
-    "topics stop-coherence": [],
-    "centralized stop-coherence": [METRIC],
+    "topics patience": [],
+    "centralized patience": [PATIENCE],
     # Transfer sets from a generator
     "synthetic secure rounds": [],
     "synthetic lelp": [],

@@ -124,7 +124,6 @@ def record_run(root: Path, route: str, client_app=None) -> Traffic:
         "data.transfer.max_samples": 100,
         "teacher.epochs": 2,
         "student.epochs": 1,
-        "run.backoff": 0,
     } | changes
     if input_type == "table":
         rows = patients(NUM_RECORDS).assign(glucose=GLUCOSE, name=NAMES)

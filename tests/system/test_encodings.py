@@ -22,7 +22,8 @@ def upload_sizes(folder) -> list[int]:
 def test_quantized_encoding_reduces_traffic_and_preserves_accuracy(
     encoding: Encoding, names: tuple[str, ...] | None, completed_run, tmp_path: Path
 ) -> None:
-    folder = run(small(tmp_path, release={"encoding": encoding, "top_k": 3}))
+    top_k = {"top_k": 3} if encoding == "top-k" else {}
+    folder = run(small(tmp_path, release={"encoding": encoding, **top_k}))
     for client in read_json(folder.result)["clients"]:
         stored = np.load(step_dir(folder, 1) / "predictions" / client / "probs.npy").dtype
         assert stored.names == names and (names or stored == np.uint8)

@@ -28,7 +28,7 @@ from tests.system.small import brief, run, same_result, small
 from tests.topics.small_run import small_topics
 
 BOW = {"model": "bow", "hidden_size": 16, "epochs": 3}
-RUN = {"chunk_size": 64, "backoff": 0.0, "max_retries": 40}
+RUN = {"chunk_size": 64, "max_retries": 40}
 
 
 def classifiers(out: Path) -> Scenario:

@@ -74,7 +74,7 @@ def test_endpoint_outage_drops_only_its_client_and_leaks_no_private_text(tmp_pat
         return listing(**dict.fromkeys(labels, 0.3)) if num_requests <= 40 else (503, {}, {})
 
     with serve(respond) as server:
-        endpoint = {"model": "endpoint", "url": server.url, "name": "m", "backoff": 0.001}
+        endpoint = {"model": "endpoint", "url": server.url, "name": "m"}
         scenario = small(
             tmp_path,
             public=True,

@@ -20,7 +20,7 @@ from fedkd.errors import DataError, ScenarioError
 from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
 from fedkd.federation.privacy.guarantee import guarantees_by_client
 from fedkd.federation.protocol.messages import parse_request
-from fedkd.federation.rounds import EarlyStoppingConfig
+from fedkd.federation.rounds import RoundsConfig
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import classifier
 from fedkd.models.training.trainer import predict_proba
@@ -182,7 +182,7 @@ def test_dp_sgd_epsilon_composes_over_rounds_with_private_training(tmp_path):
     costs = {}
     for name, rounds in {
         "one": {"count": 1},
-        "first-round": {"count": 3, "private_training": "first-round"},
+        "first-round": {"count": 3, "revisit_epochs": 0},
         "every-round": {"count": 3},
     }.items():
         privacy = {"mechanism": DP_SGD}
@@ -252,7 +252,7 @@ def test_late_client_joins_next_round(tmp_path):
     [([1], 1, False), ([1, 1], 1, True), ([1, 3, 2], 2, False), ([1, 3, 2, 2.5], 2, True)],
 )
 def test_patience_counts_rounds_since_the_best_score(scores, patience, stops):
-    assert EarlyStoppingConfig(metric="server", patience=patience).should_stop(scores) == stops
+    assert RoundsConfig(patience=patience).should_stop(scores) == stops
 
 
 @pytest.mark.parametrize(
@@ -260,7 +260,7 @@ def test_patience_counts_rounds_since_the_best_score(scores, patience, stops):
     [
         ({"consensus": "personalized"}, "rounds.consensus", "fedkd personalize"),
         ({"uniformity_weight": 0.7}, "rounds.uniformity_weight", "fedkd personalize"),
-        ({"early_stopping": {"metric": "agreement"}}, "rounds.early_stopping.metric", "'server'"),
+        ({"early_stopping": {"metric": "agreement"}}, "rounds.early_stopping", "rounds.patience"),
     ],
 )
 def test_removed_settings_name_their_replacement(rounds, key, replacement, tmp_path):
@@ -270,7 +270,7 @@ def test_removed_settings_name_their_replacement(rounds, key, replacement, tmp_p
 
 @pytest.mark.slow
 def test_early_stopping_follows_the_likelihood_of_the_server_validation_set(tmp_path):
-    rounds = {"count": 9, "early_stopping": {"metric": "server"}, "clients_per_round": 1}
+    rounds = {"count": 9, "patience": 1, "clients_per_round": 1}
     folder = run(rounds_scenario(tmp_path, rounds, server={"max_samples": 100}))
     validation = ServerDataset.read(folder.server).validation
     losses = []
@@ -285,14 +285,7 @@ def test_early_stopping_follows_the_likelihood_of_the_server_validation_set(tmp_
 @pytest.mark.parametrize(
     ("changes", "error", "key"),
     [
-        *(
-            ({"rounds": rounds}, ScenarioError, "rounds.early_stopping.metric")
-            for rounds in (
-                {"early_stopping": {"metric": "server"}},
-                {"early_stopping": {"metric": "coherence"}},
-                {"early_stopping": {}},
-            )
-        ),
+        ({"rounds": {"patience": 1}}, ScenarioError, "rounds.patience"),
         ({"rounds": {"samples_per_round": 60}}, DataError, "rounds.samples_per_round"),
         (
             {"rounds": {"client_fraction": 0.5}, "clients": {"count": 4, "quorum": 3}},

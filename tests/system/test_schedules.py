@@ -7,10 +7,12 @@ from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path
 from typing import get_args
+from unittest import mock
 
 import numpy as np
 import pytest
 
+from clients.simulation import faults as injection
 from clients.simulation.app import app
 from fedkd._utils.files import read_jsonl
 from fedkd.app.engines.inline import InlineGrid
@@ -38,7 +40,7 @@ def scenario(out: Path) -> Scenario:
         public=True,
         clients={"count": 4, "partition": {"by": "domain"}, "quorum": 1},
         method=[{"name": "knot", "weights": "bias"}],
-        run={"output_dir": str(out), "chunk_size": 128, "backoff": 0.0},
+        run={"output_dir": str(out), "chunk_size": 128},
         release={"num_bias_inputs": 50},
     )
 
@@ -73,15 +75,23 @@ def with_faults(honest: RunDirectory, out: Path, seed: int) -> RunDirectory:
     shutil.copytree(honest.root, folder.root, ignore=ignored)
     mixed = seed % 3 == 0
     faults = {
-        "seed": seed,
         "rate": float(np.random.default_rng(seed).choice([0.2, 0.5, 0.9])),
         "kinds": KINDS if mixed else [KINDS[seed % len(KINDS)]],
         "stages": STAGES if mixed else [STAGES[seed // len(KINDS) % len(STAGES)]],
-        "delay": 0.3 if seed % 16 == 1 else 0.0,
     }
     for index in range(4):
         Misbehavior(faults=FaultsConfig(**faults)).write(folder.client(index))
     return folder
+
+
+def fault_draws(seed: int):
+    """Draw the faults as in a run with another seed. A few schedules have delays that time out."""
+    make_rng = injection.make_rng
+    return mock.patch.multiple(
+        injection,
+        make_rng=lambda _, *rest: make_rng(seed, *rest),
+        DELAY_SECONDS=0.3 if seed % 16 == 1 else 0.0,
+    )
 
 
 def run_schedules(seeds: Iterable[int], fault_free, out: Path) -> Counter[str]:
@@ -91,7 +101,8 @@ def run_schedules(seeds: Iterable[int], fault_free, out: Path) -> Counter[str]:
     for seed in seeds:
         plan, folder = scenario(out), with_faults(honest, out / str(seed), seed)
         try:
-            replies = collect_replies(plan, folder, plan.run.max_retries, 0.2)
+            with fault_draws(seed):
+                replies = collect_replies(plan, folder, plan.run.max_retries, 0.2)
         except QuorumError as error:
             assert error.key == "clients.quorum" and error.hint
             counts["stopped"] += 1

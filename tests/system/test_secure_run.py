@@ -235,9 +235,9 @@ def test_run_stops_below_reconstruction_threshold_and_resumes(plain, secure, tmp
 @pytest.mark.slow
 def test_transient_faults_do_not_change_secure_aggregate(tmp_path):
     folder = run(ten_clients(tmp_path / "healthy", 64, privacy=SECURE))
-    faults = {"rate": 0.3, "seed": 3, "stages": ["predict"], "delay": 0.0}
+    faults = {"rate": 0.3, "stages": ["predict"]}
     faults["kinds"] = ["drop", "crash-before", "crash-after", "corrupt", "nan", "oversize"]
-    settings = {"output_dir": str(tmp_path), "chunk_size": 64, "max_retries": 6, "backoff": 0}
+    settings = {"output_dir": str(tmp_path), "chunk_size": 64, "max_retries": 6}
     faulty = run(ten_clients(tmp_path, privacy=SECURE, faults=faults, run=settings))
     assert len(events(faulty, event="unusable reply")) > 20
     assert read_json(faulty.result)["hashes"] == read_json(folder.result)["hashes"]

@@ -23,18 +23,15 @@ pytestmark = pytest.mark.slow
 
 
 def run_with_validation(folder: Path, extra: Sequence[tuple[str, str]] = ()) -> RunDirectory:
-    """Run with model selection on the server's dataset, with ``extra`` samples appended to it."""
-    server = {
-        "source": str(write_server_csv(folder / "server.csv", extra)),
-        "select_on_validation": True,
-    }
+    """Run with calibration on the server's dataset, with ``extra`` samples appended to it."""
+    server = {"source": str(write_server_csv(folder / "server.csv", extra))}
     method = [{"name": "knot"}, {"name": "kd"}]
     return run(small(folder / "runs", public=True, server=server, method=method))
 
 
 @pytest.fixture(scope="module")
 def validated_run(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
-    """A run that selects students on the server's validation set."""
+    """A run that calibrates students on the server's validation set."""
     return run_with_validation(tmp_path_factory.mktemp("validated"))
 
 
@@ -42,7 +39,7 @@ def validated_run(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
 def pretrained(tmp_path_factory: pytest.TempPathFactory) -> tuple[RunDirectory, Recorder]:
     """A run that uses the server model as a teacher and warm start, and its messages."""
     folder, recorder = tmp_path_factory.mktemp("server"), Recorder()
-    server = {"source": str(write_server_csv(folder / "server.csv")), "select_on_validation": True}
+    server = {"source": str(write_server_csv(folder / "server.csv"))}
     method = [{"name": "kd"}]
     return run(
         small(folder / "runs", public=True, server=server, method=method), tap=recorder

@@ -83,7 +83,7 @@ def test_plan_ignores_the_test_split_and_counts_the_held_out_samples_of_a_round(
 
 
 def test_interrupted_rounds_resume_to_the_same_result(tmp_path):
-    rounds = {"count": 3, "early_stopping": {"metric": "server"}}
+    rounds = {"count": 3, "patience": 1}
     tables = {"rounds": rounds, "server": {"max_samples": 100}}
     whole, cut = (scenario(tmp_path / name, **tables) for name in ("whole", "cut"))
     with pytest.raises(PowerCutError):

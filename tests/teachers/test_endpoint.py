@@ -21,7 +21,7 @@ GOOD = listing(good=0.6, bad=0.2, the=0.1)
 
 
 def teacher(url: str, **settings: Any) -> EndpointTeacher:
-    kwargs = {"calibrate": False, "backoff": 0.001} | settings
+    kwargs = {"calibrate": False} | settings
     return EndpointTeacher(url=url, name="any-model", **kwargs)
 
 

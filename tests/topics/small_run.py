@@ -16,7 +16,7 @@ def small_topics(out: Path, **changes: Any) -> TopicScenario:
         "encoder": "lsa:16",
         "teacher": {"num_topics": 5, "hidden_sizes": [12], "epochs": 2},
         "student": {"num_topics": 6, "hidden_sizes": [12], "epochs": 2},
-        "upload": {"top_k": 16, "num_posterior_samples": 2},
+        "upload": {"top_k": 16},
     }
     values: dict[str, Any] = {
         "name": "small-topics",
@@ -25,7 +25,7 @@ def small_topics(out: Path, **changes: Any) -> TopicScenario:
         "clients": {"count": 3, "partition": {"by": "dirichlet", "alpha": 0.5}},
         "topics": topics | changes.pop("topics", {}),
         "method": [{"name": "topics"}],
-        "run": {"output_dir": str(out), "chunk_size": 150, "backoff": 0.0},
+        "run": {"output_dir": str(out), "chunk_size": 150},
     }
     return parse_scenario(values | changes)
 
@@ -42,6 +42,6 @@ def small_word_queries(out: Path, **changes: Any) -> TopicScenario:
         "clients": {"count": 3, "partition": {"by": "dirichlet", "alpha": 0.3}},
         "topics": topics | {"baselines": []} | changes.pop("topics", {}),
         "method": [{"name": "topics"}],
-        "run": {"output_dir": str(out), "backoff": 0.0},
+        "run": {"output_dir": str(out)},
     }
     return parse_scenario(values | changes)

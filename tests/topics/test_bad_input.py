@@ -57,8 +57,6 @@ def test_run_fails_if_too_few_teachers_train(tmp_path):
         ({"method": [{"name": "topics", "teh": 1}]}, "method.0.teh"),
         ({"topics": {"student": {"num_topics": 1}}}, "topics.student.num_topics"),
         ({"topics": {"student": {"hidden_sizes": []}}}, "topics.student.hidden_sizes"),
-        ({"method": [{"name": "topics", "hidden_sizes": []}]}, "method.0.hidden_sizes"),
-        ({"method": [{"name": "topics", "word_loss": False}]}, "method.0.word_loss"),
         (
             {
                 "data": {

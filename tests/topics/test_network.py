@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import numpy as np
 import pytest
 import torch
@@ -11,7 +9,6 @@ import torch
 from fedkd._utils.arrays import softmax
 from fedkd.errors import DataError, ModelError
 from fedkd.models.determinism import fork_rng
-from fedkd.models.training.trainer import train_val_split
 from fedkd.topics.config import TopicModelConfig
 from fedkd.topics.model.files import load_topic_model, save_topic_model
 from fedkd.topics.model.inference import infer_posterior, topic_word_scores, word_distributions
@@ -28,10 +25,8 @@ from fedkd.topics.model.settings import (
     teacher_settings,
 )
 from fedkd.topics.model.training import (
-    VALIDATION_FRACTION,
     negative_elbo,
     train_network,
-    validation_loss,
 )
 from tests.errors import raises
 from tests.topics.synthetic import (
@@ -181,38 +176,6 @@ def test_min_steps_applies_only_with_default_epochs():
         )
         assert (default.epochs, default.min_steps) == (100, steps)
         assert explicit == TrainingSettings(epochs=100)
-
-
-def test_early_stopping_restores_best_weights(monkeypatch):
-    data = make_documents(24)
-    _, indices = train_val_split(len(data), VALIDATION_FRACTION, 5)
-    held_out = data.select(indices)
-
-    def train(patience):
-        """Return the validation loss of the final model, and after each epoch."""
-        losses = []
-
-        def record(*arguments):
-            losses.append(validation_loss(*arguments))
-            return losses[-1]
-
-        monkeypatch.setattr("fedkd.topics.model.training.validation_loss", record)
-        network, settings = (
-            build_network(make_architecture("combined"), 3),
-            TrainingSettings(40, 32),
-        )
-        train_network(
-            network,
-            data,
-            replace(settings, patience=patience, learning_rate=0.02),
-            seed=5,
-        )
-        return validation_loss(network, held_out, 5), losses
-
-    final_loss, losses = train(40)
-    best = int(np.argmin(losses))
-    assert final_loss == losses[best] < losses[-1]
-    assert train(8) == (final_loss, losses[: best + 9]), "it stops eight epochs after the best one"
 
 
 def test_training_matches_a_plain_adam_loop():

@@ -50,11 +50,10 @@ def test_resumed_run_matches_uninterrupted_run_without_retraining(tmp_path, roun
 @pytest.mark.slow
 def test_injected_faults_do_not_change_teacher_predictions(tmp_path):
     honest = run_scenario(small_topics(tmp_path / "honest")).seeds[0]
-    faults = {"rate": 0.4, "seed": 3, "kinds": ["nan", "corrupt", "replay", "drop", "oversize"]}
+    faults = {"rate": 0.4, "kinds": ["nan", "corrupt", "replay", "drop", "oversize"]}
     run = {
         "output_dir": str(tmp_path / "faulty"),
         "chunk_size": 150,
-        "backoff": 0.0,
         "max_retries": 8,
     }
     faulty = run_scenario(small_topics(tmp_path, faults=faults, run=run)).seeds[0]

@@ -235,7 +235,7 @@ def test_client_without_vocabulary_budget_stays_excluded_after_resume(tmp_path: 
 
 @pytest.mark.slow
 def test_rounds_stop_early_when_coherence_plateaus(tmp_path: Path) -> None:
-    folder = run(tmp_path, {"count": 9, "early_stopping": {"metric": "coherence"}})
+    folder = run(tmp_path, {"count": 9, "patience": 1})
     rounds = read_json(folder.result)["rounds"]
     assert 1 < len(rounds) < 9
     assert events(folder, code="early_stopping", num_rounds=len(rounds))
@@ -260,15 +260,14 @@ def test_planned_upload_scales_with_rounds_per_client(tmp_path: Path) -> None:
     ("changes", "key"),
     [
         ({"rounds": {"samples_per_round": 9}}, "rounds.samples_per_round"),
-        ({"rounds": {"private_training": "first-round"}}, "rounds.private_training"),
-        ({"rounds": {"early_stopping": {"metric": "server"}}}, "rounds.early_stopping.metric"),
+        ({"rounds": {"revisit_epochs": 0}}, "rounds.revisit_epochs"),
         (
             {
-                "rounds": {"early_stopping": {"metric": "coherence"}},
+                "rounds": {"patience": 1},
                 "topics": {"centralized": True},
                 "clients": {"count": 1},
             },
-            "rounds.early_stopping.metric",
+            "rounds.patience",
         ),
         (
             {"rounds": {"clients_per_round": 1}, "clients": {"count": 3, "quorum": 2}},

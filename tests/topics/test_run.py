@@ -125,13 +125,16 @@ def test_centralized_mode_trains_teacher_and_student_on_all_documents(tmp_path):
         tmp_path,
         data={"source": "generated:topics"},
         clients={"count": 1},
-        topics={"centralized": True, "vocabulary": {"strategy": "union", "min_client_df": 1}},
+        topics={
+            "centralized": True,
+            "vocabulary": {"strategy": "union", "min_client_df": 1},
+            "student": {"num_topics": 6, "hidden_sizes": "vocabulary", "epochs": 2},
+        },
         method=[
             {
                 "name": "topics",
                 "latent_weight": 1.0,
                 "standardize": False,
-                "hidden_sizes": "vocabulary",
             }
         ],
     )
@@ -145,7 +148,7 @@ def test_centralized_mode_trains_teacher_and_student_on_all_documents(tmp_path):
 def test_student_without_distillation_adds_no_teacher_query(tmp_path):
     methods = [{"name": "topics", "temperature": 1.0}, {"name": "topics", "alpha": 0.0}]
     data = {"source": "generated:topics", "transfer": {"from": "train", "max_samples": 200}}
-    upload = {"upload": {"encoding": "dense", "num_posterior_samples": 1}}
+    upload = {"upload": {"top_k": "all"}}
     folder = run_scenario(small_topics(tmp_path, method=methods, data=data, topics=upload)).seeds[0]
     names = {
         file.name.rsplit("-", 1)[0] for file in folder.transfer_predictions.glob("*/round-*.npz")

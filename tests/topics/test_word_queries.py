@@ -212,7 +212,7 @@ def test_lda_and_neural_teachers_train_a_neural_student_with_public_documents(tm
         ({"method": [{"name": "topics", "alpha": 0.5}]}, "method.0.alpha"),
         ({"topics": {"student": {"inputs": "zero-shot"}}}, "topics.encoder"),
         ({"topics": {"teacher": {"inputs": "combined"}}}, "topics.encoder"),
-        ({"topics": {"student": {"model": "lda", "dropout": 0.1}}}, "topics.student.dropout"),
+        ({"topics": {"student": {"model": "lda", "batch_size": 8}}}, "topics.student.batch_size"),
         ({"topics": {"vocabulary": {"max_size": 5000}}}, "topics.vocabulary.max_size"),
         ({"privacy": {"max_bytes": 1000}}, "privacy.max_bytes"),
         (

@@ -8,6 +8,7 @@ import torch
 from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.dp_sgd_training import fit_dp_sgd
 from fedkd.federation.privacy.keystream import NoiseKey
+from fedkd.models.base import StepConfig
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.training import checkpoints
@@ -23,8 +24,14 @@ from tests.training.interruptions import LABEL, TEXTS, Killed, classifier, count
 TINY = {"num_layers": 1, "hidden_size": 8, "vocab_size": 300, "max_length": 16}
 
 
+class WarmedUp(Transformer):
+    @property
+    def step_config(self) -> StepConfig:
+        return StepConfig(warmup_ratio=0.2)
+
+
 def topic_model():
-    network, settings = build_network(make_architecture(), 0), TrainingSettings(4, 32, patience=9)
+    network, settings = build_network(make_architecture(), 0), TrainingSettings(4, 32)
     return train_network(network, make_documents(), settings, seed=0), network.state_dict()
 
 
@@ -39,7 +46,7 @@ def dp_sgd(noise=1.0):
 LOOPS = {
     "bow": lambda: classifier(BagOfWords(epochs=4, batch_size=16, hidden_size=4)),
     "max_steps": lambda: classifier(BagOfWords(max_steps=11, batch_size=16)),
-    "transformer": lambda: classifier(Transformer(**TINY, epochs=4, warmup_ratio=0.2)),
+    "transformer": lambda: classifier(WarmedUp(**TINY, epochs=4)),
     "lora": lambda: classifier(Transformer(**TINY, epochs=4, lora_rank=2, dtype="float16")),
     "topics": topic_model,
     "dp-sgd": dp_sgd,

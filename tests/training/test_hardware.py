@@ -122,7 +122,7 @@ def test_gradient_checkpointing_recomputes_the_same_gradients(tiny_bert):
 
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
 def test_lora_keeps_frozen_weights_in_half_precision(dtype, tiny_bert, tmp_path):
-    built, losses = train(tiny_bert, lora_rank=2, dtype=dtype, eval_batch_size=30, max_grad_norm=1)
+    built, losses = train(tiny_bert, lora_rank=2, dtype=dtype, eval_batch_size=30)
     kinds = {(p.requires_grad, p.dtype) for p in built.module.parameters()}
     assert kinds == {(True, torch.float32), (False, getattr(torch, dtype))}
     assert losses[-1] != losses[0]
@@ -148,7 +148,7 @@ def test_topic_distillation_matches_across_devices(monkeypatch):
     def perplexity():
         network = build_network(make_architecture(), 0)
         network.to_mean.register_forward_hook(lambda _, __, output: devices.add(output.device))
-        train_network(network, documents, TrainingSettings(2, patience=2), seed=0, objective=loss)
+        train_network(network, documents, TrainingSettings(2), seed=0, objective=loss)
         return evaluate_likelihood(network, documents).perplexity()
 
     expected = perplexity()

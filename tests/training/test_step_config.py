@@ -47,7 +47,7 @@ def test_learning_rate_warms_up_and_decays_linearly() -> None:
     assert {StepConfig().lr_scale(step, 10) for step in range(10)} == {1.0}
 
 
-def test_gradient_accumulation_matches_full_batch_and_clipping_bounds_norm() -> None:
+def test_gradient_accumulation_matches_full_batch() -> None:
     def gradient(**settings: Any) -> torch.Tensor:
         model = Transformer(num_layers=1, hidden_size=16, vocab_size=300, max_steps=1, **settings)
         classifier = make(model, TEXTS)  # in evaluation mode, so without dropout
@@ -63,6 +63,4 @@ def test_gradient_accumulation_matches_full_batch_and_clipping_bounds_norm() -> 
     with single_thread():
         full_batch = gradient()
         torch.testing.assert_close(gradient(num_microbatches=5), full_batch, atol=1e-6, rtol=1e-4)
-        clipped = gradient(max_grad_norm=0.001)
-    assert float(clipped.norm()) == pytest.approx(0.001, rel=1e-3)
     assert float(full_batch.norm()) > 0.002

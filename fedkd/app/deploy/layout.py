@@ -35,21 +35,14 @@ from fedkd.federation.run_directory import RunDirectory
 
 def check_deployable(scenario: AnyScenario, clients: Sequence[str]) -> None:
     """Raise :class:`FedkdError` if a scenario needs a simulation or does not fit the clients."""
-    if isinstance(scenario, TopicScenario):
-        draws = (
-            "topics.upload.num_posterior_samples",
-            scenario.topics.upload.num_posterior_samples,
-            1000,
-        )
-    else:
-        draws = ("release.num_bias_inputs", scenario.release.num_bias_inputs, 100_000)
+    num_bias_inputs = 0 if isinstance(scenario, TopicScenario) else scenario.release.num_bias_inputs
     sampling = scenario.plan.sampling
     for key, value, limit in (
         ("seeds", len(scenario.seeds), MAX_SEEDS),
         ("rounds.count", scenario.rounds.count if scenario.rounds else 1, 1000),
         ("data.transfer.max_samples", sampling.num_samples if sampling else 0, MAX_SAMPLED),
         ("data.transfer.num_augmented", scenario.plan.data.transfer.num_augmented, MAX_SAMPLED),
-        draws,
+        ("release.num_bias_inputs", num_bias_inputs, 100_000),
     ):
         if value > limit:
             raise DeployError(f"A job limits $key to {limit:,}, got $value.", key=key, value=value)

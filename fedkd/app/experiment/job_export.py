@@ -13,6 +13,7 @@ from typing import Any
 import tomli_w
 
 from fedkd._utils.files import can_write, read_json, write_text
+from fedkd.algorithms._rounds import MultiRound
 from fedkd.app.scenario.bound import TRADE_OFF, needs_bound_choice
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.load import apply_override, load_scenario, parse_scenario, set_value
@@ -42,7 +43,7 @@ _SIMULATION_KEYS = (
 # These shaped the simulation's student, so their removal is reported.
 _SIMULATED_CONDITIONS = ("data.max_samples", "clients.label_shifts", "adversary", "faults")
 # The other keys of [run] describe this machine.
-_RUN_KEYS = ("chunk_size", "deterministic", "max_retries", "backoff", "timeout")
+_RUN_KEYS = ("chunk_size", "deterministic", "max_retries", "timeout")
 
 
 def export_job(
@@ -194,7 +195,8 @@ def _choices(scenario: AnyScenario) -> dict[str, Any]:
 def _choose_bound(values: Table, simulated: AnyScenario, bounded: bool | None) -> list[Notice]:
     """Enter the user's choice, even if the simulation stated one: its clients were all trusted."""
     is_needed = needs_bound_choice(parse_scenario(deepcopy(values), SETTINGS_FILE))
-    was_bounded = bool(simulated.plan.algorithm.model_dump().get("bounded"))
+    algorithms = (experiment.plan.algorithm for experiment in simulated.experiments)
+    was_bounded = any(isinstance(a, MultiRound) and a.rounds.bounded for a in algorithms)
     before = "bounded" if was_bounded else "unbounded"
     if bounded is None and is_needed:
         raise ArgumentError(

@@ -15,9 +15,9 @@ TRADE_OFF = (
 
 def needs_bound_choice(scenario: AnyScenario) -> bool:
     """Return whether a scenario has unmasked anchored rounds. A bound cannot apply inside a sum."""
-    plan = scenario.plan
-    has_rounds = isinstance(plan.algorithm, AnchoredRounds) and plan.algorithm.count > 1
-    return has_rounds and not plan.privacy.secure_aggregation
+    algorithms = (experiment.plan.algorithm for experiment in scenario.experiments)
+    has_rounds = any(isinstance(a, AnchoredRounds) and a.rounds.count > 1 for a in algorithms)
+    return has_rounds and not scenario.plan.privacy.secure_aggregation
 
 
 def lacks_bound_choice(scenario: AnyScenario) -> bool:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Literal, Self
+from typing import Annotated, ClassVar, Literal, Self
 
 from pydantic import Field, model_validator
 
@@ -60,6 +61,10 @@ class ResourcesConfig(ModelResources):
 class ExecutionConfig(RuntimeConfig):
     """Execution settings: hardware, backend, output directory, retries and parallelism."""
 
+    removed: ClassVar[Mapping[str, str]] = {
+        "backoff": "The delay doubles with each retry. To wait longer, raise `run.max_retries`.",
+    }
+
     backend: Backend = Field(
         "inline",
         description="Run the clients in this process (inline), as Ray tasks (ray) or "
@@ -74,9 +79,6 @@ class ExecutionConfig(RuntimeConfig):
     chunk_size: PositiveInt = Field(4096, description="Number of samples per prediction request.")
     max_retries: Annotated[int, Field(ge=0)] = Field(
         1, description="Maximum number of retries for a failed request to a client."
-    )
-    backoff: Annotated[float, Field(ge=0)] = Field(
-        0.2, description="Delay before the first retry, in seconds. It doubles with each retry."
     )
     timeout: PositiveFloat = Field(
         600.0,

@@ -113,7 +113,7 @@ class _Draft(Generic[TablesT]):
             "privacy": self.privacy,
             "rounds": rounds,
             "requests": RequestSettings(
-                run.chunk_size, run.max_retries, run.timeout, run.backoff, run.has_baselines
+                run.chunk_size, run.max_retries, run.timeout, run.has_baselines
             ),
             "trains_baselines": self.trains_baselines,
             "choices": tuple(self.choices),
@@ -589,9 +589,9 @@ def _built_in_algorithm(draft: _Draft[ClassificationTables]) -> Algorithm:
         by_size = parse_methods(tables.method)[0].weights == "size"
         return AnchoredRounds(
             teachers=teachers,
-            count=rounds.count,
-            bounded=bool(rounds.bounded),
-            clients_per_round=num_teachers,
+            rounds=RoundsConfig(
+                count=rounds.count, bounded=bool(rounds.bounded), clients_per_round=num_teachers
+            ),
             starts_independent=bool(_key_for_independent_teachers(tables)),
             equal_share=None if by_size else 1 / num_teachers,
         )
@@ -644,9 +644,7 @@ def _private_votes(draft: _Draft[ClassificationTables]) -> PrivateVotes:
     kind = draft.privacy.generator
     has_embeddings = kind is not None and kind.reads_features
     on_words = input_type(tables.data, tables.student) == "text" and not has_embeddings
-    return PrivateVotes(
-        count=tables.rounds.count, on_words=on_words, bounded=bool(tables.rounds.bounded)
-    )
+    return PrivateVotes(rounds=tables.rounds, on_words=on_words)
 
 
 def _sampling(draft: _Draft[ClassificationTables]) -> Sampling | None:

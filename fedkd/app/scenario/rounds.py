@@ -27,12 +27,6 @@ class RoundsTable(RoundsConfig):
         "setting rules it out. `one-shot` is the papers' single round, without validation. Under "
         "DP without public data, the default is `votes`: noisy gradients on the queries.",
     )
-    bounded: bool | None = Field(
-        None,
-        description="Strictly limit each client's influence on rounds or votes, which stops "
-        "backdoors but slows learning. It is off in simulations by default, and a job with "
-        "unmasked anchored rounds must state it.",
-    )
 
     @model_validator(mode="before")
     @classmethod

@@ -8,7 +8,6 @@ from typing import Any, ClassVar, Self
 
 from pydantic import Field, field_validator, model_validator
 
-from fedkd._utils.validation import FolderName
 from fedkd.config import BaseConfig
 from fedkd.errors import ScenarioError
 
@@ -27,6 +26,7 @@ class SweepConfig(BaseConfig):
         "the [[method]] to score first.",
         "tradeoff_metric": "Delete the key. The report plots `sweep.objective` against the first "
         "cost that varies: epsilon, bytes or the student's size.",
+        "name": "To keep several sweeps apart, give each scenario its own `name`.",
     }
 
     grid: dict[str, Any] = Field(
@@ -38,7 +38,6 @@ class SweepConfig(BaseConfig):
         "'test/accuracy'. Defaults to a metric that needs no labels. A sweep over epsilon plots "
         "it instead, if it is unset or a test metric.",
     )
-    name: FolderName = Field("sweep", description="Name of the sweep's report directory.")
 
     @field_validator("grid", mode="after")
     @classmethod

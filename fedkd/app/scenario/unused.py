@@ -12,12 +12,10 @@ from fedkd.methods import needs_bias, parse_methods
 
 _SEVERAL_ROUNDS_KEYS = (
     *("rounds.clients_per_round", "rounds.client_fraction", "rounds.samples_per_round"),
-    *("rounds.digest_epochs", "rounds.revisit_epochs", "rounds.private_training"),
-    "rounds.early_stopping",
+    *("rounds.digest_epochs", "rounds.revisit_epochs", "rounds.patience"),
 )
 # In every protocol, the sites' own models read the other keys of `[teacher]`, such as `epochs`.
 _TEACHER_KEYS = ("teacher.loss", "teacher.num_subclasses", "release.encoding", "release.top_k")
-_SINKHORN_KEYS = ("max_iter", "tolerance")
 _WEIGHTING_KEYS = ("weights", "normalize_weights")
 _BIAS_KEYS = ("release.bias_estimator", "release.num_bias_inputs")
 _NO_TEACHERS = "the clients send statistics or votes, and no teacher's predictions"
@@ -57,10 +55,10 @@ def _unread_keys(plan: Plan) -> dict[str, str]:
     methods = parse_methods(plan.method)
     if (plan.student_rounds or plan.rounds).count == 1:
         reasons |= dict.fromkeys(_SEVERAL_ROUNDS_KEYS, "the clients predict only once")
-    elif plan.rounds.private_training == "first-round":
-        reasons["rounds.revisit_epochs"] = "`rounds.private_training` is 'first-round'"
     if plan.student_rounds is None:
         reasons["rounds.bounded"] = f"the protocol is {plan.algorithm.name!r}, not 'anchored'"
+    if plan.release.encoding != "top-k":
+        reasons["release.top_k"] = f"`release.encoding` is {plan.release.encoding!r}, not 'top-k'"
     if not plan.has_teachers:
         reasons |= dict.fromkeys(_TEACHER_KEYS, _NO_TEACHERS)
     if not needs_bias(methods):
@@ -88,10 +86,10 @@ def _unread_knot_keys(scenario: Scenario) -> Iterator[tuple[str, str]]:
         changed = method.model_dump(exclude_defaults=True)
         reasons: dict[str, str] = {}
         if changed.get("solver") == "pot":
-            reasons |= dict.fromkeys(("relative_reg", *_SINKHORN_KEYS), "the solver 'pot' is exact")
+            reasons |= dict.fromkeys(("relative_reg", "max_iter"), "the solver 'pot' is exact")
         if changed.get("objective") == "barycenter":
             reason = "the loss of the objective 'barycenter' is cross-entropy alone"
-            reasons |= dict.fromkeys(("ce_weight", *_SINKHORN_KEYS), reason)
+            reasons |= dict.fromkeys(("ce_weight", "max_iter"), reason)
         for key, reason in reasons.items():
             if changed.get(key):  # A `ce_weight` of 0 is that objective's default.
                 yield f"method.{index}.{key}", reason

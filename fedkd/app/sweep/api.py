@@ -50,7 +50,7 @@ def sweep(
     with open_scenario(scenario, changes) as resolved:
         settings = resolved.sweep or SweepConfig()
         # Trials are built from a file, which also records what was swept.
-        folder = Path(resolved.run.output_dir) / resolved.name / settings.name
+        folder = Path(resolved.run.output_dir) / resolved.name / "sweep"
         file = folder / "base.toml"
         table = to_toml(settings.model_dump(mode="json", exclude_none=True))
         write_text(file, f"sweep = {table}\n{dump_scenario(resolved, folder)}")

@@ -55,7 +55,7 @@ class SweepPlan:
     @property
     def folder(self) -> Path:
         """The sweep's output directory, next to the run directories."""
-        return Path(self.scenario.run.output_dir) / self.scenario.name / self.settings.name
+        return Path(self.scenario.run.output_dir) / self.scenario.name / "sweep"
 
     @property
     def size(self) -> str:

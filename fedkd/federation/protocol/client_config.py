@@ -186,8 +186,8 @@ def read_client_config(folder: Path) -> ClientConfig:
     values = read_json(folder / CLIENT_CONFIG_FILE)
     values["plugins"] = load_plugins(values["plugins"])
     if values.get("rounds"):
-        # Only the server uses these, and a job from an earlier version may have removed values.
-        known = RoundsConfig.model_fields.keys() - {"early_stopping"}
+        # A job from an earlier version may have removed keys.
+        known = RoundsConfig.model_fields
         values["rounds"] = {key: value for key, value in values["rounds"].items() if key in known}
     return _ADAPTER.validate_python(values)
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
 import numpy as np
 import torch
@@ -84,9 +84,6 @@ class BagOfWords(ShallowModel):
     l2_strength: L2Strength = 1.0
     num_features: PositiveInt = Field(
         2**18, le=MAX_FEATURES, description="Number of hash buckets for word n-grams."
-    )
-    hidden_size: Annotated[int, Field(ge=0)] = Field(
-        0, description="Size of the hidden layer, or 0 for a linear model."
     )
 
     @model_validator(mode="before")

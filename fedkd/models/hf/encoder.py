@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Any, Literal
 
 import torch
 from pydantic import Field, model_validator
@@ -65,9 +65,6 @@ class EncoderModel(ShallowModel):
     name: str = Field(
         description="Local directory or Hugging Face Hub ID of the sentence encoder, such as "
         "'sentence-transformers/all-MiniLM-L6-v2'."
-    )
-    hidden_size: Annotated[int, Field(ge=0)] = Field(
-        0, description="Hidden layer size of the classification head, or 0 for a linear head."
     )
     max_length: MaxLength = None
     dtype: Precision | None = Field(

@@ -20,7 +20,7 @@ from fedkd._utils.runtime import default_device
 from fedkd.config import BaseConfig, PositiveInt
 from fedkd.errors import ModelError
 from fedkd.models.allocation import AllocationLimit
-from fedkd.models.base import Precision
+from fedkd.models.base import MaxLength, Precision
 from fedkd.models.hf.allow_list import check_model_dir
 from fedkd.models.hf.hub import (
     CONFIG_FILES,
@@ -156,6 +156,7 @@ class InferenceConfig(BaseConfig):
     """Memory settings of a pretrained teacher."""
 
     batch_size: PositiveInt = Field(16, description="Number of texts per forward pass.")
+    max_length: MaxLength = None
     dtype: Precision = Field("float32", description="Precision of a Transformers model's weights.")
     quantization: Literal["8bit", "4bit"] | None = Field(
         None, description="Quantize a Transformers model's weights with bitsandbytes."
@@ -166,8 +167,9 @@ class InferenceConfig(BaseConfig):
 
     @property
     def inference(self) -> InferenceConfig:
-        """Only the memory settings, which are hashable."""
-        return InferenceConfig(**self.model_dump(include=set(InferenceConfig.model_fields)))
+        """Only the settings of the loaded model, which are hashable."""
+        keys = InferenceConfig.model_fields.keys() - {"max_length"}
+        return InferenceConfig(**self.model_dump(include=keys))
 
     def load_on_device(self, auto_class: str, folder: Path, name: str, config: Any) -> Any:
         """Call :func:`load_model` with these settings, loading directly onto ``run.device``.

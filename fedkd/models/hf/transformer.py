@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Annotated, Any, ClassVar, Literal, Self
+from typing import Any, ClassVar, Literal, Self
 
 import torch
 from pydantic import Field, model_validator
@@ -21,7 +21,7 @@ from fedkd._utils.files import write_json
 from fedkd._utils.imports import import_optional
 from fedkd._utils.runtime import default_device
 from fedkd._utils.seeds import derive_seed
-from fedkd.config import PositiveFloat, PositiveInt
+from fedkd.config import PositiveInt
 from fedkd.data.types.text import TextPairs
 from fedkd.errors import ModelError, ScenarioError
 from fedkd.models.allocation import AllocationLimit
@@ -62,6 +62,7 @@ BASE_HIDDEN_SIZE = 768
 BASE_LEARNING_RATE = 5e-5
 HEAD_LEARNING_RATE = 5e-4  # of the new output layer on pretrained weights
 MAX_LEARNING_RATE = 5e-4
+WARMUP_RATIO = 0.1
 
 
 class Transformer(TrainableModel):
@@ -79,6 +80,9 @@ class Transformer(TrainableModel):
         f"{HEAD_LEARNING_RATE:g}, and `learning_rate` sets that of the other layers.",
         "num_devices": "A model trains on one device. Use `num_microbatches` for large batches, "
         "and `run.backend = 'ray'` to spread the clients over several GPUs.",
+        "warmup_ratio": "Delete the key. Fine-tuning warms up for a tenth of its steps.",
+        "max_grad_norm": "If training is unstable, lower `learning_rate`. DP-SGD has its own "
+        "`privacy.mechanism.max_grad_norm`.",
     }
 
     model: Literal["transformer"] = "transformer"
@@ -125,18 +129,11 @@ class Transformer(TrainableModel):
     eval_batch_size: PositiveInt | None = Field(
         None, description="Batch size of inference. Defaults to the training microbatch."
     )
-    max_grad_norm: PositiveFloat | None = Field(
-        None, description="Clip the gradient to this L2 norm. By default it is not clipped."
-    )
-    warmup_ratio: Annotated[float, Field(ge=0, lt=1)] | None = Field(
-        None, description="Fraction of warmup steps before linear decay (0.1 if fine-tuning)."
-    )
 
     @model_validator(mode="before")
     @classmethod
     def _fine_tuning_defaults(cls, settings: dict[str, Any]) -> dict[str, Any]:
         defaults = {"epochs": 4, "batch_size": 16, "patience": 2, "validation_fraction": 0.05}
-        defaults["warmup_ratio"] = 0.1
         defaults["min_steps"] = 0 if "epochs" in settings else 100
         return defaults | settings if settings.get("name") is not None else settings
 
@@ -180,9 +177,10 @@ class Transformer(TrainableModel):
 
     @property
     def step_config(self) -> StepConfig:
-        """Gradient accumulation, clipping and warmup settings."""
+        """Gradient accumulation and warmup settings."""
         return StepConfig(
             **self.model_dump(include=set(vars(StepConfig()))),
+            warmup_ratio=WARMUP_RATIO if self.is_fine_tuned else None,
             head_learning_rate=HEAD_LEARNING_RATE if self.is_fine_tuned else None,
         )
 

@@ -11,7 +11,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
 from threading import Lock
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, ClassVar, Literal
 from urllib.request import getproxies, proxy_bypass
 
 import httpx
@@ -33,6 +33,7 @@ from fedkd.models.teachers.language_model import (
     class_mass,
 )
 
+BACKOFF_SECONDS = 1.0  # before the first retry, and twice as long before each further one
 RETRYABLE_STATUS_CODES = {408, 409, 425, 429}  # in addition to 5xx
 REJECTED_STATUS_CODES = {400, 413, 422}  # may concern only one text, such as a long one
 BRANCH_TOLERANCE = 0.02  # no request is spent on a smaller relative change of a class's score
@@ -45,6 +46,11 @@ class EndpointTeacher(PromptedTeacher):
 
     Only public texts are sent. Responses are cached so that no text is paid for twice.
     """
+
+    removed: ClassVar[Mapping[str, str]] = {
+        "backoff": "The delay starts at one second and doubles. To wait longer, raise "
+        "`max_retries`.",
+    }
 
     cpu_only = True
     sends_texts = True
@@ -65,7 +71,6 @@ class EndpointTeacher(PromptedTeacher):
     max_retries: Annotated[int, Field(ge=0)] = Field(
         4, description="Maximum number of retries of an API request after transient errors."
     )
-    backoff: PositiveFloat = Field(1.0, description="Retry delay in seconds, doubled each time.")
     requests_per_minute: PositiveFloat | None = Field(None, description="API request rate limit.")
     max_concurrency: PositiveInt = Field(4, description="Maximum number of simultaneous requests.")
     extra_body: dict[str, Any] = Field({}, description="Additional fields of each API request.")
@@ -207,7 +212,7 @@ class EndpointTeacher(PromptedTeacher):
             if self.requests_per_minute is not None:
                 with _RATE_LIMIT:
                     time.sleep(60 / self.requests_per_minute)
-            wait = self.backoff * 2**attempt
+            wait = BACKOFF_SECONDS * 2**attempt
             status = 0
             try:
                 reply = client.post(url, json=request)

@@ -20,7 +20,6 @@ from fedkd.data.types import to_inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import ModelError, rescope_error_key
 from fedkd.models import classifier
-from fedkd.models.base import MaxLength
 from fedkd.models.hf.hub import auxiliary_files, resolve_model_dir
 from fedkd.models.hf.loading import InferenceConfig, load_config, load_tokenizer, token_limit
 from fedkd.models.hf.tokenization import unpadded_batches
@@ -47,7 +46,6 @@ class FrozenTeacher(InferenceConfig, LabelMappedTeacher):
         description="Hugging Face Hub ID or directory of a Transformers classifier or PEFT "
         "adapter, directory of a fedkd student, or path of an .onnx or .skops file."
     )
-    max_length: MaxLength = None
     trusted_types: tuple[str, ...] = Field(
         (), description="Additional Python types to trust when loading a skops file."
     )

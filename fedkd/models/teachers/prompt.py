@@ -22,7 +22,6 @@ from fedkd._utils.imports import import_optional
 from fedkd._utils.progress import track
 from fedkd._utils.runtime import default_device
 from fedkd.errors import ModelError, Notice
-from fedkd.models.base import MaxLength
 from fedkd.models.hf.hub import auxiliary_files, resolve_model_dir
 from fedkd.models.hf.loading import (
     GGUF_SUFFIX,
@@ -56,7 +55,6 @@ class CausalLMTeacher(InferenceConfig, PromptedTeacher):
     shots_per_class: Annotated[int, Field(ge=0)] = Field(
         4, description="Private few-shot examples per class. Predictions can leak these examples."
     )
-    max_length: MaxLength = None
 
     @property
     def num_shots(self) -> int:

@@ -23,6 +23,7 @@ from fedkd.calibration.scaling import (
 from fedkd.errors import ModelError
 from fedkd.models.base import Classifier
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
+from fedkd.models.head import output_layer_among
 from fedkd.models.inputs import ModelInputs
 from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
 from fedkd.models.subclass_head import MarginalizedClassifier
@@ -138,12 +139,10 @@ def _output_layer(classifier: Classifier) -> nn.Linear | SparseEmbeddingBag | No
         if (isinstance(layer, nn.Linear) and layer.out_features == classifier.num_classes)
         or (isinstance(layer, SparseEmbeddingBag) and len(layer.bias) == classifier.num_classes)
     ]
-    layers.sort(key=lambda layer: "is_output" in vars(layer))  # See `find_head`.
-    return layers[-1] if layers else None
+    return output_layer_among(layers)
 
 
 def _output_offsets(intercepts: tuple[float, ...], layout: OutputLayout) -> torch.Tensor:
     """Give each output the intercept of its class, shape (num_outputs,)."""
     by_class = torch.tensor(intercepts, dtype=torch.float64)
-    subclasses = by_class.repeat_interleave(layout.num_subclasses).repeat(layout.num_heads)
-    return torch.cat([by_class, subclasses]) if layout.label_head else subclasses
+    return by_class.repeat_interleave(layout.num_subclasses).repeat(layout.num_heads)

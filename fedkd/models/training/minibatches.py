@@ -195,7 +195,5 @@ def training_step(
         if len(micro) < len(indices):
             value = value * (len(micro) / len(indices))
         torch.autograd.backward(optimizer.scaler.scale(value))
-    if step_config.max_grad_norm is not None:
-        optimizer.clip_grad_norm(step_config.max_grad_norm)
     optimizer.step()
     torch.clear_autocast_cache()  # or a caller's autocast keeps using copies of the old weights

@@ -146,11 +146,6 @@ class Optimizer:
         """Set the learning rate to ``scale`` times its initial value."""
         self._learning_rate = self._initial_lr * scale
 
-    def clip_grad_norm(self, max_norm: float) -> None:
-        """Clip the L2 norm of the gradient, excluding sparse embedding tables."""
-        self.scaler.unscale_(self._adamw)
-        nn.utils.clip_grad_norm_(self._parameters, max_norm)
-
 
 class ProximalSGD(Optimizer):
     """SGD on the loss plus μ/2 ‖w − w₀‖², the local solver of FedAvg (μ = 0) and FedProx.

@@ -26,6 +26,7 @@ from fedkd.models.pipeline import to_device
 from fedkd.models.shallow import DenseNetwork
 from fedkd.models.vision.classifier import MAX_IMAGE_SIZE, ImageClassifier
 
+MAX_CNN_IMAGE_SIZE = 64  # pixels of height and width
 MIN_FIXED_STEPS = 300
 
 
@@ -43,9 +44,6 @@ class CNN(TrainableModel):
         (16, 32), description="Output channels of each convolution, or [] for an MLP on pixels."
     )
     hidden_size: PositiveInt = Field(64, description="Size of the fully connected layer.")
-    image_size: PositiveInt = Field(
-        64, le=MAX_IMAGE_SIZE, description="Maximum input height and width in pixels."
-    )
 
     @property
     def is_deep(self) -> bool:
@@ -75,7 +73,7 @@ class CNN(TrainableModel):
             public_inputs: The transfer set, whose images determine the input shape and scale.
             **_: The other arguments of :meth:`TrainableModel.build`, which are not needed.
         """
-        shape = public_inputs.typical_shape(self.image_size)
+        shape = public_inputs.typical_shape(MAX_CNN_IMAGE_SIZE)
         pixels = public_inputs[:: len(public_inputs) // 64 + 1].to_array(shape)
         with fork_rng(derive_seed(seed, "", 0, "initial weights")):
             return self._build(num_classes, shape, Normalize(pixels.mean(), max(pixels.std(), 1)))

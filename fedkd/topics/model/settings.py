@@ -58,14 +58,12 @@ class TopicArchitecture:
 class TrainingSettings:
     """Training hyperparameters of a topic network.
 
-    ``patience`` is the early stopping patience in epochs. If it is None, no validation set is split
-    off. ``epochs`` is increased as needed to reach ``min_steps`` optimizer steps.
+    ``epochs`` is increased as needed to reach ``min_steps`` optimizer steps.
     """
 
     epochs: int = 100
     batch_size: int = 64
     learning_rate: float = 2e-3
-    patience: int | None = None
     min_steps: int = 0
 
 
@@ -82,7 +80,6 @@ class TopicModelSettings:
     num_topics: int
     hidden_sizes: tuple[int, ...] | None
     published: bool
-    dropout: float
     encoder: str
     training: TrainingSettings
     is_lda: bool = False
@@ -101,7 +98,6 @@ class TopicModelSettings:
             embedding_dim=embedding_dim,
             hidden_sizes=(vocab_size,) if self.hidden_sizes is None else self.hidden_sizes,
             project_embeddings=self.published and self.inputs == "combined",
-            dropout=self.dropout,
         )
 
 
@@ -138,14 +134,12 @@ def _resolve(
         num_topics=model.num_topics or DEFAULT_NUM_TOPICS,
         hidden_sizes=hidden,
         published=model.arch == "published",
-        dropout=0.2 if model.dropout is None else model.dropout,
         encoder=model.encoder or encoder,
         training=TrainingSettings(
             epochs=model.epochs or (LDA_SWEEPS if is_lda else 100),
             min_steps=0 if model.epochs else min_steps,
             batch_size=model.batch_size or 64,
             learning_rate=model.learning_rate or 2e-3,
-            patience=model.patience,
         ),
     )
 

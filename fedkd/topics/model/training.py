@@ -14,8 +14,7 @@ from fedkd._utils.arrays import Int64Array
 from fedkd._utils.progress import Progress
 from fedkd.errors import DataError, ModelError
 from fedkd.models.determinism import fork_rng
-from fedkd.models.training.checkpoints import Checkpoint, copy_weights
-from fedkd.models.training.trainer import train_val_split
+from fedkd.models.training.checkpoints import Checkpoint
 from fedkd.topics.model.inputs import DocumentInputs, SparseBowBatch
 from fedkd.topics.model.network import (
     ForwardOutput,
@@ -27,8 +26,6 @@ from fedkd.topics.model.network import (
 from fedkd.topics.model.settings import TrainingSettings
 
 LossTerms = dict[str, Tensor]
-VALIDATION_FRACTION = 0.1
-EVAL_BATCH_SIZE = 1024
 ADAM_BETAS = (0.99, 0.99)  # As in the original implementation.
 Objective = Callable[
     [TopicNetwork, ForwardOutput, SparseBowBatch, Tensor], tuple[Tensor, LossTerms]
@@ -66,8 +63,7 @@ def train_network(
     """Train a network in place, switch it to eval mode and return each epoch's mean loss terms.
 
     The last incomplete batch of each shuffled epoch is dropped because its batch norm statistics
-    would be noisy. With early stopping, 10% of the documents form a validation set, and the weights
-    with the lowest validation loss are restored. Inside ``checkpointing``, training is resumable.
+    would be noisy. Inside ``checkpointing``, training is resumable.
 
     Args:
         network: New or pretrained network.
@@ -83,15 +79,10 @@ def train_network(
         ModelError: If the input dimensions do not match the network or the loss is not finite.
     """
     check_documents(network, documents)
-    train_indices = np.arange(len(documents))
-    validation = None
     if len(documents) < 2:
         raise DataError("Training a topic model needs at least 2 documents.", key="documents")
-    if settings.patience is not None:
-        train_indices, val_indices = train_val_split(len(documents), VALIDATION_FRACTION, seed)
-        validation = documents.select(val_indices)
-    count = len(train_indices)
-    batch = min(settings.batch_size, len(train_indices))
+    count = len(documents)
+    batch = min(settings.batch_size, count)
     size = count - count % batch
     epochs = max(settings.epochs, math.ceil(settings.min_steps * batch / size))
     rng = np.random.default_rng(seed)
@@ -101,22 +92,15 @@ def train_network(
         optimizer = torch.optim.Adam(network.parameters(), rate, ADAM_BETAS, fused=fused)
         name = progress, type(network), network.config, settings, seed, count
         checkpoint = Checkpoint(name, network, optimizer)
-        initial: Any = [], (math.inf, 0), {}, rng.bit_generator.state
-        history, best, weights, rng.bit_generator.state = checkpoint.restore(initial)
+        initial: Any = [], rng.bit_generator.state
+        history, rng.bit_generator.state = checkpoint.restore(initial)
         bar.advance(len(history))
-        for epoch in range(len(history), epochs):
-            order = train_indices[rng.permutation(count)[:size]].reshape(-1, batch)
+        for _ in range(len(history), epochs):
+            order = rng.permutation(count)[:size].reshape(-1, batch)
             history.append(_train_epoch(network, documents, order, objective, optimizer))
             bar.advance()
-            if validation is not None and settings.patience is not None:
-                loss = validation_loss(network, validation, seed)
-                if loss < best[0] or not weights:
-                    best = (loss, epoch)
-                    weights = copy_weights(network)
-                if epoch - best[1] >= settings.patience:
-                    break
-            checkpoint.save((history, best, weights, rng.bit_generator.state))
-    network.eval().load_state_dict(weights, strict=False)
+            checkpoint.save((history, rng.bit_generator.state))
+    network.eval()
     return list(history)
 
 
@@ -143,15 +127,3 @@ def _train_epoch(
         message = f"Training diverged, with loss terms {means}."
         raise ModelError(message, code="diverged", hint="Lower `learning_rate`.")
     return means
-
-
-@torch.no_grad()
-def validation_loss(network: TopicNetwork, documents: DocumentInputs, seed: int) -> float:
-    """Return the mean negative ELBO per document in eval mode, sampling latents with ``seed``."""
-    like = network.eval().first_bias
-    total = 0.0
-    with fork_rng(seed, like.device):
-        for span, bags, vectors in documents.batches(EVAL_BATCH_SIZE, like.dtype, like.device):
-            indices = torch.arange(span.start, span.stop)
-            total += float(negative_elbo(network, network(bags, vectors), bags, indices)[0])
-    return total / len(documents)

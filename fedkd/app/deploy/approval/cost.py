@@ -45,7 +45,7 @@ from fedkd.federation.schedule import Admission, Schedule, Step
 from fedkd.models import parse_model
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.vision.backbone import EVAL_BATCH_SIZE, BackboneModel
-from fedkd.topics.config import TopicModelConfig
+from fedkd.topics.config import NUM_POSTERIOR_SAMPLES, TopicModelConfig
 
 _TYPICAL_BACKBONE_IMAGE_SIZE = 224
 _BATCH_PIXEL_BYTES = 100  # three float copies of an RGB pixel, and the first layer's activations
@@ -297,7 +297,7 @@ def _topic_demands(
     yield Demand(cause, "data.transfer.max_samples", CHARACTER_BYTES * sum(map(len, documents)))
 
     model = dense([num_words, num_topics or TYPICAL_HIDDEN_SIZE])
-    num_passes = TYPICAL_EPOCHS * num_private + topics.upload.num_posterior_samples * len(documents)
+    num_passes = TYPICAL_EPOCHS * num_private + NUM_POSTERIOR_SAMPLES * len(documents)
     seconds = model.seconds(scenario.plan.rounds.count * num_passes)
     yield Demand("the topic model and its rounds", "topics", model.num_bytes, seconds)
 

@@ -12,6 +12,7 @@ from fedkd.data.schema import Column
 from fedkd.data.schema.draft import MAX_INTEGER_CODES, MAX_WORDS, max_categories
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.image import Images
+from fedkd.models.vision.cnn import MAX_CNN_IMAGE_SIZE
 
 # In bytes, with the copies that exist at the same time.
 OUTPUT_BYTES = 32  # per sample and class
@@ -81,7 +82,7 @@ def network_size(
     if values["model"] == "bow":  # A text touches only the rows of its own n-grams.
         return head._replace(weights=dense([values["num_features"], *hidden, num_classes]).weights)
     if values["model"] == "cnn" and isinstance(inputs, Images) and inputs:
-        height, image_width, depth = inputs.typical_shape(values["image_size"])
+        height, image_width, depth = inputs.typical_shape(MAX_CNN_IMAGE_SIZE)
         area = height * image_width
         parts = [Network(0, 0, area * depth)]
         for channels in values["channels"]:

@@ -87,15 +87,6 @@ def _method_needing(kind: str) -> Feature:
     )
 
 
-def _stopping_by(metric: str) -> Feature:
-    find = keys("rounds.early_stopping.metric", where=lambda v: v == metric, given=_has_rounds)
-    return Feature(
-        f"early stopping by {metric!r}",
-        find,
-        remedy="Remove `rounds.early_stopping`.",
-    )
-
-
 # Privacy
 SECURE_AGGREGATION = Feature("secure aggregation", keys("privacy.secure_aggregation"))
 SECURE_PREDICTIONS = Feature(
@@ -274,8 +265,7 @@ DECLINED_CODISTILLATION = Feature(
         where=lambda entries: not is_allowed(entries, "codistillation", deployed=False),
     ),
 )
-STOP_BY_SERVER = _stopping_by("server")
-STOP_BY_COHERENCE = _stopping_by("coherence")
+EARLY_STOPPING = Feature("early stopping of rounds", keys("rounds.patience", given=_has_rounds))
 
 # Clients and their teachers. Deployed clients choose their own models.
 TEACHER_OVERRIDES = Feature(

@@ -92,8 +92,7 @@ _TRAINING = (
         "that teacher predicts the whole transfer set",
         "Set `server.use_as_teacher = false`.",
     ),
-    Rule(f.STOP_BY_SERVER, f.NO_SERVER_DATA, "the metric needs a [server] table"),
-    Rule(f.STOP_BY_COHERENCE, f.CLASSIFICATION, "only topics have a coherence"),
+    Rule(f.EARLY_STOPPING, f.NO_SERVER_DATA, "the metric needs a [server] table"),
     Rule(f.WARM_START, f.EXTRA_OUTPUTS, "the server model has another output layer"),
     Rule(f.PRETRAINING, f.SAVED_SERVER_MODEL, "the server's data is then only for validation"),
     Rule(
@@ -183,9 +182,8 @@ _SAMPLED = (
 
 _QUERY_WORDS = "Remove it, or set `topics.queries = 'words'`."
 _TOPICS = (
-    Rule(f.STOP_BY_SERVER, f.TOPICS, "their server has no labeled data", "Use 'coherence'."),
     Rule(f.OTHER_ORIGINS, f.TOPICS, "their public documents come from the training split"),
-    Rule(f.STOP_BY_COHERENCE, f.CENTRALIZED_TOPICS, "it would see the test documents"),
+    Rule(f.EARLY_STOPPING, f.CENTRALIZED_TOPICS, "it would see the test documents"),
     Rule(f.DOCUMENT_OPTIONS, f.WORD_QUERIES, "clients reply once, and only the sum is kept"),
     Rule(f.WORD_STATISTICS, f.CLASSIFICATION, "no topic model would be queried"),
     Rule(f.LDA_MODEL, f.DOCUMENT_QUERIES, "their loss needs neural models", _QUERY_WORDS),

@@ -212,7 +212,6 @@ def _describe_server(server: ServerConfig | None, data: ServerDataset | None) ->
     yield (
         "server",
         f"{num_train + num_val} labeled samples; the server model is {origin} and used as {role}"
-        + (f"; {num_val} are used for model selection" if server.select_on_validation else "")
         + (f"; {num_val} are used for calibration" if server.calibrate else ""),
     )
     if server.pretrain_teachers:

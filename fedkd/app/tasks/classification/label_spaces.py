@@ -16,8 +16,10 @@ from fedkd.data.samples import format_truncated
 from fedkd.errors import ArgumentError, ScenarioError, rescope_error_key
 from fedkd.federation.run_directory import Manifest
 from fedkd.methods.base import Method
+from fedkd.methods.knot import KNOT
 from fedkd.models.hf.sentence_encoder import embed_texts
 from fedkd.transport.ground_cost import LabelSpace
+from fedkd.transport.solver import ClosedFormTransport, build_transport
 
 
 def build_label_spaces(
@@ -41,7 +43,7 @@ def build_label_spaces(
 
     Raises:
         ScenarioError: If a geometry cannot be built for the classes of ``data``, or
-            ``labels.pos_label`` does not fit them.
+            ``labels.pos_label`` or a method's solver settings do not fit them.
     """
     declared_positive(settings, data.class_names)  # to fail before any teacher is trained
     keys = {settings.geometry: "labels.geometry"}
@@ -64,6 +66,9 @@ def build_label_spaces(
                 geometry=geometry,
                 embed=None if settings.encoder is None else embed,
             )
+    for index, method in enumerate(methods):
+        if isinstance(method, KNOT):
+            _check_sinkhorn_keys(method, index, spaces[method.geometry or settings.geometry])
     needs = [method.requirements for method in methods]
     used = {n.geometry or settings.geometry for n in needs if n.ground_cost or n.geometry}
     if settings.geometry == "onehot" and "geometry" in settings.model_fields_set:
@@ -72,6 +77,20 @@ def build_label_spaces(
         geometry: space if geometry in used else replace(space, warnings=())
         for geometry, space in spaces.items()
     }
+
+
+def _check_sinkhorn_keys(method: KNOT, index: int, space: LabelSpace) -> None:
+    """Refuse Sinkhorn's settings if a closed form replaces it. Barycenters stay regularized."""
+    keys = {"max_iter", "relative_reg"} if method.objective == "mixture" else {"max_iter"}
+    for key, value in method.model_dump(include=keys, exclude_defaults=True).items():
+        if isinstance(build_transport(space.cost, solver=method.solver), ClosedFormTransport):
+            raise ScenarioError(
+                "$key = $value has no effect, since this ground cost has a closed form.",
+                key=f"method.{index}.{key}",
+                value=value,
+                code="unused_key",
+                hint="Remove it, or set `solver = 'sinkhorn'`.",
+            )
 
 
 def declared_positive(settings: LabelsConfig, class_names: Sequence[str]) -> int | None:

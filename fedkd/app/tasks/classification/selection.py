@@ -62,9 +62,8 @@ def selection_metrics(scenario: Scenario) -> dict[str, Metric]:
     if validates:
         metrics[HELD_OUT_LOSS] = Metric("Held-out loss", False, "loss", "held-out loss")
     student = parse_model(scenario.student, "student")
-    selects_on_server = scenario.server is not None and scenario.server.select_on_validation
     one_shot = scenario.plan.rounds.count == 1 and not validates
-    if student.max_steps is None and not selects_on_server and one_shot:
+    if student.max_steps is None and one_shot:
         metrics |= _TRANSFER_METRICS  # otherwise no transfer sample is held out from all training
     specs = METRIC_SPECS | RISK_SPECS | (REGRESSION_SPECS if scenario.labels.bins else {})
     if not scenario.data.has_test_set:

@@ -26,7 +26,7 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.determinism import single_thread
 from fedkd.models.training.checkpoints import checkpointing
 from fedkd.topics.alignment import hellinger
-from fedkd.topics.config import TopicBaseline, TopicsConfig
+from fedkd.topics.config import NUM_POSTERIOR_SAMPLES, TopicBaseline, TopicsConfig
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.loss import TopicDistillationLoss, TopicTargets
 from fedkd.topics.method import TopicMethod, parse_topic_methods
@@ -168,7 +168,7 @@ class BaselineTrainer:
             teacher,
             mean,
             log_variance,
-            samples=self.topics.upload.num_posterior_samples,
+            samples=NUM_POSTERIOR_SAMPLES,
             seed=self.seed,
             temperature=method.temperature,
             normalized=method.soft_label == "bn",

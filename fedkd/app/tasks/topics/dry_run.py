@@ -321,10 +321,8 @@ def _check_dataset(
 def _describe_targets(method: TopicMethod) -> str:
     if not method.alpha:
         return "public documents only"
-    targets = []
-    if method.word_loss:
-        kind = method.control or "the teachers'"
-        targets.append(f"{kind} soft labels at temperature {method.temperature:g}")
+    kind = method.control or "the teachers'"
+    targets = [f"{kind} soft labels at temperature {method.temperature:g}"]
     if method.latent_weight:
         targets.append("the teachers' latents")
     return " and ".join(targets) + (", as a control" if method.control else "")

@@ -30,7 +30,6 @@ from fedkd.topics.alignment import (
     topic_features,
     transport_latents,
 )
-from fedkd.topics.config import TopicsConfig
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.loss import TopicDistillationLoss, TopicTargets
 from fedkd.topics.method import TopicMethod
@@ -39,7 +38,7 @@ from fedkd.topics.model.files import load_topic_network, save_topic_model
 from fedkd.topics.model.inference import topic_word_scores
 from fedkd.topics.model.inputs import DocumentInputs
 from fedkd.topics.model.network import TopicNetwork
-from fedkd.topics.model.settings import TopicModelSettings, student_settings
+from fedkd.topics.model.settings import TopicModelSettings
 from fedkd.topics.model.text_encoder import TextEncoder, fit_text_encoder
 from fedkd.topics.model.training import Objective, negative_elbo
 
@@ -99,7 +98,6 @@ class TopicStudentTrainer:
     """
 
     folder: RunDirectory
-    topics: TopicsConfig
     seed: int
     predictions: TopicTeacherPredictions
     documents: PublicDocuments
@@ -120,7 +118,7 @@ class TopicStudentTrainer:
     def _distill(self, method: TopicMethod) -> float:
         """Train and save a student unless it is cached, and return the seconds taken."""
         start = time.perf_counter()
-        settings = self.settings(method)
+        settings = self.documents.model
         folder = self.folder.student(method.key)
 
         def train() -> None:
@@ -152,13 +150,6 @@ class TopicStudentTrainer:
         output = str(folder.relative_to(self.folder.root))
         self.folder.cache.run("students", key, self.folder.root, [output], train)
         return time.perf_counter() - start
-
-    def settings(self, method: TopicMethod) -> TopicModelSettings:
-        """Return the student settings with the method's overrides applied."""
-        model = self.topics.student
-        if method.hidden_sizes is not None:
-            model = model.model_copy(update={"hidden_sizes": method.hidden_sizes})
-        return student_settings(model, self.topics.encoder)
 
     def client_features(self, method: TopicMethod) -> dict[str, TopicFeatures]:
         """Return the features used to align each client's topics."""

@@ -36,7 +36,7 @@ class DocumentStudents:
         store = self._predictions(replies)
         documents = self._documents(store.vocabulary)
         max_weight = plan.aggregation.max_client_weight
-        trainer = TopicStudentTrainer(folder, plan.topics, self.seed, store, documents, max_weight)
+        trainer = TopicStudentTrainer(folder, self.seed, store, documents, max_weight)
         students = trainer.distill_all(methods)
         self._history.append(TopicRound(folder, methods, trainer, replies.teachers, students))
         return DistilledTopics(store.vocabulary, students[methods[0].key].topics)

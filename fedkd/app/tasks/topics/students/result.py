@@ -127,7 +127,7 @@ def _evaluate_student(
 ) -> dict[str, Any]:
     student = outcome.students[method.key]
     history = read_json(student.folder / "history.json")
-    metrics = scorer.score(student.network, outcome.trainer.settings(method))
+    metrics = scorer.score(student.network, outcome.trainer.documents.model)
     return metrics | {"loss": history[-1] if history else {}}
 
 
