@@ -3,6 +3,7 @@
 python3 dev.py quickstart    Install fedkd and run the example scenario.
 python3 dev.py test          Lint, type-check and run the fast, offline tests.
 python3 dev.py test --slow   Also run the slow tests and those that download models.
+python3 dev.py test --lowest Run the tests on the minimum versions instead, in .venv-lowest.
 
 Extra arguments are passed to the last step, as in `python3 dev.py test tests/methods -x`.
 Set FEDKD_VENV to change the location of the environment (default: .venv).
@@ -23,12 +24,15 @@ from pathlib import Path
 from subprocess import DEVNULL
 
 ROOT = Path(__file__).resolve().parent
-ENVIRONMENT = Path(os.environ.get("FEDKD_VENV", ROOT / ".venv")).resolve()
+DEFAULT_ENVIRONMENT = ".venv-lowest" if "--lowest" in sys.argv else ".venv"
+ENVIRONMENT = Path(os.environ.get("FEDKD_VENV", ROOT / DEFAULT_ENVIRONMENT)).resolve()
 SCRIPTS = ENVIRONMENT / ("Scripts" if os.name == "nt" else "bin")
 PYTHON = SCRIPTS / ("python.exe" if os.name == "nt" else "python")
+STAMP_FILE = "fedkd-installed"
 CPU_WHEELS = "https://download.pytorch.org/whl/cpu"
 CHECKS = [["ruff", "check", "."], ["ruff", "format", "--check", "."], ["mypy"]]
 PYTEST = ["pytest", "-n", "3", "--dist", "loadfile", "--no-loadscope-reorder"]
+NEEDS_PINNED_VERSIONS = "tests/test_wheel.py::test_container_commands_start_a_healthy_server"
 WARM_UP_TESTS = (
     "test_every_method_trains_a_student",
     "test_cooccurrence_matches_naive_count",
@@ -48,10 +52,16 @@ def main(arguments: list[str]) -> int:
     task, *options = arguments
     # Without a bytecode cache, every subprocess would compile its imports again.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-    if not ensure_environment("[test]" if task == "test" else ""):
+    is_lowest = "--lowest" in options
+    if is_lowest and (task != "test" or sys.version_info >= (3, 12)):
+        print("The minimum versions need the oldest Python: run `python3.11 dev.py test --lowest`.")
+        return 2
+    extras = "[test]" if task == "test" else ""
+    is_installed = install_lowest() if is_lowest else ensure_environment(extras)
+    if not is_installed:
         print("The installation failed. See pip's message above and docs/installation.md.")
         return 1
-    is_cold = task == "test" and not (ROOT / ".mypy_cache").exists()
+    is_cold = task == "test" and not is_lowest and not (ROOT / ".mypy_cache").exists()
     with warm_up() if is_cold else nullcontext():
         for step in steps(task, options):
             print("+", " ".join(step), flush=True)
@@ -81,7 +91,9 @@ def steps(task: str, options: list[str]) -> list[list[str]]:
     if task == "quickstart":
         return [["fedkd", "run", "quickstart", *options]]
     selection = "not soak" if "--slow" in options else "not slow and not soak"
-    others = [option for option in options if option != "--slow"]
+    others = [option for option in options if option not in ("--slow", "--lowest")]
+    if "--lowest" in options:  # Types are only checked against the pinned versions.
+        return [[*PYTEST, "--deselect", NEEDS_PINNED_VERSIONS, "-m", selection, *others]]
     return [*CHECKS, [*PYTEST, "-m", selection, *others]]
 
 
@@ -89,7 +101,7 @@ def ensure_environment(extras: str) -> bool:
     """Install fedkd with the given extras unless it is up to date; return whether that worked."""
     files = [ROOT / "pyproject.toml", ROOT / "constraints.txt"]
     requirements = hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest()
-    stamp = ENVIRONMENT / "fedkd-installed"
+    stamp = ENVIRONMENT / STAMP_FILE
     if stamp.is_file() and stamp.read_text().startswith(requirements + extras):
         return True
     print(f"[1/3] Preparing the environment {ENVIRONMENT}", flush=True)
@@ -107,6 +119,25 @@ def ensure_environment(extras: str) -> bool:
         return False
     stamp.write_text(requirements + extras)
     return True
+
+
+def install_lowest() -> bool:
+    """Install the oldest versions that pyproject.toml allows; return whether that worked."""
+    if not PYTHON.is_file():
+        venv.create(ENVIRONMENT, with_pip=True)
+    (ENVIRONMENT / STAMP_FILE).unlink(missing_ok=True)
+    # Without these, another package could silently raise a minimum, and leave it untested.
+    minimums = ENVIRONMENT / "minimums.txt"
+    minimums.write_text("\n".join(minimum_versions((ROOT / "pyproject.toml").read_text("utf-8"))))
+    command = [SCRIPTS / "uv", "pip", "install", "--python", PYTHON, "--upgrade", "-c", minimums]
+    command += ["--resolution", "lowest-direct", "-e", f"{ROOT}[test]"]
+    return install("uv") and subprocess.call(command) == 0
+
+
+def minimum_versions(pyproject: str) -> list[str]:
+    """Return a constraint such as ``numpy==1.26.*`` for each requirement with a minimum."""
+    requirements = re.findall(r'"([\w-]+)(?:\[\w+\])?>=([\d.]+)', pyproject)
+    return [f"{name}=={version}.*" for name, version in requirements]
 
 
 def prefers_cpu_wheels(pip_config: str) -> bool:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ast
+import json
+import re
 import sys
 import tomllib
 from collections.abc import Iterator
@@ -12,6 +14,8 @@ from pathlib import Path
 
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+
+from fedkd._utils import imports
 
 ROOT = Path(__file__).resolve().parents[1]
 PACKAGES = ("fedkd", "clients", "server")
@@ -85,3 +89,21 @@ def test_flower_internals_are_imported_only_by_the_flower_wrapper_package():
         and name not in {*public, *FLOWER_API}
         and not file.startswith("fedkd/federation/_flower/")
     }
+
+
+def test_errors_name_an_extra_that_installs_the_missing_package():
+    for package, (extra, _) in imports.EXTRAS.items():
+        assert canonicalize_name(package) in map(distribution_name, EXTRAS[extra])
+
+
+def test_optional_packages_are_only_imported_by_import_optional():
+    optional = "|".join(imports.EXTRAS)
+    direct = re.compile(rf'(^ *(import|from) |import_module\(")({optional})\b', re.M)
+    files = {file for file, _ in IMPORTS}
+    assert not [file for file in files if direct.search((ROOT / file).read_text(encoding="utf-8"))]
+
+
+def test_workflow_tests_every_advertised_python():
+    advertised = re.findall(r"Python :: (3\.\d+)", " ".join(PROJECT["classifiers"]))
+    workflow = (ROOT / ".github/workflows/test.yml").read_text(encoding="utf-8")
+    assert f"python: {json.dumps(advertised)}" in workflow

@@ -77,3 +77,13 @@ def test_each_tier_excludes_the_slower_ones(options: list[str], excluded: set[st
     *command, flag, selection, extra = dev.steps("test", [*options, "-x"])[-1]
     assert (command, flag, extra) == (dev.PYTEST, "-m", "-x")
     assert {term.removeprefix("not ") for term in selection.split(" and ")} == excluded
+
+
+def test_lowest_versions_are_constrained_to_each_declared_minimum() -> None:
+    pyproject = 'requires-python = ">=3.11"\ndependencies = ["a-b>=1.6", "c[d]>=2.0.1,<3", "e[f]"]'
+    assert dev.minimum_versions(pyproject) == ["a-b==1.6.*", "c==2.0.1.*"]
+
+
+def test_lowest_versions_are_tested_without_static_checks() -> None:
+    (command,) = dev.steps("test", ["--lowest", "--slow"])
+    assert (command[0], command[-2:]) == ("pytest", ["-m", "not soak"])

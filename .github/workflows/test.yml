@@ -10,18 +10,34 @@ jobs:
     if: github.event_name != 'schedule'
     runs-on: ubuntu-latest
     timeout-minutes: 20
+    strategy:
+      fail-fast: false
+      matrix: { python: ["3.11", "3.12", "3.13"] }
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
-        with: { python-version: "3.11", cache: pip, cache-dependency-path: constraints.txt }
+        with: { python-version: "${{ matrix.python }}", cache: pip, cache-dependency-path: constraints.txt }
       - run: python dev.py test
 
   full:
     if: github.event_name == 'schedule' || github.ref == 'refs/heads/main'
     runs-on: ubuntu-latest
     timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix: { python: ["3.11", "3.12", "3.13"] }
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
-        with: { python-version: "3.11", cache: pip, cache-dependency-path: constraints.txt }
+        with: { python-version: "${{ matrix.python }}", cache: pip, cache-dependency-path: constraints.txt }
       - run: python dev.py test --slow
+
+  lowest:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    env: { UV_TORCH_BACKEND: cpu }
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with: { python-version: "3.11" }
+      - run: python dev.py test --lowest ${{ github.event_name == 'schedule' && '--slow' || '' }}

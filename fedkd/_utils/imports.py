@@ -1,22 +1,52 @@
-"""Imports of optional dependencies."""
+"""Optional dependencies, and the extras that install them."""
 
 from __future__ import annotations
 
 from importlib import import_module
+from importlib.util import find_spec
 from typing import Any
 
 from fedkd.errors import ModelError
 
+# Each optional package, its extra in pyproject.toml, and the feature that needs it.
+EXTRAS = {
+    "bitsandbytes": ("quantization", "Quantization"),
+    "datasets": ("datasets", "Reading a Hugging Face dataset"),
+    "gguf": ("gguf", "A GGUF model"),
+    "icu4py": ("icu", "Splitting text that may be Chinese, Japanese or Thai into words"),
+    "onnx": ("onnx", "An ONNX model"),
+    "onnxruntime": ("onnx", "An ONNX model"),
+    "onnxscript": ("export", "ONNX export"),
+    "peft": ("lora", "LoRA, like any PEFT adapter,"),
+    "sentence_transformers": ("encoders", "A pretrained text encoder"),
+    "timm": ("images", "A timm backbone"),
+    "tomotopy": ("lda", "Training an LDA topic model"),
+}
 
-def import_optional(name: str, extra: str) -> Any:
-    """Import an optional dependency, naming the extra to install if it is missing.
+
+def require(package: str) -> None:
+    """Check that an optional package is installed, without the cost of importing it.
+
+    Raises:
+        ModelError: If it is not.
+    """
+    spec = find_spec(package)
+    # A user's directory, such as ./datasets, is found as a namespace package, without an origin.
+    if spec is None or spec.origin is None:
+        extra, feature = EXTRAS[package]
+        raise ModelError(
+            f"{feature} needs {package}, from fedkd's extra $value.",
+            value=extra,
+            code="missing_package",
+            hint=f'Run `pip install "fedkd[{extra}]"`.',
+        )
+
+
+def import_optional(name: str) -> Any:
+    """Import an optional package or one of its modules.
 
     Raises:
         ModelError: If the package is not installed.
     """
-    try:
-        return import_module(name)
-    except ImportError as error:
-        message = "Package $value is not installed."
-        hint = f'Run `pip install "fedkd[{extra}]"`.'
-        raise ModelError(message, value=name, code="missing_package", hint=hint) from error
+    require(name.partition(".")[0])
+    return import_module(name)

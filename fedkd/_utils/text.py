@@ -9,7 +9,8 @@ from array import array
 from collections.abc import Iterable, Mapping, Sequence
 
 import regex
-from icu4py.breakers import WordBreaker
+
+from fedkd._utils.imports import import_optional, require
 
 # Soft hyphens, Arabic elongation, direction marks and variation selectors only affect rendering.
 IGNORED = r"[\xad\u034f\u061c\u0640\u200e\u200f\u202a-\u202e\u2060-\u206f\ufe00-\ufe0f\ufeff]"
@@ -48,11 +49,27 @@ def tokenize(text: str) -> list[str]:
 
 
 def split_words(text: str) -> list[str]:
-    """Split at whitespace and, in scripts without spaces, between ICU's dictionary words."""
-    if text.isascii():
+    """Split at whitespace and, in scripts without spaces, between ICU's dictionary words.
+
+    Raises:
+        ModelError: If the text needs ICU, which is not installed. With a fallback, clients would
+            split the same text differently.
+    """
+    if not _has_unspaced_script(text):
         return text.split()
+    breaker = import_optional("icu4py.breakers").WordBreaker
     text = text.replace("\u0e4d\u0e32", "\u0e33").replace("\u0ecd\u0eb2", "\u0eb3")  # undo NFKC
-    return UNSPACED_RUN.sub(lambda run: f" {' '.join(WordBreaker(run[0], ''))} ", text).split()
+    return UNSPACED_RUN.sub(lambda run: f" {' '.join(breaker(run[0], ''))} ", text).split()
+
+
+def check_splittable(texts: Iterable[str]) -> None:
+    """Raise now the :class:`ModelError` that splitting these texts into words would raise."""
+    if any(_has_unspaced_script(normalize(text)) for text in texts if not text.isascii()):
+        require("icu4py")
+
+
+def _has_unspaced_script(text: str) -> bool:
+    return not text.isascii() and UNSPACED_RUN.search(text) is not None
 
 
 def join_words(words: Iterable[str]) -> str:

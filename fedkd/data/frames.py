@@ -8,7 +8,6 @@ import re
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +17,7 @@ import pyarrow.parquet as pq
 
 from fedkd._utils.files import hash_file, write_secret
 from fedkd._utils.frames import is_dataframe, to_pandas, with_index_columns
+from fedkd._utils.imports import import_optional
 from fedkd.data.partition import numbered_clients
 from fedkd.data.schema import DataSchema
 from fedkd.errors import ArgumentError, ArgumentTypeError
@@ -119,7 +119,7 @@ class FrameWriter:
             columns = list(frame.items())
             metadata = None
         else:
-            embed_images = import_module("datasets.table").embed_table_storage
+            embed_images = import_optional("datasets.table").embed_table_storage
             table = embed_images(frame.with_format("arrow")[:])
             columns = list(zip(table.column_names, table.columns, strict=True))
             metadata = frame.features.arrow_schema.metadata  # has the names of a ClassLabel

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Int64Array
+from fedkd._utils.imports import import_optional
 from fedkd._utils.seeds import derive_seed
 from fedkd._utils.session import current_session
 from fedkd.data.clients_config import ClientsConfig
@@ -90,15 +91,14 @@ def apply_partitioner(
     Raises:
         ArgumentError: If the partitioner fails, or does not create ``count`` disjoint partitions.
     """
-    from datasets import Dataset  # noqa: PLC0415  # slow import
-
+    from_dict = import_optional("datasets").Dataset.from_dict
     fields: dict[str, Any] = vars(samples) | {"text": list(samples.inputs.content_keys())}
     try:
         if type(partitioner).__name__ == "ContinuousPartitioner" and all(samples.domain):
             fields["domain"] = np.array(samples.domain, np.float64)  # domains are read as strings
         table = {name: fields[role] for role, name in columns.items() if role in fields}
         partitioner = deepcopy(partitioner)  # each instance accepts only one dataset
-        partitioner.dataset = Dataset.from_dict(table | {"__index__": np.arange(len(samples))})
+        partitioner.dataset = from_dict(table | {"__index__": np.arange(len(samples))})
         parts = [
             partitioner.load_partition(i)["__index__"][:] for i in range(partitioner.num_partitions)
         ]

@@ -137,6 +137,12 @@ class ModelConfig(BaseConfig):
             hint = f"Use a model such as {inputs.default_model!r}, or check `data.input_type`."
             raise ModelError(message, key=key, value=self.model, code="wrong_input_type", hint=hint)
 
+    def check_packages(self) -> None:
+        """Raise :class:`~fedkd.errors.ModelError` if the settings need a missing extra.
+
+        This reads no files, so a client can call it on the model of an unapproved job.
+        """
+
     def check_files(self) -> None:
         """Raise :class:`~fedkd.errors.ModelError` if a required model file is missing."""
 

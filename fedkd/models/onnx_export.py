@@ -7,7 +7,6 @@ import logging
 import shutil
 import warnings
 from dataclasses import asdict, dataclass, replace
-from importlib import import_module
 from itertools import pairwise
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -18,7 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import FloatArray
-from fedkd._utils.imports import import_optional
+from fedkd._utils.imports import import_optional, require
 from fedkd._utils.runtime import RuntimeConfig, use_runtime
 from fedkd._utils.seeds import make_rng
 from fedkd.calibration import Calibration, DecisionRule
@@ -139,8 +138,8 @@ def check_export_target(file: Path) -> None:
         name = file.with_suffix(".onnx").name
         message = "The output file $value must have the extension .onnx."
         raise ModelError(message, key="file", value=str(file), suggestion=name)
-    for package in ("onnxruntime", "onnx", "onnxscript"):
-        import_optional(package, "export")
+    for package in ("onnxscript", "onnx", "onnxruntime"):  # The extra of the first has all three.
+        require(package)
 
 
 class ProbabilityWrapper(nn.Module):
@@ -181,14 +180,14 @@ def build_graph(spec: ExportSpec, layout: OutputLayout, metadata: dict[str, str]
                 verbose=False,
             )
             # The nodes' metadata has stack traces, with local paths.
-            passes = import_module("onnxscript.ir.passes.common")
+            passes = import_optional("onnxscript.ir.passes.common")
             passes.ClearMetadataAndDocStringPass()(program.model)
             graph = program.model_proto
     except Exception as error:  # unsupported operations raise many exception types
         reason = " ".join(str(error).split())[:160]
         message = f"PyTorch cannot export the student ({reason}). Try another architecture."
         raise ModelError(message, key="student", value=type(spec.module).__name__) from error
-    onnx = import_optional("onnx", "export")
+    onnx = import_optional("onnx")
     if spec.preprocessor is not None:
         names = [(name, name) for name in spec.example_inputs]
         graph = onnx.compose.merge_models(spec.preprocessor(), graph, names)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 from dataclasses import replace
-from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -15,6 +14,7 @@ from torch import nn
 
 from fedkd._utils.cache.stages import StageCache
 from fedkd._utils.files import read_json, write_json
+from fedkd._utils.imports import import_optional
 from fedkd.models.determinism import fork_rng
 from fedkd.models.features import Head
 from fedkd.models.hf.allow_list import check_model_dir
@@ -147,7 +147,7 @@ def _save_sentence_transformer(folder: Path, has_copy: bool) -> bool:
         write_json(folder / _MODULES_FILE, entries)
         if has_copy:  # Someone else may have written it.
             check_model_dir(folder, str(folder), as_encoder=True)
-        model = import_module("sentence_transformers").SentenceTransformer(
+        model = import_optional("sentence_transformers").SentenceTransformer(
             str(folder), device="cpu"
         )
         actual = model.encode(_PROBE_TEXTS, convert_to_tensor=True, show_progress_bar=False)
@@ -170,7 +170,7 @@ def _save_preprocessing(encoder: SentenceEncoder, root: Path) -> None:
 
 def _to_modules(head: Head) -> list[Any]:
     """Convert a classification head to stock sentence-transformers modules."""
-    stock = import_module("sentence_transformers.sentence_transformer.modules")
+    stock = import_optional("sentence_transformers.sentence_transformer.modules")
 
     def dense(weight: torch.Tensor, bias: torch.Tensor, activation: nn.Module | None = None) -> Any:
         return stock.Dense(weight.shape[1], len(weight), True, activation, weight, bias)

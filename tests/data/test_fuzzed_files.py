@@ -76,14 +76,15 @@ def corrupt(content: bytes, rng: random.Random) -> bytes:
 
 
 @pytest.mark.parametrize(
-    "trials", [pytest.param(50, id="some"), pytest.param(1000, id="many", marks=pytest.mark.soak)]
+    "trials", [pytest.param(150, id="some"), pytest.param(1000, id="many", marks=pytest.mark.soak)]
 )
 @pytest.mark.parametrize(("suffix", "write"), [(".jsonl", json_lines), (".parquet", parquet)])
 def test_fuzzed_file_loads_or_raises_data_error(tmp_path: Path, suffix, write, trials: int) -> None:
     rng, read = random.Random(trials), 0
     for trial in range(trials):
         file = tmp_path / f"file{suffix}"
-        file.write_bytes(corrupt(write(rng), rng))
+        # The file's length depends on Arrow's version, and must not change the next trial.
+        file.write_bytes(corrupt(write(rng), random.Random(trial)))
         on_bad_rows = rng.choice(("drop", "error"))
         columns = ColumnNames("text", "label", None, on_bad_rows=on_bad_rows)
         try:

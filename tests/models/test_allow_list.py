@@ -6,6 +6,8 @@ import os
 import shutil
 
 import pytest
+import torch
+from torch.torch_version import TorchVersion
 
 import fedkd
 from fedkd._utils.files import read_json_or_none, write_json
@@ -144,3 +146,23 @@ def test_student_with_a_pickle_or_code_is_refused(tmp_path, tiny_bert, kind, par
     (tmp_path / part / file).touch()
     with raises(ModelError, code="unlisted_file"):
         fedkd.load_student(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("pickle", "safe"),
+    [
+        ("pytorch_model.bin", "model.safetensors"),
+        ("pytorch_model.bin.index.json", "model.safetensors.index.json"),
+        ("adapter_model.bin", "adapter_model.safetensors"),
+        ("2_Dense/pytorch_model.bin", "2_Dense/model.safetensors"),
+    ],
+)
+def test_vulnerable_pytorch_never_reads_pickled_weights(tmp_path, monkeypatch, pickle, safe):
+    write_json(tmp_path / pickle, {})
+    monkeypatch.setattr(torch, "__version__", TorchVersion("2.10.0+cpu"))
+    check_model_dir(tmp_path, "model")
+    monkeypatch.setattr(torch, "__version__", TorchVersion("2.9.1"))
+    with raises(ModelError, code="unsafe_pickle"):
+        check_model_dir(tmp_path, "model")
+    write_json(tmp_path / safe, {})
+    check_model_dir(tmp_path, "model")

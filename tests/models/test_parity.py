@@ -104,6 +104,8 @@ def assert_same_embeddings(name, cache_dir: Path, texts=TEXTS) -> None:
 )
 @pytest.mark.slow
 def test_frozen_teacher_matches_transformers(family, form, tmp_path):
+    if form == "pickle" and torch.__version__ < "2.10":
+        pytest.skip("This version may not read pickles, as test_allow_list.py checks.")
     model = save_classifier(folder := tmp_path / "model", family, form)
     if form != "adapter":
         model = AutoClassifier.from_pretrained(folder, dtype=torch.float32)

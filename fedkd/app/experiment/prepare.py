@@ -54,7 +54,7 @@ from fedkd.models.runtime import describe_device, num_threads
 from fedkd.models.spec import ModelSpec, TeacherSpec
 from fedkd.pipeline.rounds import can_validate
 
-_PACKAGES = ("fedkd", "flwr", "torch", "numpy", "scipy", "scikit-learn", "transformers", "datasets")
+_PACKAGES = ("fedkd", "flwr", "torch", "numpy", "scipy", "scikit-learn", "transformers", "pandas")
 _package_version = cache(metadata.version)  # It parses a file on every call.
 SHARED_TEXTS_DIR = "../../public"
 

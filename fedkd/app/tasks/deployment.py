@@ -91,6 +91,10 @@ class ClientSetup(ABC, Generic[ScenarioT]):
     def check(self, policy: PrivacyPolicy) -> None:
         """Raise ``PolicyError`` if the client's policy or teacher does not suit the task."""
 
+    @abstractmethod
+    def check_packages(self, *, gets_students: bool) -> None:
+        """Raise ``ModelError`` if this client lacks an extra that the job needs."""
+
     def warnings(self) -> Iterable[str]:
         """Return notes on the teacher for the operator who reviews the job."""
         return ()

@@ -19,6 +19,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from fedkd._utils.columns import Coded, categorical_cells, concat_cells
+from fedkd._utils.imports import import_optional
 from fedkd.data.readers.arrow import has_row_of, read_regular_csv, scalar_cells, string_cells
 from fedkd.data.readers.images import METADATA_FILES, read_image_folder
 from fedkd.data.readers.tables import (
@@ -103,9 +104,8 @@ def _read_file(path: Path, origin: str, columns: ColumnNames, split: str = "trai
         if suffix == NPZ_SUFFIX:
             return read_vectors(path, origin, columns, split)
         if (path / "state.json").is_file():
-            from datasets import Dataset  # noqa: PLC0415  # slow import
-
-            return read_dataset(Dataset.load_from_disk(str(path)), origin, columns)
+            dataset = import_optional("datasets").Dataset.load_from_disk(str(path))
+            return read_dataset(dataset, origin, columns)
         if path.is_dir():
             found = [path / name for name in METADATA_FILES if (path / name).is_file()]
             metadata = _read_file(found[0], origin, AllColumns()).values if found else {}

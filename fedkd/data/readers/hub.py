@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
-import datasets
-
+from fedkd._utils.imports import import_optional
 from fedkd.data.readers.files import read_dataset
 from fedkd.data.readers.tables import ColumnNames, RawTable
 from fedkd.errors import DataError
@@ -47,12 +47,13 @@ def hub_commit(spec: str) -> str | None:
     return _cached_commit(_load(spec))
 
 
-def _load(spec: str) -> datasets.DatasetDict:
-    """Load a dataset and verify that it is at the requested commit."""
+def _load(spec: str) -> Any:
+    """Load a ``DatasetDict`` and verify that it is at the requested commit."""
     parts = _SPEC.fullmatch(spec)
     if not parts:
         message = "$key must have the form hub:owner/name[:configuration][@revision], got $value."
         raise DataError(message, key="data.source", value=spec)
+    datasets = import_optional("datasets")
     try:
         loaded = datasets.load_dataset(**parts.groupdict())
     except Exception as error:  # several libraries are involved, each with its own exceptions
@@ -68,7 +69,7 @@ def _load(spec: str) -> datasets.DatasetDict:
     return loaded
 
 
-def _cached_commit(loaded: datasets.DatasetDict) -> str | None:
+def _cached_commit(loaded: Any) -> str | None:
     """Return the commit hash, which `datasets` uses as the name of the cache directory."""
     folders = {
         Path(file["filename"]).parent.name for d in loaded.values() for file in d.cache_files

@@ -15,6 +15,7 @@ from fedkd.data.catalog.download import fetch_dataset
 from fedkd.data.catalog.recipes import Recipe, dataset_name, find_dataset, load_catalog
 from fedkd.data.generated import generate_moods
 from fedkd.data.readers.cleaning import HOLD_OUT_HINT, clean_tables, to_class_name
+from fedkd.data.readers.hub import hub_commit, read_hub
 from fedkd.data.readers.images import METADATA_FILES, find_images
 from fedkd.data.readers.tables import NPZ_SUFFIX, SUFFIXES, ColumnNames, RawTable, Table
 from fedkd.data.samples import format_truncated, unknown_name_error
@@ -74,8 +75,6 @@ class ResolvedSource:
         """Return ``{spec: commit hash}`` for a Hub dataset, or else an empty dictionary."""
         if not self.spec.startswith("hub:"):
             return {}
-        from fedkd.data.readers.hub import hub_commit  # noqa: PLC0415  # imports datasets
-
         commit = hub_commit(self.spec)
         return {} if commit is None else {self.spec: commit}
 
@@ -181,8 +180,6 @@ def read_source(
         sets = generate_vectors(resolved.name, columns, seed)
         return Source(resolved.name, sets, CLASS_NAMES[resolved.name], None, None, (), tuple(sets))
     if resolved.spec.startswith("hub:"):
-        from fedkd.data.readers.hub import read_hub  # noqa: PLC0415  # imports datasets
-
         raw, available = read_hub(resolved.spec, columns, splits)
         origins = {split: f"{resolved.spec}:{split}" for split in raw}
         names = None

@@ -134,8 +134,8 @@ def ngram_graph(num_features: int, buckets: Int32Array, idf: Float32Array) -> An
             column with weight 0.
         idf: Their IDF weights, shape (num_columns,).
     """
-    onnx = import_optional("onnx", "export")
-    parser = import_optional("onnx.parser", "export")
+    onnx = import_optional("onnx")
+    parser = import_optional("onnx.parser")
     column_of_bucket = np.full(num_features, len(buckets), np.int64)
     column_of_bucket[buckets] = np.arange(len(buckets))
     model = parser.parse_model(Path(__file__).with_name("ngrams.onnxtxt").read_text("utf-8"))

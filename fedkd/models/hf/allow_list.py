@@ -12,6 +12,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from fedkd._utils.files import read_json_or_none
 from fedkd.errors import ModelError
 from fedkd.models.hf.hub import find_base_model, locate, model_load_error
@@ -21,6 +23,7 @@ Options = Mapping[str, "str | Options"]
 """Maps a regular expression for keys to one for their values, or to the options of a table."""
 
 MAX_COUNTS = {"layers?": 10**4, "labels|classes": 10**6}  # by the end of a key in config.json
+MIN_TORCH_FOR_PICKLES = "2.10"  # Before, `weights_only=True` could run code (CVE-2026-24747).
 _ADAPTER_FILE = "adapter_config.json"
 _ANY = r"(?s).*"
 _WORD = r"[\w.+-]*"  # or a number or a boolean, but no path or Hub ID
@@ -100,6 +103,12 @@ _LOADER: Options = {
 _TOKENIZER_PATH = re.compile(r"vocab|merges|init_inputs|\w+_(file|spm|path|dir)")
 _IGNORED_PATHS = ("name_or_path", "cache_dir", "tokenizer_file", "special_tokens_map_file")
 _TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json")
+# Pickled weights, and the file that every loader prefers to them.
+_PICKLES = {
+    "pytorch_model.bin": "model.safetensors",
+    "pytorch_model.bin.index.json": "model.safetensors.index.json",
+    "adapter_model.bin": "adapter_model.safetensors",
+}
 _CONFIG_FILE = re.compile(
     r"((tokenizer|processor|(video_)?preprocessor)_)?config\.json|special_tokens_map\.json"
 )
@@ -176,6 +185,8 @@ def _check_directory(folder: Path, name: str, *, is_student: bool, is_nested: bo
         is_hidden = file_name.startswith(".")
         if is_student and not is_hidden and file.suffix not in _STUDENT_SUFFIXES:
             raise _refusal(name, file, "has a type that a student may not contain", "unlisted_file")
+        if file_name in _PICKLES:
+            _check_pickle(file, name)
         if file_name in _TOKENIZER_FILES:
             _check_tokenizer_paths(file, name)
         if file_name in _FILES:
@@ -185,6 +196,16 @@ def _check_directory(folder: Path, name: str, *, is_student: bool, is_nested: bo
                 _check_count(file, key, value, name)
                 if any(re.fullmatch(pattern, key) for pattern in options):
                     _check_value(file, "", {key: value}, options, name)
+
+
+def _check_pickle(file: Path, name: str) -> None:
+    """Refuse pickled weights that a loader would read with a vulnerable version of PyTorch."""
+    is_unused = file.with_name(_PICKLES[file.name.casefold()]).is_file()
+    if not is_unused and torch.__version__ < MIN_TORCH_FOR_PICKLES:  # compared as versions
+        reason = f"is a pickle, which is only safe with PyTorch {MIN_TORCH_FOR_PICKLES} or later"
+        error = _refusal(name, file, reason, "unsafe_pickle")
+        error.hint = "Upgrade PyTorch, or use a copy of the model with safetensors weights."
+        raise error
 
 
 def _list_files(folder: Path, name: str) -> list[Path]:

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fedkd._utils.arrays import Float32Array
+from fedkd._utils.imports import require
 from fedkd._utils.remote_files import call_on_driver
 from fedkd._utils.seeds import derive_seed
 from fedkd.config import PositiveInt
@@ -100,6 +101,10 @@ class EncoderModel(ShallowModel):
         if self.uses_lbfgs:
             return OPEN_SET_ITERATIONS
         return super().open_set_steps(num_samples)
+
+    def check_packages(self) -> None:
+        """Require sentence-transformers."""
+        require("sentence_transformers")
 
     def check_files(self) -> None:
         """Raise :class:`~fedkd.errors.ModelError` if the encoder cannot be loaded."""

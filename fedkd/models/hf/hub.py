@@ -57,7 +57,7 @@ def auxiliary_files(path: Path) -> list[Path]:
 
 @lru_cache(maxsize=16)
 def _external_data(file: Path, mtime: int) -> list[Path]:
-    onnx = import_optional("onnx", "onnx")
+    onnx = import_optional("onnx")
     tensors = []
     with suppress(Exception):  # ONNX Runtime reports a corrupt file
         graph = onnx.load(file, load_external_data=False).graph

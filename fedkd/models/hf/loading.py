@@ -14,7 +14,7 @@ import torch
 from pydantic import Field
 from safetensors import safe_open
 
-from fedkd._utils.imports import import_optional
+from fedkd._utils.imports import import_optional, require
 from fedkd._utils.memory_limit import memory_limit
 from fedkd._utils.runtime import default_device
 from fedkd.config import BaseConfig, PositiveInt
@@ -109,7 +109,7 @@ def load_model(
     _check_weights(model, report, name, _adapter_weights(folder, name), new_head)
     if find_base_model(folder):
         with quiet_transformers(), wrap_load_errors(name, "adapter"):
-            load = import_module("peft").PeftModel.from_pretrained
+            load = import_optional("peft").PeftModel.from_pretrained
             model = load(model, str(folder), strict_adapter_check="error")
             model = model.merge_and_unload().requires_grad_() if new_head else model
     return model.eval()
@@ -119,7 +119,7 @@ def _adapter_weights(folder: Path, name: str) -> dict[str, torch.Tensor]:
     """Return a PEFT adapter's weights under the base model's names, or {} for other models."""
     if not find_base_model(folder):
         return {}
-    peft = import_optional("peft", "lora")
+    peft = import_optional("peft")
     with wrap_load_errors(name, "adapter_model.safetensors"):
         weights = peft.load_peft_weights(str(folder.absolute()), "cpu")
     if any(key.startswith(("_orig_mod.", "_module.", "module.")) for key in weights):
@@ -190,7 +190,7 @@ class InferenceConfig(BaseConfig):
             use_device_map = device != "cpu" and self.device_map
             options["device_map"] = self.device_map if use_device_map else device
         if self.quantization:
-            import_optional("bitsandbytes", "quantization")
+            require("bitsandbytes")
             bits = {f"load_in_{self.quantization}": True, "bnb_4bit_compute_dtype": dtype}
             options["quantization_config"] = import_transformers().BitsAndBytesConfig(**bits)
         return load_model(auto_class, folder, name, config, dtype, **options)
@@ -221,7 +221,7 @@ def limit_memory(folder: Path, name: str, dtype: torch.dtype = torch.float32) ->
 
 def _count_weights(file: Path) -> int:
     if file.suffix == GGUF_SUFFIX:
-        reader = import_module("gguf").GGUFReader(file)
+        reader = import_optional("gguf").GGUFReader(file)
         return sum(int(tensor.n_elements) for tensor in reader.tensors)
     with safe_open(file, "pt") as tensors:
         return sum(math.prod(tensors.get_slice(key).get_shape()) for key in tensors.keys())  # noqa: SIM118

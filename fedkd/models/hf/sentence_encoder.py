@@ -6,7 +6,6 @@ import hashlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache, partial
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +15,7 @@ import torch
 from fedkd._utils.arrays import Float32Array, Float64Array, Int32Array, Int64Array
 from fedkd._utils.cache.texts import cached_embeddings
 from fedkd._utils.files import modification_stamp, read_json_or_none
+from fedkd._utils.imports import import_optional, require
 from fedkd._utils.offload import OFFLOAD, embedding_device_type, run_embedding
 from fedkd._utils.progress import track
 from fedkd._utils.runtime import current_runtime, default_device
@@ -238,6 +238,7 @@ def load_sentence_encoder(name: str, max_tokens: int | None = None) -> SentenceE
 
     ``max_tokens`` defaults to the model's ``max_seq_length``.
     """
+    require("sentence_transformers")  # before any download
     return _load_encoder(name, max_tokens, tuple(map(modification_stamp, model_files(name))))
 
 
@@ -246,6 +247,7 @@ def open_sentence_encoder(name: str, max_tokens: int | None = None) -> SentenceE
 
     An encoder is known if the same files have been loaded before. They must stay in place.
     """
+    require("sentence_transformers")  # not only once a text is missing from the cache
     file = info_file(name, max_tokens)
     if file and (info := read_info(file)):
         return SentenceEncoder(name, info)
@@ -292,9 +294,8 @@ def _load_encoder(name: str, max_tokens: int | None, version: object) -> Sentenc
 
 
 def _load_network(folder: Path, name: str) -> Any:
-    # Imported here because it takes seconds, and validating a scenario imports this module.
-    build = import_module("sentence_transformers").SentenceTransformer
-    stock = import_module("sentence_transformers.sentence_transformer.modules")
+    build = import_optional("sentence_transformers").SentenceTransformer
+    stock = import_optional("sentence_transformers.sentence_transformer.modules")
     limit = loading.limit_memory(folder, name)
     if (read_json_or_none(folder / "config.json") or {}).get("model_type") == MODEL2VEC:
         table = stock.StaticEmbedding.load(str(folder)).float()

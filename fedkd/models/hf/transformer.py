@@ -7,7 +7,6 @@ import math
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, ClassVar, Literal, Self
@@ -18,7 +17,7 @@ from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import write_json
-from fedkd._utils.imports import import_optional
+from fedkd._utils.imports import import_optional, require
 from fedkd._utils.runtime import default_device
 from fedkd._utils.seeds import derive_seed
 from fedkd.config import PositiveInt
@@ -193,8 +192,16 @@ class Transformer(TrainableModel):
         """Return the directory of the pretrained weights."""
         return () if self.name is None else model_files(self.name)
 
+    def check_packages(self) -> None:
+        """Require PEFT for LoRA, and sentence-transformers for any pooling of a checkpoint."""
+        if self.is_fine_tuned:
+            require("sentence_transformers")
+        if self.lora_rank:
+            require("peft")
+
     def check_files(self) -> None:
-        """Raise :class:`~fedkd.errors.ModelError` if a file of the checkpoint is missing."""
+        """Raise :class:`~fedkd.errors.ModelError` if an extra or a checkpoint file is missing."""
+        self.check_packages()
         self.files()
 
     def open_set_model(self) -> None:
@@ -318,7 +325,7 @@ def _head_dropouts(module: Any) -> list[nn.Dropout]:
 
 def add_lora_adapters(module: Any, rank: int, seed: int) -> Any:
     """Train only the output layer and LoRA adapters (Hu et al., 2022) on other linear layers."""
-    peft = import_optional("peft", "lora")
+    peft = import_optional("peft")
     head = output_layer(module)
     name = next(name for name, layer in module.named_modules() if layer is head)
     layers = {"target_modules": "all-linear", "exclude_modules": name}
@@ -423,7 +430,7 @@ class PooledNetwork(nn.Module):
 
     def __init__(self, folder: Path, name: str, config: Any, dtype: Any, new: bool = True) -> None:
         super().__init__()
-        stock = import_module(_STOCK)
+        stock = import_optional(_STOCK)
         paths = [str(folder / path) for path in HEAD_DIRS]
         self.backbone = load_model("AutoModel", folder, name, config, dtype, new_head=new)
         with (

@@ -234,7 +234,7 @@ class TableEncoder(BaseModel, frozen=True):
 
     def to_onnx(self) -> Any:
         """Express :meth:`transform` as an ONNX model of ``numbers`` and ``categories``."""
-        onnx = import_optional("onnx", "export")
+        onnx = import_optional("onnx")
         inputs = {}
         body = ""
         constants: dict[str, Any] = {}

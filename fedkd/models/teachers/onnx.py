@@ -133,7 +133,7 @@ class OnnxClassifier:
 
 
 def _open_session(file: Path) -> Any:
-    runtime = import_optional("onnxruntime", "onnx")
+    runtime = import_optional("onnxruntime")
     options = runtime.SessionOptions()
     options.intra_op_num_threads = num_threads()
     wanted = f"{default_device().type.upper()}ExecutionProvider", "CPUExecutionProvider"

@@ -18,7 +18,7 @@ from pydantic import Field
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import modification_stamp
 from fedkd._utils.heartbeat import ACTIVITY
-from fedkd._utils.imports import import_optional
+from fedkd._utils.imports import require
 from fedkd._utils.progress import track
 from fedkd._utils.runtime import default_device
 from fedkd.errors import ModelError, Notice
@@ -254,8 +254,7 @@ def _locate(name: str) -> Path:
     if Path(name).suffix != GGUF_SUFFIX:
         return resolve_model_dir(name)
     path = require_file(name, "teacher.name")
-    for package in ("gguf", "accelerate"):
-        import_optional(package, "gguf")
+    require("gguf")
     return path
 
 

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from fedkd._utils.arrays import Float32Array, Int64Array
 from fedkd._utils.cache.texts import cached_embeddings
 from fedkd._utils.files import hash_directory, read_json_or_none
-from fedkd._utils.imports import import_optional
+from fedkd._utils.imports import require
 from fedkd._utils.offload import OFFLOAD, embedding_device_type, run_embedding
 from fedkd._utils.progress import track
 from fedkd._utils.runtime import default_device
@@ -164,7 +164,7 @@ class Backbone(nn.Module):
         self.arguments = name, size, fingerprint  # with which another process loads it
         folder = hub.locate(name)
         if "pretrained_cfg" in (read_json_or_none(folder / "config.json") or {}):
-            import_optional("timm", "images")
+            require("timm")
         config = loading.load_config(folder, name)
         with loading.quiet_transformers(), loading.wrap_load_errors(name, "image processor"):
             auto = loading.import_transformers().AutoImageProcessor

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 
 from fedkd._utils.arrays import BoolArray, FloatArray
+from fedkd._utils.imports import require
 from fedkd.errors import DataError, ModelError
 from fedkd.topics.model.inference import TopicModel
 from fedkd.topics.model.inputs import DocumentInputs
@@ -19,7 +20,7 @@ from fedkd.topics.model.settings import (
     check_num_topics,
     embeddings_filename,
 )
-from fedkd.topics.model.text_encoder import count_encoder_parameters, embed_documents
+from fedkd.topics.model.text_encoder import count_encoder_parameters, embed_documents, parse_lsa_dim
 from fedkd.topics.model.training import (
     Objective,
     TrainingHistory,
@@ -155,3 +156,11 @@ def train_model(
         progress=progress,
     )
     return network, history
+
+
+def check_topic_packages(settings: TopicModelSettings) -> None:
+    """Raise :class:`ModelError` if training this model needs an extra that is not installed."""
+    if settings.is_lda:
+        require("tomotopy")
+    elif settings.inputs != "bow" and parse_lsa_dim(settings.encoder) is None:
+        require("sentence_transformers")

@@ -10,6 +10,7 @@ from scipy import sparse
 from scipy.special import digamma
 
 from fedkd._utils.arrays import Float64Array
+from fedkd._utils.imports import import_optional
 from fedkd.errors import ModelError
 from fedkd.topics.model.settings import check_num_topics
 
@@ -55,8 +56,7 @@ def fit_lda(
     non_empty = np.flatnonzero(np.diff(bags.indptr))
     sizes = {"words": bags.shape[1], "non-empty documents": len(non_empty)}
     check_num_topics(num_topics, sizes, error_class=ModelError)
-    import tomotopy  # noqa: PLC0415  # only training needs it
-
+    tomotopy = import_optional("tomotopy")
     model = tomotopy.LDAModel(k=num_topics, alpha=0.1, eta=0.01, seed=seed % 2**31)
     words = np.repeat(bags.indices, bags.data.astype(np.int64)).astype(str)
     ends = np.cumsum(bags.sum(axis=1).astype(np.int64))

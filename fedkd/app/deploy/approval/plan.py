@@ -192,6 +192,7 @@ class JobPlan:
         self.version = current_version(folder, settings)
         self.seeds = [self._plan_seed(seed, setup) for seed, setup in setups.items()]
         self._check_limits()
+        first.check_packages(gets_students=self.gets_students)
         self._plan_spending()
 
     def _plan_spending(self) -> None:
@@ -242,13 +243,17 @@ class JobPlan:
         return self.schedule.statistics_share < 1
 
     @property
+    def gets_students(self) -> bool:
+        """Whether the client loads the job's student during the run."""
+        return self.schedule.sends_students or self.shares_budget
+
+    @property
     def models(self) -> list[str]:
         """Hub IDs, paths and custom sizes of the models that the job makes this client load."""
         if isinstance(self.scenario, TopicScenario):
             encoder = self.scenario.topics.encoder
             return [] if re.fullmatch(r"lsa:\d+", encoder) else [encoder]
-        gets_students = self.schedule.sends_students or self.shares_budget
-        return student_models(self.scenario) if gets_students else []
+        return student_models(self.scenario) if self.gets_students else []
 
     @property
     def unknown_classes(self) -> list[str]:

@@ -26,7 +26,7 @@ from fedkd.app.tasks.classification.prepare import (
     follow_up_error,
 )
 from fedkd.app.tasks.classification.rounds import check_samples_per_round
-from fedkd.app.tasks.classification.schema import schema_warnings
+from fedkd.app.tasks.classification.schema import check_word_splitting, schema_warnings
 from fedkd.app.tasks.classification.server_model import check_server_model
 from fedkd.app.tasks.classification.synthetic import build_empty_federation, job_statistic_bytes
 from fedkd.app.tasks.classification.transfer import augment_transfer_set
@@ -172,6 +172,13 @@ class ClassifierClientSetup(ClientSetup[Scenario]):
             if get_mechanism(policy).needs_linear_layers:
                 teacher.check_dp_sgd(self.transfer[:2])
 
+    def check_packages(self, *, gets_students: bool) -> None:
+        """Require the extras of the teacher, of any student that is sent, and for free text."""
+        parse_teacher(self.settings.teacher, "teacher").check_packages()
+        if gets_students:
+            parse_model(self.scenario.student, "student").check_packages()
+        check_word_splitting(self.scenario, [self.public.transfer], deployed=True)
+
     def warnings(self) -> Iterator[Notice]:
         """Warn of requests that the teacher will fail, after it has spent any privacy budget."""
         if factory := self.scenario.student.settings.get("factory"):
@@ -255,6 +262,7 @@ class ClassifierServerSetup(ServerSetup[Scenario]):
     def prepare(self, folder: RunDirectory) -> Sequence[str]:
         """Validate the student, cache the label spaces and write the server's labeled data."""
         self._check_steps()
+        check_word_splitting(self.scenario, [self.public.transfer.inputs], deployed=True)
         if not self.scenario.plan.has_student:
             return ()
         student = parse_model(self.scenario.student, "student")

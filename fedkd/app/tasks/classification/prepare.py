@@ -25,6 +25,7 @@ from fedkd.app.tasks.classification.rounds import check_samples_per_round
 from fedkd.app.tasks.classification.schedule import simulated_schedule
 from fedkd.app.tasks.classification.schema import (
     check_columns,
+    check_word_splitting,
     draft_missing_domains,
     schema_warnings,
 )
@@ -156,11 +157,9 @@ def build_federation(scenario: Scenario, seed: int, split: Federation | None = N
     federation = _load_federation(scenario, seed, split)
     check_held_out(scenario, len(federation.transfer))
     check_samples_per_round(scenario.plan.rounds, len(federation.transfer))
-    datasets = [federation.transfer, *(p.train for p in federation.clients)]
-    datasets += [client.test for client in federation.clients]
-    if federation.server is not None:
-        datasets += [federation.server.train, federation.server.validation]
-    inputs = concat_inputs(longest_samples(dataset.inputs) for dataset in datasets)
+    datasets = _all_inputs(federation)
+    check_word_splitting(scenario, datasets)
+    inputs = concat_inputs(map(longest_samples, datasets))
     test = concat_inputs(client.test.inputs for client in federation.clients)
     federation = augment_transfer_set(federation, test, scenario, seed)
     names = [client.name for client in federation.clients]
@@ -230,6 +229,14 @@ def build_federation(scenario: Scenario, seed: int, split: Federation | None = N
         )
     coverage = check_federation(scenario, federation, teachers, student)
     return replace(federation, warnings=(*federation.warnings, *notes)).with_coverage(coverage)
+
+
+def _all_inputs(federation: Federation) -> list[Inputs]:
+    datasets = [federation.transfer, *(client.train for client in federation.clients)]
+    datasets += [client.test for client in federation.clients]
+    if federation.server is not None:
+        datasets += [federation.server.train, federation.server.validation]
+    return [dataset.inputs for dataset in datasets]
 
 
 def _load_federation(scenario: Scenario, seed: int, split: Federation | None = None) -> Federation:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from fedkd._utils.arrays import AnyArray
+from fedkd._utils.imports import require
+from fedkd._utils.text import check_splittable
 from fedkd.app.experiment.profile import is_identifier
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.federation import Federation
@@ -19,9 +21,11 @@ from fedkd.data.schema.draft import are_codes, complete_schema, has_domain, inte
 from fedkd.data.schema.model import MAX_CATEGORIES
 from fedkd.data.schema.validation import parse_columns
 from fedkd.data.types import concat_inputs
+from fedkd.data.types.base import Inputs
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import Notice
 from fedkd.federation.privacy.description import DRAFTED_SCHEMA
+from fedkd.methods import needs_bias, parse_methods
 
 MAX_PROFILED_ROWS = 10_000
 
@@ -82,6 +86,28 @@ def _describe_decisions(given: DataSchema, drafted: DataSchema) -> Iterator[Noti
             continue
         text = f"The column {column.name!r} is read as {reading}. To change that, declare it in a "
         yield Notice(f"{text}schema.", code="inferred_type", shareable=True, column=column.name)
+
+
+def check_word_splitting(
+    scenario: Scenario, datasets: Sequence[Inputs], *, deployed: bool = False
+) -> None:
+    """Raise :class:`ModelError` if ICU is missing but needed to split these datasets into words.
+
+    Words are needed for a table's free text, and for the random texts of a bias estimate. A
+    deployment then needs ICU whatever the language, or a refusal would reveal one row's script.
+    """
+    estimates_bias = needs_bias(parse_methods(scenario.method))
+    columns = []
+    for inputs in datasets:
+        if isinstance(inputs, TableRows):
+            fields = to_data_schema(inputs.schema).fields
+            columns += [inputs.cells()[field.name] for field in fields if field.kind == "text"]
+        elif estimates_bias and inputs.name in ("text", "pair"):
+            columns.append(inputs.as_text())
+    if columns and (deployed or scenario.run.backend == "remote"):
+        require("icu4py")
+    for texts in columns:
+        check_splittable(texts)
 
 
 def check_columns(federation: Federation, scenario: Scenario) -> Iterator[Notice]:

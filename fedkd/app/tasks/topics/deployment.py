@@ -50,7 +50,7 @@ from fedkd.topics.data.corpus import (
     is_pretokenized,
 )
 from fedkd.topics.data.octis import is_octis, read_octis
-from fedkd.topics.model.factory import load_embeddings
+from fedkd.topics.model.factory import check_topic_packages, load_embeddings
 from fedkd.topics.model.settings import (
     TopicModelSettings,
     check_num_topics,
@@ -157,6 +157,10 @@ class TopicClientSetup(ClientSetup[TopicScenario]):
         """Refuse a policy with a privacy mechanism, or with statistics of classifiers."""
         check_topic_policy(policy)
 
+    def check_packages(self, *, gets_students: bool) -> None:
+        """Require the extras of the teacher."""
+        check_topic_packages(teacher_settings(self.config.model, self.config.encoder))
+
     def step_sizes(self, policy: PrivacyPolicy, total_samples: int) -> Callable[[Step], int]:
         """Assume a full vocabulary. The client's words must not affect an approval."""
         num_topics = teacher_settings(self.config.model, self.config.encoder).num_topics
@@ -205,6 +209,7 @@ class TopicServerSetup(ServerSetup[TopicScenario]):
         test = self.public.test
         topics = self.scenario.topics
         student = resolve_student(topics)
+        check_topic_packages(student)
         if not topics.queries_words:
             _check_topics(student, transfer.text, "public documents", "topics.student.num_topics")
         _embed(student, folder.public, {"transfer": transfer.text, "test": test.text})

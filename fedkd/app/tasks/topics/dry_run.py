@@ -25,6 +25,7 @@ from fedkd.app.tasks.topics.prepare import (
     build_policies,
     build_topic_federation,
     check_encoders,
+    check_packages,
     corpus_class_names,
     read_corpus,
     resolve_teachers,
@@ -65,6 +66,7 @@ _MAX_NOISE = 10  # In Laplace scales. The noise exceeds this for about one word 
 
 def dry_run(scenario: TopicScenario) -> DryRun:
     """Validate a topic scenario without training and describe the run for its first random seed."""
+    check_packages(scenario)
     if not scenario.data.has_source:
         return word_plan.plan_without_source(scenario)
     topics = scenario.topics
@@ -152,6 +154,7 @@ def _check_seed(
     federation = check_encoders(topics, build_topic_federation(scenario, corpus, seed))
     policies = build_policies(scenario, federation)
     teachers = resolve_teachers(topics, federation)
+    check_packages(scenario, teachers)
     words, warnings = _estimate_vocabulary(topics, federation, corpus)
     vocab_size = min(len(words), topics.effective_vocabulary.max_size or len(words))
     # With noise, the vocabulary can be far smaller than its bound.

@@ -14,6 +14,7 @@ from fedkd._utils.files import (
     write_array,
     write_rows,
 )
+from fedkd._utils.imports import require
 from fedkd._utils.seeds import make_rng
 from fedkd._utils.text import normalize_text
 from fedkd.app.scenario.config import TopicScenario
@@ -40,6 +41,7 @@ from fedkd.models.hf.hub import local_model_files
 from fedkd.models.spec import ModelSpec
 from fedkd.topics.config import TopicsConfig, VocabularyConfig
 from fedkd.topics.data.corpus import TopicCorpus, corpus_files, load_corpus
+from fedkd.topics.model.factory import check_topic_packages
 from fedkd.topics.model.settings import (
     TopicModelSettings,
     embeddings_filename,
@@ -253,6 +255,7 @@ def prepare(scenario: TopicScenario, seed: int, folder: RunDirectory) -> Federat
     public = federation.transfer.text
     policies = build_policies(scenario, federation)
     teachers = resolve_teachers(topics, federation)
+    check_packages(scenario, teachers)
     federation = check_encoders(topics, federation)
     encoders = used_encoders(topics, federation)
     vectors = {
@@ -318,6 +321,15 @@ def _check_vocabulary_budget(policy: PrivacyPolicy, vocabulary: VocabularyConfig
             raise PolicyError(
                 f"$key is $value, but [topics.vocabulary] needs {spent:g}.", key=key, value=budget
             )
+
+
+def check_packages(scenario: TopicScenario, teachers: Sequence[TopicModelSettings] = ()) -> None:
+    """Raise :class:`ModelError` if the student, a teacher or a baseline needs a missing extra."""
+    for model in (resolve_student(scenario.topics), *teachers):
+        check_topic_packages(model)
+    trains_baselines = scenario.run.has_baselines and scenario.run.backend != "remote"
+    if trains_baselines and "lda" in scenario.topics.effective_baselines:
+        require("tomotopy")
 
 
 def check_encoders(topics: TopicsConfig, federation: Federation) -> Federation:
