@@ -135,7 +135,7 @@ def install_lowest() -> bool:
 
 
 def minimum_versions(pyproject: str) -> list[str]:
-    """Return a constraint such as ``numpy==1.26.*`` for each requirement with a minimum."""
+    """Return a constraint such as ``numpy==2.0.*`` for each requirement with a minimum."""
     requirements = re.findall(r'"([\w-]+)(?:\[\w+\])?>=([\d.]+)', pyproject)
     return [f"{name}=={version}.*" for name, version in requirements]
 

@@ -124,9 +124,10 @@ def test_site_needs_the_extra_of_its_teacher(uninstall, tmp_path):
 
 
 def test_site_needs_the_extra_of_a_student_that_it_receives(uninstall, tmp_path):
-    client = deploy_reviews(tmp_path / "deployment")
+    client = deploy_reviews(tmp_path / "deployment", "allow = ['defaults', 'student_evaluation']")
     job = submit(tmp_path / "deployment", "clients.evaluate_student=true")
     student = {"model": "encoder", "name": UNKNOWN}
     job = job.model_copy(update={"scenario": job.scenario | {"student": student}})
+    job = job.from_bytes(job.to_bytes())
     uninstall()
     assert_cannot_approve(client, job, "encoders")

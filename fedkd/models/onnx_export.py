@@ -39,6 +39,7 @@ from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.models.training import trainer
 
+MAX_AXIS_SIZE = 2**31 - 1  # PyTorch 2.6 cannot export a slice of an unbounded axis.
 OPSET = 20
 NUM_PROBE_SAMPLES = 60
 SAMPLE_TEXTS = (
@@ -165,7 +166,7 @@ def build_graph(spec: ExportSpec, layout: OutputLayout, metadata: dict[str, str]
     """
     axes = ("rows", "tokens")[: spec.num_dynamic_axes]
     logging.getLogger("torch.onnx").setLevel(logging.ERROR)  # warns if torchvision is missing
-    dims = {index: torch.export.Dim(axis) for index, axis in enumerate(axes)}
+    dims = {index: torch.export.Dim(axis, max=MAX_AXIS_SIZE) for index, axis in enumerate(axes)}
     try:
         with warnings.catch_warnings(), quiet_transformers():
             warnings.simplefilter("ignore")

@@ -110,6 +110,7 @@ class MinibatchLoop:
                 if len(losses) > last_allowed_epoch:  # early stopping
                     break
                 module.train()
+                torch.clear_autocast_cache()  # Older PyTorch caches no-grad casts of the weights.
                 status = f"epoch {step // self.epoch_steps + 1}, validation loss {losses[-1]:.4f}"
                 batches = training_batches(self.indices, lengths, settings.batch_size, rng)
                 num_steps = min(self.epoch_steps, self.steps - step)
