@@ -13,7 +13,7 @@ import json
 import os
 import re
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import lru_cache
 from itertools import islice
@@ -231,10 +231,15 @@ def write_arrays(path: Path, arrays: Mapping[str, AnyArray], *, compress: bool =
     """Write an npz file of named arrays, of any shapes, atomically.
 
     Compression is not worth its time for floats, which it shrinks by about a tenth.
+
+    Raises:
+        ValueError: If an array holds Python objects, which NumPy would pickle.
     """
-    save = np.savez_compressed if compress else np.savez
+    if any(np.asarray(array).dtype.hasobject for array in arrays.values()):
+        raise ValueError("object arrays cannot be saved")  # `allow_pickle` needs NumPy 2.2
+    save: Callable[..., None] = np.savez_compressed if compress else np.savez
     with atomic_open(path) as file:
-        save(file, allow_pickle=False, **dict(arrays))
+        save(file, **arrays)
 
 
 def read_arrays(path: Path, names: Sequence[str] | None = None) -> dict[str, GenericArray]:

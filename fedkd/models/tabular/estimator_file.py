@@ -38,7 +38,7 @@ _ALLOWED_TYPES = {
     "TypeNode": r"builtins\.(str|int)",
     "NdArrayNode": r"numpy\.(ndarray|bool_?|u?int\d+|float\d+)",
     "TreeNode": re.escape(_TREE),
-    "LossNode": r"sklearn\._loss\._loss\.Cy\w+",
+    "LossNode": r"(sklearn\._loss\.)?_loss\.Cy\w+",  # older scikit-learn omits the package
     "ObjectNode": r"sklearn\.(_loss\.(loss|link)\.\w+|[\w.]+\.(\w+Classifier|DecisionTreeRegressor"
     r"|LogisticRegression|GaussianNB|LabelEncoder|_BinMapper|TreePredictor))",
 }
