@@ -60,8 +60,10 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.schedule import Admission, Step
 from fedkd.methods import parse_methods
 from fedkd.models import check_keys, parse_model, parse_teacher
+from fedkd.models.base import ModelConfig
 from fedkd.models.coverage import TextUse, check_coverage
 from fedkd.models.modules.model import ModuleModel
+from fedkd.models.spec import ModelSpec
 from fedkd.models.teachers.base import PretrainedTeacher
 
 
@@ -84,6 +86,18 @@ def read_labeled_file(
         columns = replace(lenient_columns(columns), infer_labels=False)
     declared = bin_names(data.bins or ()) or data.class_names or job_classes
     return read_table(file.path, file.raw_path, columns, declared)
+
+
+def _parse_own_teacher(table: ModelSpec) -> ModelConfig:
+    """Parse a client's teacher, and attribute any error to its file rather than to the job."""
+    try:
+        teacher = parse_teacher(table, "teacher")
+        check_keys(table.settings, "teacher", {table.model})
+    except ScenarioError as error:
+        for leaf in error.flatten():
+            leaf.file = "client.toml"
+        raise
+    return teacher
 
 
 class ClassifierClientSetup(ClientSetup[Scenario]):
@@ -174,7 +188,7 @@ class ClassifierClientSetup(ClientSetup[Scenario]):
 
     def check_packages(self, *, gets_students: bool) -> None:
         """Require the extras of the teacher, of any student that is sent, and for free text."""
-        parse_teacher(self.settings.teacher, "teacher").check_packages()
+        _parse_own_teacher(self.settings.teacher).check_packages()
         if gets_students:
             parse_model(self.scenario.student, "student").check_packages()
         check_word_splitting(self.scenario, [self.public.transfer], deployed=True)
@@ -210,14 +224,7 @@ class ClassifierClientSetup(ClientSetup[Scenario]):
         self, folder: Path, config: ClientConfig, private: Samples, test: Samples
     ) -> Sequence[str]:
         """Validate the teacher and write any labeled data for pretraining."""
-        table = config.teacher
-        try:
-            teacher = parse_teacher(table, "teacher")
-            check_keys(table.settings, "teacher", {table.model})
-        except ScenarioError as error:
-            for leaf in error.flatten():
-                leaf.file = "client.toml"
-            raise
+        teacher = _parse_own_teacher(config.teacher)
         teacher.check_inputs(self.transfer, "teacher.model")
         teacher.check_files()
         notes: Sequence[str] = ()
