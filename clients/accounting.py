@@ -44,17 +44,17 @@ class ClientAccountant:
     """The privacy accounting of one client, on behalf of its :class:`~clients.gate.Gate`.
 
     Attributes:
-        policy: The client's privacy policy, or None to allow every request.
+        policy: The client's privacy policy.
         budget: Privacy budget usage across all of the client's runs.
     """
 
     client: Client
-    policy: PrivacyPolicy | None
+    policy: PrivacyPolicy
     budget: Budget
 
     def charge_training(self) -> None:
         """Charge a DP training that is about to start, unless it resumes one that is paid for."""
-        policy = self.policy or PrivacyPolicy()
+        policy = self.policy
         mechanism = get_mechanism(policy)
         event = self.unaccounted_training(mechanism)
         if event is None:
@@ -99,8 +99,6 @@ class ClientAccountant:
         repeated = ledger.has_released(draft)  # The same noise on the same values is charged once.
         if release.privacy_cost.mechanism == laplace_threshold.NAME:
             return word_release_cost(release.privacy_cost, ledger.events, policy, repeated=repeated)
-        if policy is None:
-            return PrivacyCost()
         mechanism = get_mechanism(policy)
         if mechanism.unit is None:
             return PrivacyCost(mechanism.name, mechanism.parameters)
@@ -178,7 +176,7 @@ class ClientAccountant:
 
     def check_budget(self, event: PrivacyEvent) -> None:
         """Raise :class:`BudgetError` if ``event`` would exceed any of the client's budgets."""
-        policy = self.policy or PrivacyPolicy()
+        policy = self.policy
         check_unit(self.budget.ledger, policy.protected_unit)
         if policy.epsilon is not None:
             self._check_epsilon(event, policy.epsilon, policy.delta)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace
-from functools import lru_cache, wraps
+from functools import lru_cache, partial, wraps
 from pathlib import Path
 
 from flwr.app import Context, Message, RecordDict
@@ -167,48 +167,21 @@ def step(client: Client, fields: Fields) -> Release | RecordDict:
     return serve_step(client, fields)
 
 
-@app.query("secagg_keys")
-@gated
-def advertise_keys(client: Client, fields: Fields) -> RecordDict:
-    """Return this client's public keys for a secure aggregation session."""
+# The handshake of secure aggregation. `SecureAggregationClient` documents each message.
+_HANDSHAKE: dict[str, Callable[[SecureAggregationClient, Fields], Fields]] = {
+    "secagg_keys": lambda session, _: session.advertise_keys(),
+    "secagg_shares": lambda session, fields: session.share_secrets(fields),
+    "secagg_verify": lambda session, fields: session.verify_shares(fields),
+    "secagg_open": lambda session, fields: session.open_shares(fields),
+    "secagg_confirm": lambda session, fields: session.confirm(fields),
+    "secagg_unmask": lambda session, fields: session.reveal_shares(fields),
+}
+
+
+def _handshake(action: str, client: Client, fields: Fields) -> RecordDict:
     session = SecureAggregationClient.from_request(client, fields)
-    return description_content(session.advertise_keys())
+    return description_content(_HANDSHAKE[action](session, fields))
 
 
-@app.query("secagg_shares")
-@gated
-def share_secrets(client: Client, fields: Fields) -> RecordDict:
-    """Return encrypted shares of this client's mask secrets, one for each committee member."""
-    session = SecureAggregationClient.from_request(client, fields)
-    return description_content(session.share_secrets(fields))
-
-
-@app.query("secagg_verify")
-@gated
-def verify_shares(client: Client, fields: Fields) -> RecordDict:
-    """Name the peers whose secret shares are invalid, before anyone uploads."""
-    session = SecureAggregationClient.from_request(client, fields)
-    return description_content(session.verify_shares(fields))
-
-
-@app.query("secagg_open")
-@gated
-def open_shares(client: Client, fields: Fields) -> RecordDict:
-    """Show the server the secret shares that a committee member complained about."""
-    session = SecureAggregationClient.from_request(client, fields)
-    return description_content(session.open_shares(fields))
-
-
-@app.query("secagg_confirm")
-@gated
-def confirm_members(client: Client, fields: Fields) -> RecordDict:
-    """Confirm the participants or the survivors of a secure aggregation to its committee."""
-    return description_content(SecureAggregationClient.from_request(client, fields).confirm(fields))
-
-
-@app.query("secagg_unmask")
-@gated
-def reveal_shares(client: Client, fields: Fields) -> RecordDict:
-    """Reveal the secret shares that the server needs to unmask the aggregate."""
-    session = SecureAggregationClient.from_request(client, fields)
-    return description_content(session.reveal_shares(fields))
+for _action in _HANDSHAKE:
+    app.query(_action)(gated(partial(_handshake, _action)))

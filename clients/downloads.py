@@ -56,7 +56,8 @@ class Download:
             raise ReleaseError(f"The {self.name} is not valid base64.", key="block") from error
         existing = read_json_or_none(self.record)
         if existing is None:
-            check_size(size, max_bytes)
+            if not 0 < size <= max_bytes:
+                raise ReleaseError(f"$key must be 1 to {max_bytes} bytes.", key="size", value=size)
             self._write_chunk(chunk, start, size)
             if start + len(chunk) == size:
                 self._complete(sha256, accept)
@@ -91,9 +92,3 @@ class Download:
                 self._part.unlink()
             raise
         self._part.unlink()  # Only the final chunk is sent again after a crash or a full disk.
-
-
-def check_size(size: int, max_bytes: int) -> None:
-    """Raise ``ReleaseError`` for a value that is empty or too large, before storing any of it."""
-    if not 0 < size <= max_bytes:
-        raise ReleaseError(f"$key must be 1 to {max_bytes} bytes.", key="size", value=size)

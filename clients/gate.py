@@ -12,8 +12,9 @@ import numpy as np
 from flwr.app import RecordDict
 
 from fedkd._utils.arrays import Float64Array, GenericArray
-from fedkd._utils.files import file_lock
+from fedkd._utils.files import file_lock, read_text_or_none
 from fedkd.algorithms import client_admission
+from fedkd.app.deploy.approval.ledger_entries import BY_POLICY, record_decision
 from fedkd.errors import PolicyError
 from fedkd.federation._flower.serde import content_bytes, encode_content
 from fedkd.federation.privacy.budget import (
@@ -22,19 +23,22 @@ from fedkd.federation.privacy.budget import (
     open_budget,
 )
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
+from fedkd.federation.privacy.history import History, refuse_combination
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.ledger import (
+    Decision,
     LedgerEntry,
     metrics_entry,
     release_entry,
 )
 from fedkd.federation.privacy.mechanisms import Mechanism
 from fedkd.federation.privacy.policy import (
+    POLICY_FILE,
     check_dp_consent,
     check_policy,
     read_client_policy,
-    read_policy,
 )
+from fedkd.federation.protocol.client_config import approved_runs, write_agreement
 from fedkd.federation.protocol.encoding import describe_encoding, encode, prediction_mask
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import (
@@ -53,7 +57,6 @@ from fedkd.federation.schedule import Step
 
 from .accounting import ClientAccountant, teacher_origin
 from .client import Client
-from .combination import claim_data
 from .declarations import check_arrays, check_release_kind, check_scalars, find_declaration
 from .evaluation import bind_test_set
 
@@ -63,12 +66,12 @@ class Gate:
     """The policy enforcement layer between a client's request handlers and the network.
 
     Attributes:
-        policy: The client's privacy policy, or None to allow every request.
+        policy: The client's privacy policy.
         budget: Privacy budget usage across all of the client's runs.
     """
 
     client: Client
-    policy: PrivacyPolicy | None
+    policy: PrivacyPolicy
     budget: Budget
 
     @property
@@ -81,12 +84,12 @@ class Gate:
         policy = self.policy
         if self.client.config.deployed:  # An approval may be older than the need for consent.
             own = read_client_policy(self.client.root.parent)
-            check_dp_consent(own, policy or PrivacyPolicy())
+            check_dp_consent(own, policy)
             if own.approval.automatic:  # Otherwise, the operator has weighed all jobs together.
                 claim_data(self.client, self.budget.ledger.history)
         if isinstance(asked, Step):
-            client_admission(self.client.config, self.client.policy).check(asked)
-        if policy is None:
+            client_admission(self.client.config, self.policy).check(asked)
+        if not (self.client.folder / POLICY_FILE).is_file():  # It has no limits.
             return
         kind, spec = _declared(asked)
         check_policy(policy, self.client.num_teacher_samples)
@@ -119,7 +122,7 @@ class Gate:
         kind, spec = _declared(asked)
         request = str(fields.get("request_id", ""))
         name = self.client.config.name
-        policy = self.policy or PrivacyPolicy()
+        policy = self.policy
         if isinstance(reply, Release):
             check_release_kind(spec, reply, self._declaration(reply))
             content, entry = self._prepare_release(reply, request)
@@ -140,7 +143,7 @@ class Gate:
 
     def _remember_scalars(self, kind: str, entry: LedgerEntry, fields: Fields) -> LedgerEntry:
         """Tie exact sizes and metrics to their samples, and note who is in a confirmed sum."""
-        is_exact = not (self.policy and self.policy.protected_unit)
+        is_exact = not self.policy.protected_unit
         if is_exact and kind in ("describe", "train", "codistill", "evaluate"):
             self.budget.bind_dataset(self.client.folder / "private.jsonl")
         if kind == "evaluate":
@@ -176,7 +179,7 @@ class Gate:
             ReleaseError: If the kind of release or one of its arrays is not declared.
             PolicyError: If the declaration does not list the mechanism's type of protection.
         """
-        policy = self.policy or PrivacyPolicy()
+        policy = self.policy
         mechanism = get_mechanism(policy)
         num_classes = len(self.client.config.class_names)
         pending = check_arrays(release, self._declaration(release), policy, num_classes)
@@ -216,7 +219,7 @@ class Gate:
         Returns:
             The arrays and the ID of their noise.
         """
-        mechanism = get_mechanism(self.policy or PrivacyPolicy())
+        mechanism = get_mechanism(self.policy)
         start, stop = release.row_range
         # Never reuse noise across different samples, estimators or mechanism settings.
         request = (release.kind, subject, release.transfer_id, release.row_range)
@@ -269,7 +272,7 @@ class Gate:
 
     def _check_max_queries(self, row_range: RowRange, *, repeated: bool) -> None:
         policy = self.policy
-        if policy is None or policy.max_queries is None:
+        if policy.max_queries is None:
             return
         after = self.budget.ledger.samples_released + row_range[1] - row_range[0]
         if not repeated and after > policy.max_queries:
@@ -282,7 +285,7 @@ class Gate:
 
     def _check_max_bytes(self, size: int) -> None:
         policy = self.policy
-        if policy is None or policy.max_bytes is None:
+        if policy.max_bytes is None:
             return
         after = self.budget.ledger.bytes_sent + size
         if after > policy.max_bytes:
@@ -296,7 +299,7 @@ class Gate:
         """Report the declared sample count and, under DP, no other training metrics."""
         if kind != "train":
             return content
-        metrics = {} if get_mechanism(self.client.policy).unit else parse_metrics(content)
+        metrics = {} if get_mechanism(self.policy).unit else parse_metrics(content)
         if metrics and self.client.config.declared_samples is None:
             return content
         return metrics_content(metrics | {"num_samples": self.client.num_teacher_samples or 0})
@@ -319,8 +322,7 @@ def open_gate(client: Client, fields: Fields) -> Iterator[Gate]:
 
 def get_gate(client: Client) -> Gate:
     """Return the enforcer of a client's privacy policy, without locking its privacy budget."""
-    policy = client.policy if client.serves_statistics else read_policy(client.folder)
-    return Gate(client, policy, open_budget(client.root, client.run_name))
+    return Gate(client, client.policy, open_budget(client.root, client.run_name))
 
 
 def charge_training(client: Client) -> None:
@@ -355,3 +357,26 @@ def _protect(mechanism: Mechanism, probs: Float64Array, stream: NoiseStream) -> 
         return mechanism.apply(probs, stream)
     protected = mechanism.apply(np.where(missing[:, None], 1 / probs.shape[1], probs), stream)
     return protected if mechanism.unit else np.where(missing[:, None], 0.0, protected)
+
+
+def claim_data(client: Client, history: History) -> None:
+    """Let a deployed client's job go first, and return the jobs that it rules out to the operator.
+
+    They then wait for a review, instead of failing when their turn comes. Hold the client's lock.
+
+    Raises:
+        PolicyError: If another job went first, and no operator has weighed the two together.
+    """
+    job = str(client.run_name).partition("/")[0]
+    has_dp = client.policy.protected_unit is not None
+    refuse_combination(history.unreviewed(job, history.answered, has_dp=has_dp))
+    folder = client.root.parent
+    policy = read_text_or_none(folder / POLICY_FILE)
+    jobs = {run: run.partition("/")[0] for run in approved_runs(client.root, policy)}
+    withdrawn = history.unreviewed(job, jobs.values(), has_dp=has_dp)
+    if withdrawn:
+        write_agreement(client.root, policy, [run for run in jobs if jobs[run] not in withdrawn])
+    for other in withdrawn:
+        reason = f"It could be combined with job {job}, so it needs the operator's approval."
+        decision = Decision(outcome="revoked", job=other, by=BY_POLICY, user="", reason=reason)
+        record_decision(folder, decision)

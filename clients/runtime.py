@@ -39,7 +39,6 @@ from fedkd.federation.releases.steps import (
 from fedkd.federation.releases.topics import WordCounts
 from fedkd.federation.schedule import Step
 
-from .budget_split import check_share_is_left
 from .classification.client import ClassifierClient
 from .classification.steps import serve_teacher_step
 from .client import Client
@@ -47,7 +46,7 @@ from .gate import get_gate
 from .outputs import is_masked, release_chunk, requested_rows
 from .secure_aggregation import SecureAggregationClient
 from .site import LocalSite
-from .statistics import StatisticRequest
+from .statistics import StatisticRequest, check_share_is_left
 from .sums import Draw, Drawn, Term
 
 

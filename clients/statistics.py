@@ -1,4 +1,9 @@
-"""Serve the step of a declared statistic, whose parameters the server chooses once."""
+"""Serve the step of a declared statistic, whose parameters the server chooses once.
+
+The server also chooses once per run whether a generator's statistics get the whole DP budget; see
+:mod:`fedkd.federation.privacy.budget_split`. If so, the client refuses the steps that would share
+it, so the shares sum to at most 1.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +14,7 @@ from pathlib import Path
 import numpy as np
 
 from fedkd._utils.arrays import Int64Array
-from fedkd._utils.files import read_json, write_json
+from fedkd._utils.files import read_json, read_json_or_none, write_json
 from fedkd.errors import DataError, PolicyError, ReleaseError
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.people import sum_over_people
@@ -25,8 +30,8 @@ from fedkd.federation.releases.statistic import (
     Statistic,
     TopicTeacher,
 )
+from fedkd.federation.schedule import Step
 
-from .budget_split import claim_share
 from .client import Client
 from .declarations import check_layout
 from .evaluation import bind_test_set, check_evaluation, load_test_data
@@ -36,6 +41,7 @@ from .secure_aggregation import SecureAggregationClient
 from .sums import Draw, Drawn, Term
 
 QUERIES_DIR = "queries"
+_SHARE_FILE = "statistics_share.json"
 
 
 @dataclass(frozen=True)
@@ -188,3 +194,33 @@ def _topic_teacher(client: Client) -> TopicTeacher | None:
     from .topics.client import load_topic_client  # noqa: PLC0415  # imports the text encoders
 
     return load_topic_client(client)
+
+
+def claim_share(client: Client, statistic: str, requested: float) -> float:
+    """Return the share of a release's budget that a statistic gets.
+
+    Raises:
+        PolicyError: If the request names another share than the job and the run's choice allow.
+    """
+    is_for_generator = statistic == client.policy.generator_statistic
+    allowed = {1.0, client.schedule.statistics_share} if is_for_generator else {1.0}
+    if requested not in allowed:
+        message = f"This client gives {statistic!r} a $key of {sorted(allowed)}, not $value."
+        raise PolicyError(message, key="budget_share", value=requested)
+    if is_for_generator:  # even without steps, which a later approval could add
+        if not (client.folder / _SHARE_FILE).is_file():
+            write_json(client.folder / _SHARE_FILE, requested)
+        _check_share(client, requested)
+    return requested
+
+
+def check_share_is_left(client: Client, step: Step) -> None:
+    """Raise ``PolicyError`` if a step needs a share that the statistics have not left it."""
+    if step.statistics_share < 1:
+        _check_share(client, step.statistics_share)
+
+
+def _check_share(client: Client, share: float) -> None:
+    if read_json_or_none(client.folder / _SHARE_FILE) != share:
+        message = "This run's statistics have not left that $key of the privacy budget."
+        raise PolicyError(message, key="budget_share", code="second_split")

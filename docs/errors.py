@@ -15,7 +15,7 @@ from pathlib import Path
 import numpy as np
 
 from fedkd import errors
-from fedkd.app.audit.claimed_epsilon import EpsilonBounds
+from fedkd.app.audit.membership import EpsilonBounds
 from fedkd.app.audit.run import AuditResult, check_no_violations
 from fedkd.app.deploy.settings import read_client_settings
 from fedkd.app.scenario.load import parse_scenario

@@ -25,8 +25,7 @@ from fedkd.federation.releases.steps import (
 from fedkd.federation.requests import STEP
 from fedkd.federation.schedule import Step
 
-from .classification.secure_aggregation import store_aggregate
-from .classification.store import PredictionStore
+from .classification.store import PredictionStore, store_aggregate
 from .protocol import accept_metrics, collect_chunks
 from .requests import Request
 from .secure_aggregation import SecureAggregationServer
@@ -123,7 +122,6 @@ class AdditiveStep:
             integers,
             Query(self.num_classes, (), fields),
             sizes,
-            secure=self.is_secure,
             budget_share=self.budget_share,
             with_parts=True,
             given=terms,

@@ -79,22 +79,26 @@ class Outbox:
         if (context.folder.root / "secure" / session / "terms.json").is_file():
             return dict(sizes)  # The sum resumes with its own members, even if some have left.
         clients = list(self.eligible(sizes))
-        keys = [(GENERATOR_FIELD, 0)] if self.generator else []
-        keys += [(slot.name, slot.round) for slot in step.inputs.values()]
+        keys = [(slot.name, slot.round) for slot in step.inputs.values()]
+        if self.generator and not keys:  # Otherwise, it arrives with the first input.
+            keys = [(GENERATOR_FIELD, 0)]
+        has_generator = self._recipients.setdefault((GENERATOR_FIELD, 0), set())
         for key in keys:
             recipients = self._recipients.setdefault(key, set())
             if lacking := [client for client in clients if client not in recipients]:
-                recipients.update(self.deliver(*key, lacking))
+                extra = {} if has_generator.issuperset(lacking) else self.generator
+                recipients.update(self.deliver(*key, lacking, extra))
+                has_generator.update(recipients)
             clients = [client for client in clients if client in recipients]
         require_quorum(step.name, len(clients), quorum)
         return self.eligible({client: sizes[client] for client in clients})
 
-    def deliver(self, name: str, index: int, clients: list[str]) -> list[str]:
-        """Send the input of a round, and return the clients that have received it."""
+    def deliver(self, name: str, index: int, clients: list[str], extra: Fields) -> list[str]:
+        """Send the input of a round with ``extra`` fields, and return the clients that have it."""
         dispatcher = self.context.dispatcher
         fields: dict[str, Scalar] = {"input": name, "input_round": index}
         if name == GENERATOR_FIELD:
-            fields.update(self.generator)
+            fields.update(extra)
             requests = [
                 Request(client, SEND, f"send/{name}/{client}", fields) for client in clients
             ]
@@ -106,7 +110,7 @@ class Outbox:
         else:
             data = path.read_bytes()
         requests = [Request(c, SEND, f"send/{name}-{index}/{c}", fields) for c in clients]
-        return send_value(dispatcher, requests, data, f"sending the {name} to clients")
+        return send_value(dispatcher, requests, data, f"sending the {name} to clients", extra)
 
     def eligible(self, sizes: Mapping[str, int]) -> dict[str, int]:
         """Return those that may reply, or raise ``QuorumError`` if a secure sum would lack one."""

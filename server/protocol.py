@@ -41,6 +41,10 @@ def discover_clients(
     Raises:
         QuorumError: If fewer than ``quorum`` clients connect and send a valid description.
     """
+    # Deployed clients come and go at any time, and simulated ones from round to round.
+    may_have_changed = dispatcher.availability is not None or dispatcher.folder.round
+    if dispatcher.sizes.keys() == set(names) and not may_have_changed:
+        return dict(sorted(dispatcher.sizes.items()))
     sizes: dict[str, int] = {}
     reports_outage = dispatcher.availability is not None and dispatcher.availability.minimum > 0
     connected = wait_for_nodes(dispatcher.grid, len(names), 0 if reports_outage else quorum)
@@ -109,7 +113,7 @@ def send_value(
     requests: Sequence[Request],
     data: bytes,
     title: str,
-    first_fields: Fields | None = None,
+    first_fields: Fields,
 ) -> list[str]:
     """Send bytes in chunks, and return the clients that received all of them.
 
@@ -130,7 +134,7 @@ def send_value(
     for fields in iter_chunks(data, size):
         start = fields["start"]
         if not start:
-            fields.update(first_fields or {})
+            fields.update(first_fields)
         chunks = [
             replace(r, request_id=f"{r.request_id}/{start}", fields=r.fields | fields)
             for r in requests

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from flwr.serverapp import Grid
 
 from fedkd._utils.files import write_text
@@ -26,24 +28,17 @@ def run_seed(grid: Grid, plan: Plan | TopicPlan, seed: int, folder: RunDirectory
         QuorumError: If too few clients reply.
     """
     folder.check_resumable()
-    if isinstance(plan, Plan) and not plan.has_student:
-        from .classification.without_student import run_algorithm  # noqa: PLC0415
+    context: Context[Any] = Context(grid, plan, seed, folder)
+    if isinstance(plan, Plan):
+        from .classification.run import ClassificationServer, run_algorithm  # noqa: PLC0415
 
-        context = Context(grid, plan, seed, folder)
-        write_result(run_algorithm(context), context)
+        result = ClassificationServer(context).run() if plan.has_student else run_algorithm(context)
     else:
-        if isinstance(plan, Plan):
-            from .classification.run import ClassificationServer  # noqa: PLC0415
+        from .topics import TopicServer  # noqa: PLC0415
 
-            context = Context(grid, plan, seed, folder)
-            result = ClassificationServer(context).run()
-            write_result(result, context)
-        else:
-            from .topics import TopicServer  # noqa: PLC0415
-
-            topic_context = Context(grid, plan, seed, folder)
-            result = TopicServer(topic_context).run()
-            write_result(result, topic_context)
+        result = TopicServer(context).run()
+    write_result(result, context)
+    if plan.has_student:
         link_main_student(folder, next(iter(result.methods)))
         result.folder.link_round()
     write_text(folder.root / "DONE", "")

@@ -6,7 +6,7 @@ A resumed run calls the server function again, and so asks for nothing twice.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Mapping
 from copy import copy
 from dataclasses import asdict
 from functools import cached_property, partial, reduce
@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
+from fedkd._utils.spool import LazyMapping
 from fedkd.callbacks import RoundMetrics
 from fedkd.data.samples import format_truncated
 from fedkd.data.types import to_inputs
@@ -237,10 +238,10 @@ class GridFederation:
             message = "To be gathered, the step $value must be declared with `$key=True`."
             raise ReleaseError(message, key="individual", value=name)
         if step.on_teacher:
-            return _ByClient(self._ask_teachers(step, among, save_as))
+            return _by_client(self._ask_teachers(step, among, save_as))
         if step.has_outputs:
-            return _ByClient(self._ask_sites(step, among, save_as, expect, check))
-        return _ByClient(self.sum(name, index, among))
+            return _by_client(self._ask_sites(step, among, save_as, expect, check))
+        return _by_client(self.sum(name, index, among))
 
     def once(self, key: str, compute: Callable[[], Arrays]) -> Arrays:
         """Compute arrays unless the journal has them, and return them from there."""
@@ -319,7 +320,7 @@ class GridFederation:
             return asked.probabilities(step.release, reduce(extend_history, digests, ""))
         self._outbox.digest(step)  # It raises if an input is missing.
         for slot in step.inputs.values():
-            clients = self._outbox.deliver(slot.name, slot.round, clients)
+            clients = self._outbox.deliver(slot.name, slot.round, clients, {})
         if isinstance(step.release, Outputs):
             return asked.outputs(step.release, clients, save_as)
         assert isinstance(step.release, Scalars), "the schedule allows no other release"
@@ -415,18 +416,10 @@ class GridFederation:
         return Total(clients, [Part(clients, arrays)], float(stored["_stddev"]))
 
 
-class _ByClient(Mapping[str, Values]):
-    """The parts of a total that has one per client. Each is read on access."""
+def _by_client(total: Total) -> Mapping[str, Values]:
+    """Return the parts of a total that has one per client. Each is read on access."""
 
-    def __init__(self, total: Total) -> None:
-        self._parts = total.parts
-        self._positions = {client: index for index, client in enumerate(total.clients)}
+    def read(index: int) -> Values:
+        return total.parts[index].arrays if total.parts else {}
 
-    def __getitem__(self, client: str) -> Values:
-        return self._parts[self._positions[client]].arrays if self._parts else {}
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._positions)
-
-    def __len__(self) -> int:
-        return len(self._positions)
+    return LazyMapping({client: partial(read, i) for i, client in enumerate(total.clients)})

@@ -102,18 +102,11 @@ def sum_statistic(
         template = Template.read(context.folder.public)
         context.transfer = PublicSet("transfer", template.inputs, 1, None, template.id)
         query = template.query(query.num_classes, parameters)
-    secure = plan.privacy.secure_aggregation
     current = context.dispatcher.folder
     context.dispatcher.folder = context.folder  # The step is in round 0, whenever it is taken.
     try:
         return collect(
-            context,
-            statistic,
-            query,
-            sizes,
-            secure=secure,
-            budget_share=budget_share,
-            with_parts=with_parts,
+            context, statistic, query, sizes, budget_share=budget_share, with_parts=with_parts
         )
     finally:
         context.dispatcher.folder = current
@@ -125,12 +118,15 @@ def collect(
     query: Query,
     sizes: Mapping[str, int],
     *,
-    secure: bool,
     budget_share: float = 1.0,
     with_parts: bool = False,
     given: Fields | None = None,
 ) -> Total:
     """Sum a statistic over the clients. Each client's policy decides whether there is noise.
+
+    Under secure aggregation, the clients share the noise that the strictest of them needs, and any
+    that needs far more than the others is left out. Otherwise each adds its own, clients whose
+    noise would drown the total are left out, and the statistic may clip the others.
 
     A client that has outgrown its agreed size is scaled down to it, unless the sum is masked.
     Clients do not scale their own terms, since two sums with other weights could be solved for one.
@@ -141,10 +137,6 @@ def collect(
         query: Its public inputs and parameters, which for a step are its request's fields.
         sizes: Training set size of each client to ask, by name. Without noise, clients unmask all
             sums of a job only for the same survivors, so leave out those that an earlier sum lacks.
-        secure: Whether to use secure aggregation. The clients then share the noise that the
-            strictest of them needs, and any that needs far more than the others is left out.
-            Otherwise each adds its own, clients whose noise would drown the total are left out,
-            and the statistic may clip the others.
         budget_share: The fraction of a statistic's privacy budget that it spends.
         with_parts: Whether to also return each client's unmasked arrays. Otherwise, the replies
             wait on disk until their weights are known, and are added one at a time.
@@ -157,7 +149,7 @@ def collect(
     fields = {**query.parameters, "step": statistic.name, "transfer_id": context.transfer.id}
     if budget_share < 1:
         fields["budget_share"] = budget_share
-    if secure:
+    if context.plan.privacy.secure_aggregation:
         return _collect_masked(context, statistic, query, sizes, fields, given=given or {})
     limit = statistic.max_reply_bytes(query)
     requests = [

@@ -52,11 +52,12 @@ from .pretrained import (
     prepare_pretrained,
     teacher_context,
 )
-from .pretraining import load_with_extended_vocab, pretrain
 from .retraining import (
     PERSONALIZED_LINK,
     get_personalized_round,
+    load_with_extended_vocab,
     must_change_teacher,
+    pretrain,
     record_history,
     select_personalized_model,
     train_on_soft_labels,

@@ -1,4 +1,8 @@
-"""Train a client's teacher further on soft labels from the server, and keep its best version."""
+"""Train a client's teacher on the server's labeled data or soft labels, as in FedMD.
+
+The data is public and has no privacy cost. However, a server that chooses the texts and labels can
+make the teacher leak more about its private data, so the client's policy must allow this.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +11,7 @@ import os
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -15,11 +20,15 @@ from fedkd._utils.arrays import Float32Array, Int64Array
 from fedkd._utils.files import read_json_or_none, write_json
 from fedkd._utils.seeds import derive_seed
 from fedkd.aggregation.label_sets import merge_groups
+from fedkd.data.samples import Samples
+from fedkd.data.types.storage import load_dataset
 from fedkd.errors import ModelError
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.secure_aggregation.terms import extend_history
+from fedkd.federation.protocol.client_config import LABELED_FILE
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.models import Classifier, TrainableModel, classifier, parse_model
+from fedkd.models.bow.model import BowClassifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.inputs import Subset
 from fedkd.models.training import trainer
@@ -27,11 +36,11 @@ from fedkd.models.training.label_loss import teacher_loss
 
 from ..client import Client
 from ..gate import charge_training
-from .pretraining import load_with_extended_vocab
 
 HISTORY_FILE = "history.json"
 PERSONALIZED_FILE = "personal.json"
 PERSONALIZED_LINK = "personal"  # Symlink in the client's directory.
+PRETRAINED_DIR = "pretrained"
 
 
 def record_history(client: Client, digest: str) -> None:
@@ -156,3 +165,42 @@ def get_personalized_round(client: Client) -> int:
 def _with_epochs(model: TrainableModel, epochs: int) -> TrainableModel:
     minimum = {"min_steps": 0} if model.step_config.min_steps else {}
     return model.with_sgd().model_copy(update={"epochs": epochs, "max_steps": None, **minimum})
+
+
+def pretrain(client: Client) -> Path | None:
+    """Pretrain a teacher on the server's data and return its directory, or None if declined.
+
+    Features are fitted on public texts only. Texts in the local test set are excluded, except under
+    DP training, whose guarantee would not cover this dependence on private data.
+    """
+    if not client.pretrains:
+        return None
+    config = client.config
+    folder = client.folder / PRETRAINED_DIR
+    uses_dp = get_mechanism(client.policy).trains_teacher
+    labeled = Samples.of(**load_dataset(client.public_folder / LABELED_FILE))
+    if not uses_dp:
+        labeled = labeled.without(Samples.of(client.load_private_data("test")["inputs"]))
+    if not labeled:
+        return None
+    public = client.public_inputs("transfer")
+    model = parse_model(config.teacher, "teacher")
+    with single_thread():
+        setup = replace(client.teacher_setup, cache_dir=client.public_cache_dir)
+        teacher = setup.build(public, fit_inputs=public.concat([labeled.inputs]))
+        trainer.fit(
+            teacher,
+            labeled.inputs,
+            teacher_loss(model, labeled.label, config.ground_cost),
+            model,
+            seed=derive_seed(config.seed, config.name, 0, "pretraining"),
+            progress=f"pretraining teacher {config.name}",
+        )
+    teacher.save(folder, config.class_names)
+    return folder
+
+
+def load_with_extended_vocab(folder: Path, inputs: Sequence[Any], cache_dir: Path) -> Classifier:
+    """Load a teacher and, for bag-of-words models, extend its vocabulary with ``inputs``."""
+    teacher = classifier.load_classifier(folder, cache_dir)
+    return teacher.extend_vocab(inputs) if isinstance(teacher, BowClassifier) else teacher

@@ -29,6 +29,7 @@ from fedkd.models.determinism import flush_denormals, single_thread
 from fedkd.models.modules.adapter import IsolatedClassifier, ModuleClassifier
 from fedkd.models.rowwise import RowwiseLinear
 from fedkd.models.safe_load import MAX_STUDENT_BYTES, check_architecture, load_untrusted_weights
+from fedkd.models.serialization import README_FILE
 from fedkd.models.training import trainer
 
 from ..client import Client
@@ -110,7 +111,10 @@ def _build_student(
         with single_thread():
             if template is None:
                 _build_untrained(client, model).save(staging, client.config.class_names)
-                InputSpec.of(client.public_inputs("transfer")).save(staging)
+                if folder == client.folder:  # Only the final student is for the operator to use.
+                    InputSpec.of(client.public_inputs("transfer")).save(staging)
+                else:
+                    (staging / README_FILE).unlink(missing_ok=True)
             else:
                 shutil.copytree(template, staging, dirs_exist_ok=True)
             check_architecture(staging, structure)

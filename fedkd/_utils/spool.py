@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import IO, Any, TypeVar
 
@@ -58,3 +58,19 @@ class LazySequence(Sequence[T]):
         if isinstance(index, slice):
             return LazySequence(self.load, self.keys[index])
         return self.load(self.keys[index])
+
+
+@dataclass(frozen=True, eq=False)
+class LazyMapping(Mapping[str, T]):
+    """A mapping that calls one of its ``loaders`` on each access, and keeps no value."""
+
+    loaders: Mapping[str, Callable[[], T]]
+
+    def __len__(self) -> int:
+        return len(self.loaders)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.loaders)
+
+    def __getitem__(self, key: str) -> T:
+        return self.loaders[key]()

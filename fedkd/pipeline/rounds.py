@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal, Protocol
+from typing import Literal
 
 from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
 from fedkd.aggregation.ensemble import Ensemble
@@ -91,10 +91,3 @@ class Distiller:
     queries: Inputs
     method: Method
     space: LabelSpace
-
-
-class Rounds(Protocol):
-    """An algorithm together with its clients."""
-
-    def run(self, distiller: Distiller) -> RoundsResult:
-        """Improve the student in rounds."""

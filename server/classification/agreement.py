@@ -22,6 +22,7 @@ from fedkd.transport.ground_cost import LabelSpace
 
 from ..task import RunContext
 from .client_evaluation import ClientEvaluation
+from .pipeline import RoundOutcome
 from .result import (
     client_metrics,
     describe_calibration,
@@ -30,7 +31,6 @@ from .result import (
     result_hashes,
     write_labels,
 )
-from .round import RoundOutcome
 
 _SELF_AGREEMENT = Notice(
     "Without a test set or independent teachers, `agreement` only shows that the final student "

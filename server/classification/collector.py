@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 import numpy as np
@@ -14,6 +14,7 @@ from fedkd.aggregation.priors import mean_predictions
 from fedkd.aggregation.robust import check_variation, compute_agreement_scores
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.teachers import TeacherSource
 from fedkd.methods import needs_bias, parse_methods
 from fedkd.methods.subclass.query import FollowUpQuery, follow_up_response
@@ -26,45 +27,35 @@ from fedkd.pipeline.targets import Replies
 
 from ..store import not_stored_error
 from ..task import RunContext
-from .checkpoint import read_checkpoint, write_checkpoint
-from .protocol import ClientReplies, ProtocolSettings
-from .secure_aggregation import read_secure_sum, store_aggregate, summed_size
+from .replies import ClientReplies, ProtocolSettings, read_checkpoint, write_checkpoint
+from .secure_aggregation import read_secure_sum, summed_size
 from .server_teacher import ServerTeacher
 from .statistics import StatisticStore
-from .store import OutputStore
+from .store import OutputStore, store_aggregate
 
 
-class RoundCollector(StatisticStore):
+@dataclass
+class RoundCollector:
     """Collects the replies of one round, and checkpoints them once they are complete.
 
-    Args:
+    Attributes:
         context: The run.
+        folder: The round's directory.
         settings: The round's public sets.
         source: The algorithm's teachers, or None if the generator's classifier stands in.
         label_sets: The ``groups`` of each client that has its own label set.
         server_teacher: The model trained on the server's data, if any.
-
-    Attributes:
         received: After :meth:`predict`, all that the clients sent, including for the test set.
     """
 
-    received: ClientReplies
-
-    def __init__(
-        self,
-        context: RunContext,
-        settings: ProtocolSettings,
-        source: TeacherSource | None,
-        label_sets: dict[str, tuple[int, ...]],
-        server_teacher: ServerTeacher | None,
-    ) -> None:
-        super().__init__(context)
-        self.settings = settings
-        self.source = source
-        self.folder = context.dispatcher.folder
-        self.label_sets = label_sets
-        self.server_teacher = server_teacher
-        self._is_complete = False
+    context: RunContext
+    folder: RunDirectory
+    settings: ProtocolSettings
+    source: TeacherSource | None
+    label_sets: dict[str, tuple[int, ...]]
+    server_teacher: ServerTeacher | None
+    received: ClientReplies = field(init=False)
+    _is_complete: bool = False
 
     def predict(self, queries: Queries) -> Replies[TeacherPredictions]:
         """Return the transfer set predictions, requesting those that are not stored.
@@ -92,12 +83,10 @@ class RoundCollector(StatisticStore):
         agreement = compute_agreement_scores(predictions, mean_predictions(predictions))
         return replace(self.as_replies(predictions, "transfer"), agreement=agreement)
 
-    def follow_up(
-        self, views: Mapping[str, TeacherPredictions], queries: Sequence[FollowUpQuery]
-    ) -> Mapping[str, TeacherPredictions]:
-        """Store the responses next to the predictions, where ``views`` read them."""
+    def follow_up(self, queries: Sequence[FollowUpQuery]) -> None:
+        """Store the responses next to the predictions, where the methods read them."""
         if self._is_complete:
-            return views
+            return
         clients = self.received.transfer.clients
         if self.folder.origin.is_file():  # `fedkd redistill` cannot ask.
             transfer, _ = self.settings.stores(self.folder)
@@ -107,7 +96,6 @@ class RoundCollector(StatisticStore):
         elif self.source is not None:
             self.source.follow_up(queries, clients)
         write_checkpoint(self.folder, self.received)
-        return views
 
     @single_thread()
     def answer_follow_ups(self, student: RoundStudent, queries: Sequence[FollowUpQuery]) -> None:
@@ -147,7 +135,7 @@ class RoundCollector(StatisticStore):
         return Replies(predictions, secure_sum, teacher, has_excluded=bool(excluded))
 
     def _request(self, queries: Queries) -> ClientReplies:
-        self.collect_remaining()
+        StatisticStore(self.context).collect_remaining()
         if self.source is None:
             return self._store_classifier(queries)
         replies = self.source.predict()
@@ -159,8 +147,7 @@ class RoundCollector(StatisticStore):
             client: {name: float(value) for name, value in values.items()}
             for client, values in replies.scores.items()
         }
-        stores = self.settings.stores(self.folder)
-        return ClientReplies.read(*stores, sizes=sizes, teacher_metrics=scores)
+        return self.settings.read(self.folder, sizes, scores)
 
     def _store_classifier(self, queries: Queries) -> ClientReplies:
         """Store the generator's predictions as those of the only teacher."""
@@ -169,8 +156,7 @@ class RoundCollector(StatisticStore):
         is_baseline = plan.requests.baselines and plan.data.has_test_set and not plan.has_teachers
         for store in [transfer, test] if is_baseline else [transfer]:
             store_aggregate(store, queries.classify(store.public.inputs).astype(np.float32))
-        sizes = {AGGREGATE_NAME: queries.num_private or 0}
-        return ClientReplies.read(transfer, test, sizes=sizes, teacher_metrics={})
+        return self.settings.read(self.folder, {AGGREGATE_NAME: queries.num_private or 0}, {})
 
     def _true_subclasses(self) -> Int64Array | None:
         """Return the fine-grained labels for oracle baselines. Only simulations have them."""

@@ -14,9 +14,8 @@ from fedkd.federation.run_directory import PRIVATE_LOG, RunDirectory
 from ..outages import failure_reasons
 from ..runtime import GridFederation
 from ..task import RunContext
-from .protocol import ClientReplies, ProtocolSettings
-from .secure_aggregation import store_aggregate
-from .store import MASK_FILE
+from .replies import ClientReplies, ProtocolSettings
+from .store import MASK_FILE, store_aggregate
 
 
 def run_custom(context: RunContext, federation: GridFederation) -> None:
@@ -54,7 +53,7 @@ def store_soft_labels(
     Raises:
         ReleaseError: If they are not an array of weights for each query and class.
     """
-    transfer, test = settings.stores(folder)
+    transfer, _ = settings.stores(folder)
     shape = (len(transfer.public), transfer.num_classes)
     if not isinstance(labels, np.ndarray) or labels.shape != shape:
         found = labels.shape if isinstance(labels, np.ndarray) else type(labels).__name__
@@ -71,7 +70,7 @@ def store_soft_labels(
         transfer, (labels / np.where(is_labeled, totals, 1)[:, None]).astype(np.float32)
     )
     write_array(transfer.folder / AGGREGATE_NAME / MASK_FILE, is_labeled)
-    return ClientReplies.read(transfer, test, sizes={AGGREGATE_NAME: 1}, teacher_metrics={})
+    return settings.read(folder, {AGGREGATE_NAME: 1}, {})
 
 
 def distill_once_error(context: RunContext) -> ScenarioError:

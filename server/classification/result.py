@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
@@ -12,6 +12,7 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array, FloatArray
 from fedkd._utils.files import read_arrays, write_arrays, write_json
+from fedkd._utils.spool import LazyMapping
 from fedkd.aggregation.chunks import read_teacher
 from fedkd.aggregation.means import geometric_mean, mixture
 from fedkd.aggregation.robust import leave_one_out_influence
@@ -44,7 +45,7 @@ from ..task import RunContext
 from .chance import check_against_constant
 from .client_evaluation import ClientEvaluation
 from .distill import ROUND_OUTPUTS_FILE, read_test_probabilities
-from .round import RoundOutcome
+from .pipeline import RoundOutcome
 
 MAX_PAIRWISE_CLIENTS = 32  # with more, teachers are not scored on each other client's test set
 
@@ -88,7 +89,13 @@ def evaluate_classifiers(
     names = list(context.clients)
     rules = {key: DecisionRule.load(folder.student(key)) for key in trained}
     positive = rules[outcome.methods[0].key].positive
-    predictions = LazyPredictions(students, teachers, baselines)
+    predictions = LazyMapping[FloatArray](  # Only one teacher is in memory at a time.
+        {
+            **{key: probs.view for key, probs in students.items()},
+            **teachers,
+            **{key: probs.view for key, probs in baselines.items()},
+        }
+    )
     metrics = {
         key: score_by_client(
             probs.astype(np.float64),
@@ -297,37 +304,6 @@ def client_agreement_metrics(outcome: RoundOutcome) -> dict[str, dict[str, float
         }
         for index, client in enumerate(clients)
     }
-
-
-class LazyPredictions(Mapping[str, FloatArray]):
-    """Test probabilities by model name, each of shape (num_samples, num_classes).
-
-    Teacher predictions are loaded on access, since thousands of them would not fit in memory.
-
-    Args:
-        students: Each student's probabilities, shape (num_samples, num_classes).
-        teachers: Functions that load each teacher's probabilities, of the same shape.
-        baselines: Each baseline's probabilities, of the same shape.
-    """
-
-    def __init__(
-        self,
-        students: Mapping[str, FloatArray],
-        teachers: Mapping[str, Callable[[], FloatArray]],
-        baselines: Mapping[str, FloatArray],
-    ) -> None:
-        self._in_memory = {**students, **baselines}
-        self._teachers = teachers
-        self._names = (*students, *teachers, *baselines)
-
-    def __getitem__(self, name: str) -> FloatArray:
-        return self._teachers[name]() if name in self._teachers else self._in_memory[name]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._names)
-
-    def __len__(self) -> int:
-        return len(self._names)
 
 
 def teacher_prediction_loaders(test: TeacherPredictions) -> dict[str, Callable[[], Float32Array]]:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import cast
 
 import numpy as np
 
 from fedkd._utils.arrays import Float32Array, FloatArray
-from fedkd._utils.files import write_array
 from fedkd.app.report.results import SeedResult
 from fedkd.app.tasks.classification.label_sets import resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces, declared_positive
@@ -23,6 +22,7 @@ from fedkd.data.types import to_inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import Notice, ReleaseError
 from fedkd.federation.privacy.budget_split import BudgetSplit
+from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.sampling import Template, encode_generator, read_pool
 from fedkd.federation.public_facts import generator_features
 from fedkd.federation.teachers import Distilled, TeacherSource
@@ -30,24 +30,21 @@ from fedkd.methods import needs_bias
 from fedkd.models import parse_model
 from fedkd.models.standalone import make_standalone
 from fedkd.pipeline.queries import Queries, QuerySource
-from fedkd.pipeline.rounds import Distiller, RoundsResult, RoundStudent
-from fedkd.pipeline.targets import add_server_teacher
+from fedkd.pipeline.rounds import RoundsResult, RoundStudent
 from fedkd.transport.ground_cost import LabelSpace
 
 from ..runtime import GridFederation
 from ..task import RunContext
 from .agreement import evaluate_agreement
-from .checkpoint import write_checkpoint
 from .client_evaluation import evaluate_on_clients
 from .collector import RoundCollector
 from .custom import distill_once_error, run_custom, store_soft_labels
 from .distill import StudentTrainer
 from .experiments import add_rows, link_students
 from .parent import Parent, count_private
-from .pipeline import run_pipeline
-from .protocol import ProtocolSettings
+from .pipeline import RoundOutcome, run_pipeline
+from .replies import ProtocolSettings, write_checkpoint
 from .result import evaluate_classifiers
-from .round import RoundOutcome, method_ensembles
 from .secure_aggregation import summed_teachers
 from .server_teacher import ServerTeacher
 from .statistics import StatisticStore
@@ -77,7 +74,7 @@ class ClassificationServer:
         is_redistilled = context.folder.origin.is_file()
         self._skips_steps = plan.shares_budget and (is_redistilled or not has_budget)
         self._skips_steps |= plan.is_custom and is_redistilled
-        if context.folder.origin.is_file() and context.folder.soft_labels.is_file():
+        if is_redistilled and context.folder.soft_labels.is_file():
             # `fedkd redistill` has copied the result of the rounds.
             self.pipeline = replace(self.pipeline, soft_labels=np.load(context.folder.soft_labels))
             if not context.folder.kept_student.is_dir():
@@ -179,30 +176,12 @@ class ClassificationServer:
             if self.held_out:
                 trainer = replace(trainer, test=to_inputs(trainer.transfer)[self.held_out])
         queries = replace(self.queries, samples=trainer.transfer)
-        collector = RoundCollector(self.context, settings, source, self.label_sets, self.teacher)
-        federated = _Rounds(self.federation, rounds) if rounds else None
-        pipeline = replace(self.pipeline, has_teachers=source is not None)
-        outcome = run_pipeline(queries, pipeline, collector, trainer, federated, parent=self.parent)
-        if outcome.rounds is not None:
-            write_array(folder.soft_labels, outcome.rounds.soft_labels)
-
-        test = collector.received.test
-        if test.clients and not self.held_out:
-            test = add_server_teacher(collector.as_replies(test, "test"))
-        ensembles = method_ensembles(self.methods, test, outcome.views, self.pipeline.spaces)
-        agreement = outcome.replies.agreement
-        assert agreement is not None, "computed by the collector"
-        return RoundOutcome(
-            folder,
-            self.methods,
-            collector.received,
-            outcome.views,
-            agreement,
-            outcome.students,
-            ensembles,
-            outcome.rounds,
-            pipeline.has_teachers,
+        collector = RoundCollector(
+            self.context, folder, settings, source, self.label_sets, self.teacher
         )
+        run_rounds = partial(self.federation.run_rounds, rounds) if rounds else None
+        pipeline = replace(self.pipeline, has_teachers=source is not None)
+        return run_pipeline(queries, pipeline, collector, trainer, run_rounds, parent=self.parent)
 
     def score(self, outcome: RoundOutcome) -> float:
         """Return the first student's log-likelihood on the server's validation set."""
@@ -237,15 +216,6 @@ class ClassificationServer:
         probs = method.ensemble(view, self.pipeline.spaces[method.key])
         assert probs is not None, "ensured by scenario validation"
         return probs
-
-
-@dataclass
-class _Rounds:
-    federation: GridFederation
-    rounds: Callable[[], RoundsResult]
-
-    def run(self, distiller: Distiller) -> RoundsResult:
-        return self.federation.run_rounds(self.rounds, distiller)
 
 
 def query_source(context: RunContext) -> QuerySource:
@@ -307,3 +277,14 @@ def protocol_settings(context: RunContext, queries: Queries) -> ProtocolSettings
         num_bias_inputs=plan.release.num_bias_inputs if needs_bias(plan.methods) else None,
         generator=encode_generator(generator.to_bytes()) if generator else {},
     )
+
+
+def run_algorithm(context: RunContext) -> SeedResult:
+    """Draw any queries, and call the server function of an algorithm without a global student."""
+    algorithm = context.plan.algorithm
+    generator: Fields = {}
+    if algorithm.needs_queries:
+        queries = StatisticStore(context).draw_queries(query_source(context))
+        generator = protocol_settings(context, queries).generator
+    run_custom(context, GridFederation(context, algorithm, generator))
+    return SeedResult(context.folder, context.seed, {algorithm.name: {}})

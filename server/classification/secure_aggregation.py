@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.arrays import Float32Array
 from fedkd._utils.files import (
-    append_jsonl,
     read_arrays,
     read_json,
     read_json_or_none,
-    write_array,
     write_arrays,
     write_json,
 )
@@ -36,7 +32,7 @@ from fedkd.pipeline.targets import SecureSum
 
 from ..secure_aggregation import SecureAggregationServer, unmasked_sums
 from ..task import RunContext
-from .store import PredictionStore
+from .store import PredictionStore, store_aggregate
 
 WEIGHTS_FILE = f"{AGGREGATE_NAME}/weights.npz"
 
@@ -212,18 +208,3 @@ def _remember_sizes(folder: RunDirectory, sizes: Mapping[str, int]) -> dict[str,
     known: dict[str, int] = (read_json_or_none(file) or {}) | dict(sizes)
     write_json(file, known)
     return known
-
-
-def store_aggregate(store: PredictionStore, probs: Float32Array) -> None:
-    """Store probabilities as those of the pseudo-client ``sum``.
-
-    Args:
-        store: The store of one public dataset.
-        probs: Aggregated probabilities, shape (num_samples, num_classes).
-    """
-    folder = store.folder / AGGREGATE_NAME
-    shutil.rmtree(folder, ignore_errors=True)
-    write_array(folder / "probs.npy", probs)
-    for chunk in store.chunks:
-        append_jsonl(folder / store.log_name, {"row_range": list(chunk)})
-    store.received_chunks(AGGREGATE_NAME).update(store.chunks)

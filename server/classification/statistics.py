@@ -18,10 +18,10 @@ from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import write_dataset
 from fedkd.errors import DataError, Notice
-from fedkd.federation.privacy.budget_split import share_noise
+from fedkd.federation.privacy.budget_split import BudgetSplit, share_noise
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.sampling import Template, no_statistics_error
-from fedkd.federation.public_facts import Census, public_facts, take_census
+from fedkd.federation.public_facts import Census, choose_split, public_facts, take_census
 from fedkd.federation.releases import EVALUATION, WORDS
 from fedkd.federation.releases.generators import GeneratorStatistic, Words
 from fedkd.generators import Generator, GeneratorKind, PublicFacts, WordSketch, load_generator
@@ -34,7 +34,6 @@ from fedkd.pipeline.queries import (
 
 from ..statistics import discover_contributors, planned_noise, sum_statistic
 from ..task import RunContext
-from .budget_split import divide_budget
 from .secure_aggregation import eligible_members
 
 
@@ -68,14 +67,14 @@ class StatisticStore:
                 num_clients = len(total["_clients"])
                 notices += check_scattered_classes(generator, source.class_names, num_clients)
             for notice in notices:
-                self.warn(notice)
+                self.context.folder.warn(notice)
         samples = source.samples
         if samples is None:
             assert generator is not None, "there must be samples or a generator"
             drawn, transfer_id = generator.draw(source.num_samples, source.seed, source.pool)
             samples = self._keep_samples(drawn, transfer_id)
             for notice in check_constant_columns(samples):
-                self.warn(notice)
+                self.context.folder.warn(notice)
         # Rows from a schema alone have no classifier. Statistics that are all noise still have one.
         if generator is None or (num_private is None and not generator.has_classifier):
             return Queries(samples)
@@ -136,10 +135,6 @@ class StatisticStore:
         context.transfer = replace(context.transfer, inputs=inputs, sampled_id=transfer_id)
         return inputs
 
-    def warn(self, notice: Notice) -> None:
-        """Record a warning in the run directory."""
-        self.context.folder.warn(notice)
-
     @cached_property
     def _sizes(self) -> dict[str, int]:
         """The training set size of each client that is willing to send statistics."""
@@ -178,7 +173,7 @@ class StatisticStore:
                 f"Only {len(found):,} of the clients' words could be decoded, because they are too "
                 "many or a client sent invalid ones. Try an 'encoder', or provide public texts."
             )
-            self.warn(Notice(text, code="incomplete_vocabulary", count=len(found)))
+            self.context.folder.warn(Notice(text, code="incomplete_vocabulary", count=len(found)))
         return list(found)
 
     def _total(self, name: str, parameters: Fields) -> Mapping[str, GenericArray]:
@@ -209,7 +204,7 @@ class StatisticStore:
         absent = [client for client in context.clients if client not in total.clients]
         if absent:
             text = f"The summed statistics lack those of {', '.join(absent)}."
-            self.warn(Notice(text, code="missing_statistics", clients=absent))
+            self.context.folder.warn(Notice(text, code="missing_statistics", clients=absent))
         return {
             **total.arrays,
             "_stddev": np.array(total.stddev),
@@ -218,3 +213,38 @@ class StatisticStore:
             "_num_samples": np.array(total.num_samples),
             "_census": np.array(json.dumps(census)),
         }
+
+
+def divide_budget(context: RunContext, sizes: Mapping[str, int]) -> BudgetSplit:
+    """Choose between statistics only and rounds too, or recall the run's choice.
+
+    Args:
+        context: A run whose clients have described themselves, and released nothing yet.
+        sizes: The declared size of each client that will send statistics.
+
+    Raises:
+        PolicyError: If the scenario asks for rounds, but a client declines.
+    """
+    folder = context.folder
+    plan = context.plan
+    if not plan.shares_budget or folder.budget_split.is_file():
+        return BudgetSplit.read(folder.budget_split)
+    class_names = context.manifest.class_names
+    needed = set(plan.schedule(class_names, context.transfer.inputs).kinds)
+    described = context.dispatcher.descriptions
+    steps = {name: str(described.get(name, {}).get("steps", "")).split() for name in sizes}
+    declining = [name for name in sizes if not needed.issubset(steps[name])]
+    split = choose_split(
+        plan,
+        len(class_names),
+        list(sizes.values()),
+        planned_noise(context, sizes),
+        declining=declining,
+    )
+    if declining:
+        text = f"There are no rounds, because {split.reason}."
+        folder.warn(Notice(text, code="rounds_declined", clients=declining))
+    for notice in split.warnings():
+        folder.warn(notice)
+    split.write(folder.budget_split)
+    return split

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -9,10 +10,14 @@ from typing import Self
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, GenericArray
-from fedkd._utils.files import append_jsonl, write_array
+from fedkd._utils.arrays import Float32Array, Float64Array, GenericArray
+from fedkd._utils.files import (
+    append_jsonl,
+    write_array,
+)
 from fedkd.aggregation.open_set import MAX_ODDS, MIN_ODDS
 from fedkd.errors import ReleaseError
+from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.protocol.encoding import prediction_mask, to_storage_format
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.protocol.release import Release, RowRange
@@ -203,3 +208,18 @@ def _check_consistent(path: Path, values: GenericArray) -> None:
     if before != current:
         message = f"The chunk has dtype and row shape $value, but earlier chunks had {before}."
         raise ReleaseError(message, code="inconsistent_chunks", value=current)
+
+
+def store_aggregate(store: PredictionStore, probs: Float32Array) -> None:
+    """Store probabilities as those of the pseudo-client ``sum``.
+
+    Args:
+        store: The store of one public dataset.
+        probs: Aggregated probabilities, shape (num_samples, num_classes).
+    """
+    folder = store.folder / AGGREGATE_NAME
+    shutil.rmtree(folder, ignore_errors=True)
+    write_array(folder / "probs.npy", probs)
+    for chunk in store.chunks:
+        append_jsonl(folder / store.log_name, {"row_range": list(chunk)})
+    store.received_chunks(AGGREGATE_NAME).update(store.chunks)

@@ -22,7 +22,7 @@ from fedkd.methods import Requirements
 from fedkd.methods.aggregation import apply_aggregation_config
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.transport.ground_cost import LabelSpace
-from server.classification.round import apply_same_aggregation
+from server.classification.pipeline import apply_same_aggregation
 from tests.errors import raises
 
 CORRECTED = AggregationConfig(prior_correction="mean-prediction", prior_strength=1.0)

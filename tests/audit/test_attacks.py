@@ -15,11 +15,12 @@ from fedkd.app.audit.attacks.label_distribution import (
 from fedkd.app.audit.attacks.membership import confidence_scores, lira_scores
 from fedkd.app.audit.attacks.scoring import auc, epsilon_lower_bound
 from fedkd.app.audit.challenge import sample_challenge_set
-from fedkd.app.audit.claimed_epsilon import (
+from fedkd.app.audit.membership import (
+    AttackInputs,
     EpsilonBounds,
     compare_epsilons,
+    run_membership_attacks,
 )
-from fedkd.app.audit.membership import AttackInputs, run_membership_attacks
 from fedkd.data.samples import Samples
 from fedkd.data.types.text import Texts
 from fedkd.federation.privacy.keystream import NoiseKey

@@ -128,7 +128,7 @@ def test_review_attacks_every_round(tmp_path, monkeypatch, teacher, num_teachers
     configure(client, teacher=teacher)
     tasks = []
     monkeypatch.setattr(
-        "fedkd.app.audit.anchored.AnchoredTask",
+        "fedkd.app.audit.probes.AnchoredTask",
         lambda *a, **k: tasks.append(a) or AnchoredTask(*a, **k),
     )
     leakage = measure_leakage(JobPlan(client, submit(client.parents[1], "rounds.count=3")))

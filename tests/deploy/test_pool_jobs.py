@@ -6,7 +6,8 @@ import pytest
 
 from clients.client import load_client
 from fedkd._utils.files import write_json
-from fedkd.app.deploy.approval.plan import JobPlan, parse_job
+from fedkd.app.deploy.approval.job_checks import parse_job
+from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.app.report.results import read_result
 from fedkd.data.types.text import Texts
 from fedkd.errors import DeployError, PolicyError, ScenarioError

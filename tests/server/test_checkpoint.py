@@ -8,8 +8,12 @@ import pytest
 from fedkd.aggregation.chunks import read_teachers
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.run_directory import RunDirectory
-from server.classification.checkpoint import read_checkpoint, write_checkpoint
-from server.classification.protocol import ClientReplies, ProtocolSettings
+from server.classification.replies import (
+    ClientReplies,
+    ProtocolSettings,
+    read_checkpoint,
+    write_checkpoint,
+)
 from server.store import PublicSet
 from tests.errors import codes
 

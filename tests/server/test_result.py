@@ -8,8 +8,8 @@ from fedkd.aggregation.config import AggregationConfig
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.methods.knot import KNOT
+from server.classification.pipeline import RoundOutcome
 from server.classification.result import sharpness_controls
-from server.classification.round import RoundOutcome
 from server.result import link_main_student, stage_seconds, student_hash, traffic_totals
 
 

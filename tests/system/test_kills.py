@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import time
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -22,13 +23,20 @@ def count_step_messages(folder: RunDirectory) -> int:
     return sum(record.get("kind") == STEP for record in folder.records("wire"))
 
 
-# Eight messages each: description, words, word counts, description and generator. Then, in each
-# round: the student, its validation and predictions.
-SLOW = [pytest.param(message, marks=pytest.mark.slow) for message in (12, 21, 36, 41, 60, 77)]
+# Eight messages each: description, words and word counts. Then, in each round: the student (the
+# first with the generator), its validation and predictions.
+SLOW = [pytest.param(message, marks=pytest.mark.slow) for message in (12, 21, 25, 28, 44, 61)]
+
+
+def test_run_sends_only_its_steps_and_their_inputs(brief_run):
+    requests = [r["request"] for r in brief_run.records("wire") if r.get("direction") == "down"]
+    kinds = Counter(request.partition("/")[0] for request in requests)
+    assert kinds["describe"] == 4
+    assert kinds["send"] == kinds["validation"] > 0
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("message", [0, 52, *SLOW])
+@pytest.mark.parametrize("message", [0, 36, *SLOW])
 def test_run_resumes_after_server_crash_between_messages(message, brief_run, tmp_path):
     scenario = brief(tmp_path)
     with pytest.raises(PowerCutError):
@@ -65,7 +73,7 @@ def chunked_run(tmp_path_factory) -> RunDirectory:
 def test_run_resumes_after_server_crash_between_transfer_chunks(chunked_run, tmp_path):
     scenario = brief(tmp_path, chunk_size=64)
     with pytest.raises(PowerCutError):
-        run(scenario, tap=power_cut(66))
+        run(scenario, tap=power_cut(50))
     assert same_result(chunked_run, run(scenario))
 
 

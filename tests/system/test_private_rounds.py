@@ -180,7 +180,7 @@ def test_lelp_runs_per_person_in_a_secure_sum_that_loses_a_client(tmp_path):
     changes |= {"data.group_column": "person", "clients.count": 4, "run.max_retries": 0}
     changes |= {"rounds.count": 2, "method": [{"name": "lelp", "splitter": "pca"}]}
     scenario = hospitals(tmp_path, rows.assign(person=rows.index // 2), **changes)
-    folder = run(scenario, client_app=DropoutClients({(3, "train.send"): 2}))
+    folder = run(scenario, client_app=DropoutClients({(3, "train.send"): 1}))
     assert [len(charges(folder, f"client-{index}")) for index in (0, 3)] == [3, 2]
     assert {entry["unit"] for entry in charges(folder)} == {"person"}
     assert accuracy(folder) > 0.8

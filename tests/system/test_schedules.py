@@ -23,7 +23,7 @@ from fedkd.federation.faults import FaultKind, FaultsConfig
 from fedkd.federation.misbehavior import Misbehavior
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.pipeline.queries import Queries
-from server.classification.protocol import ClientReplies
+from server.classification.replies import ClientReplies
 from server.classification.run import protocol_settings
 from server.requests import RequestDispatcher
 from server.runtime import GridFederation
@@ -56,7 +56,7 @@ def collect_replies(
     algorithm = plan.plan.algorithm
     replies = algorithm.independent_teachers(GridFederation(context, algorithm, {})).predict()
     sizes = dict.fromkeys(replies.clients, 1)
-    return ClientReplies.read(*settings.stores(folder), sizes=sizes, teacher_metrics={})
+    return settings.read(folder, sizes, {})
 
 
 @pytest.fixture(scope="module")

@@ -162,10 +162,10 @@ def refusals(scenario, num_opened):
 def test_server_cannot_treat_one_teacher_differently(attack, key, tmp_path, monkeypatch):
     honest_send, honest_sum = inputs.send_value, runtime.GridFederation.sum
 
-    def send_other_labels(dispatcher, requests, data, title):
+    def send_other_labels(dispatcher, requests, data, *rest):
         crafted = np.full(len(data) // 2, 1 / 7, np.float16).tobytes()
-        victims = honest_send(dispatcher, requests[:1], crafted, title)
-        return [*victims, *honest_send(dispatcher, requests[1:], data, title)]
+        victims = honest_send(dispatcher, requests[:1], crafted, *rest)
+        return [*victims, *honest_send(dispatcher, requests[1:], data, *rest)]
 
     def skip(federation, name, index, among=None):
         if name != "codistill":

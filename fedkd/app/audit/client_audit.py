@@ -20,7 +20,6 @@ from fedkd._utils.text import tokenize
 from fedkd.aggregation.open_set import MAX_WEIGHT
 from fedkd.algorithms import client_schedule
 from fedkd.algorithms.anchored import is_teaching, validate
-from fedkd.app.audit.anchored import probe_anchored, probe_correction
 from fedkd.app.audit.attacks.forgery import (
     crafted_student_scores,
     forged_generator_scores,
@@ -30,7 +29,7 @@ from fedkd.app.audit.attacks.membership import confidence_scores
 from fedkd.app.audit.attacks.queries import TeacherOutputs, chosen_query_scores, word_probe_scores
 from fedkd.app.audit.attacks.statistics import statistic_scores
 from fedkd.app.audit.client_statistics import PlannedStatistic, own_labels, plan_statistic
-from fedkd.app.audit.probes import PROBE_MODULE
+from fedkd.app.audit.probes import PROBE_MODULE, probe_anchored, probe_correction
 from fedkd.app.audit.shadow_models import distilled_predictions
 from fedkd.app.audit.trials import Scores, Trial, pool_scores
 from fedkd.app.engines.apps import import_app_module

@@ -12,7 +12,8 @@ from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.seeds import derive_seed
 from fedkd.app.audit.attacks.membership import confidence_scores, lira_scores
 from fedkd.app.audit.attacks.scoring import AttackResult, evaluate_attack
-from fedkd.app.audit.trials import Scores
+from fedkd.app.audit.trials import Scores, pool_scores
+from fedkd.federation.privacy.guarantee import Guarantee
 
 ClientResults = dict[str, dict[str, AttackResult]]
 
@@ -73,7 +74,6 @@ def run_membership_attacks(
         Results by client and attack, and results by attack pooled over clients.
     """
     by_client: ClientResults = {}
-    pools: dict[str, list[tuple[Float64Array, Float64Array]]] = {}
     attacks = [
         (client, attack, (scores[: data.num_members], scores[data.num_members :]))
         for client, data in inputs.items()
@@ -90,10 +90,38 @@ def run_membership_attacks(
             seed=derive_seed(seed, client, 0, attack),
             num_attacks=num_seeds * len(attacks),
         )
-        if client not in inputs or inputs[client].pooled:
-            pools.setdefault(attack, []).append(sides)
-    pooled = {}
-    for attack, pool in pools.items():
-        members, nonmembers = (np.concatenate(side) for side in zip(*pool, strict=True))
-        pooled[attack] = evaluate_attack(members, nonmembers, delta=delta, seed=seed)
+    unpooled = {client for client, data in inputs.items() if not data.pooled}
+    pools = pool_scores({name: sides} for client, name, sides in attacks if client not in unpooled)
+    pooled = {name: evaluate_attack(*s, delta=delta, seed=seed) for name, s in pools.items()}
     return by_client, pooled
+
+
+@dataclass(frozen=True)
+class EpsilonBounds:
+    """Lower and upper bounds on the epsilon that a client has spent.
+
+    Attributes:
+        lower: Largest empirical bound, at 95% confidence jointly over all attacks and clients.
+        upper: Epsilon reported by the privacy accountant, or None if there is no guarantee.
+    """
+
+    lower: float
+    upper: float | None
+
+    @property
+    def is_violated(self) -> bool:
+        """Whether an attack refutes the guarantee, indicating a mechanism or accounting bug."""
+        return self.upper is not None and self.lower > self.upper
+
+
+def compare_epsilons(
+    attacks: Mapping[str, Mapping[str, AttackResult]], guarantees: Mapping[str, Guarantee]
+) -> dict[str, EpsilonBounds]:
+    """Return each client's epsilon bounds from results keyed by client and attack name."""
+    return {
+        client: EpsilonBounds(
+            max(result.epsilon_lower_adjusted for result in results.values()),
+            guarantees.get(client, Guarantee()).epsilon,
+        )
+        for client, results in attacks.items()
+    }

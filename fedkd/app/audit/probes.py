@@ -1,8 +1,8 @@
-"""Query the teachers of a completed run on known members and non-members."""
+"""Query the teachers of a run, or of clients' replicas, on known members and non-members."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -12,16 +12,23 @@ import numpy as np
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd._utils.files import write_arrays, write_text
 from fedkd._utils.progress import Progress
+from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE
 from fedkd.app.audit.challenge import ChallengeSet, sample_challenge_set, sample_few_shot_challenge
 from fedkd.app.audit.membership import AttackInputs
 from fedkd.app.audit.shadow_models import shadow_predictions
 from fedkd.app.engines.apps import import_app_module
 from fedkd.data.samples import Samples
 from fedkd.data.types import concat_inputs
+from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import load_dataset
 from fedkd.federation.protocol.encoding import decode
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.models import TrainableModel
+from fedkd.models import TrainableModel, parse_model, parse_teacher
+from fedkd.models.base import EstimatorModel
+from fedkd.models.determinism import single_thread
+from fedkd.models.training.anchored import AnchoredTask
+from fedkd.models.training.trainer import predict_proba
+from fedkd.pipeline.local_data import finite_logits
 
 AGGREGATE_NAME = "sum"
 PROBE_MODULE = "clients.classification.probe"
@@ -144,3 +151,53 @@ def _write_probes(
         arrays[f"nonmember/{client}"] = challenge.nonmembers
         arrays[f"probs/{client}"] = probs.astype(np.float32)
     write_arrays(path / "probes.npz", arrays)
+
+
+@single_thread()
+def probe_anchored(
+    start: Path, folders: Sequence[Path], queries: Inputs, inputs: Inputs, num_rounds: int
+) -> Float64Array:
+    """Train anchored teachers with the largest share that a server can ask for.
+
+    Each round's teacher is sent back as the next student, so that the updates add up.
+
+    Args:
+        start: The directory of a client whose teacher stands in for the student.
+        folders: The clients to train on. Their pooled data stands in for a secure sum.
+        queries: The round's queries.
+        inputs: The samples to predict.
+        num_rounds: The number of rounds.
+
+    Returns:
+        The last teacher's probabilities, shape (num_samples, num_classes).
+    """
+    probe = import_app_module(PROBE_MODULE)
+    client = probe.load_latest_client(start)
+    settings = parse_model(client.config.teacher, "teacher")
+    private, labels = probe.pooled_data(folders, settings)
+    model = probe.ClassifierClient(client).teacher()
+    for index in range(num_rounds):
+        task = AnchoredTask(queries, private, labels, share=1.0, seed=client.config.seed + index)
+        task.teach_from_student(model, settings)
+    return predict_proba(model, inputs)
+
+
+@single_thread()
+def probe_correction(start: Path, folders: Sequence[Path], queries: Inputs) -> Float64Array:
+    """Like :func:`probe_anchored`, for a teacher with another architecture than the student.
+
+    Such a teacher starts anew in every round, and only predicts on the round's ``queries``.
+
+    Returns:
+        Its probabilities without the anchor's temperature, shape (num_queries, num_classes).
+    """
+    probe = import_app_module(PROBE_MODULE)
+    client = probe.load_latest_client(start)
+    settings = parse_teacher(client.config.teacher, "teacher")
+    assert isinstance(settings, TrainableModel | EstimatorModel), "others decline the rounds"
+    private, labels = probe.pooled_data(folders, settings)
+    student = probe.ClassifierClient(client).teacher()
+    offsets = np.concatenate([finite_logits(student, part) for part in (queries, private)])
+    task = AnchoredTask(queries, private, labels, share=1.0, seed=client.config.seed)
+    probs = task.teach_correction(offsets, settings, client.cache_dir) ** ANCHOR_TEMPERATURE
+    return np.asarray(probs / probs.sum(axis=1, keepdims=True))

@@ -25,8 +25,13 @@ from fedkd.app.audit.attacks.canary import CANARY_NOTE, audit_canaries
 from fedkd.app.audit.attacks.embeddings import compare_embeddings
 from fedkd.app.audit.attacks.label_distribution import infer_label_distributions
 from fedkd.app.audit.attacks.scoring import AttackResult
-from fedkd.app.audit.claimed_epsilon import EpsilonBounds, compare_epsilons
-from fedkd.app.audit.membership import AttackInputs, ClientResults, run_membership_attacks
+from fedkd.app.audit.membership import (
+    AttackInputs,
+    ClientResults,
+    EpsilonBounds,
+    compare_epsilons,
+    run_membership_attacks,
+)
 from fedkd.app.audit.probes import (
     AGGREGATE_NAME,
     PROBE_MODULE,
@@ -176,7 +181,7 @@ def audit_seed(
     if not isinstance(scenario, Scenario):
         message = "Only classification runs can be audited, but $value is a topic modeling run."
         raise DataError(message, key="run", value=str(folder.root))
-    seed = int(read_json(folder.result)["seed"])
+    seed = read_result(folder).seed
     guarantees = guarantees_by_client(entries)
     privacy = scenario.plan.privacy
     has_teachers = not sends_only_statistics(privacy)
@@ -191,7 +196,8 @@ def audit_seed(
     predictions: dict[str, ReceivedPredictions] = {}
     aggregated = privacy.secure_aggregation
     has_predictions = read_result(folder).has_independent_teachers
-    notes += _rounds_notes(scenario)
+    if isinstance(scenario.plan.algorithm, AnchoredRounds):
+        notes.append(Notice(_ANCHORED_NOTE, code="anchored_rounds"))
     if has_predictions:
         predictions, aggregated = read_predictions(folder, clients, len(manifest["class_names"]))
         notes += _describe_predictions(entries, predictions)
@@ -232,22 +238,25 @@ def audit_seed(
     )
     for client, results in canaries.items():
         membership.setdefault(client, {}).update(results)
-    counts = {
-        client: np.asarray(info["label_counts"], np.float64)
-        for client, info in manifest["clients"].items()
-        if info.get("label_counts")
-    }
-    probs = {client: received.probs for client, received in predictions.items() if client in counts}
     return AuditResult(
         seed=seed,
         secure_aggregation=aggregated,
-        label_inference=infer_label_distributions(probs, counts) if has_predictions else {},
+        label_inference=_infer_labels(manifest["clients"], predictions),
         embeddings=embeddings,
         membership=membership,
         pooled=pooled,
         epsilon=compare_epsilons(membership, guarantees),
         notes=tuple(notes),
     )
+
+
+def _infer_labels(
+    clients: Mapping[str, Any], predictions: Mapping[str, ReceivedPredictions]
+) -> dict[str, dict[str, float]]:
+    """Attack the class distribution of each client for which the manifest has it."""
+    counts = {c: info["label_counts"] for c, info in clients.items() if info.get("label_counts")}
+    probs = {client: received.probs for client, received in predictions.items() if client in counts}
+    return infer_label_distributions(probs, counts)
 
 
 def _describe_predictions(
@@ -361,8 +370,3 @@ def _embed(client: Path, part: str, split: SubclassConfig) -> Float64Array:
         return np.empty((0, 1))
     vectors: Float64Array = import_app_module(PROBE_MODULE).probe_embeddings(client, inputs, split)
     return vectors
-
-
-def _rounds_notes(scenario: Scenario) -> list[Notice]:
-    is_anchored = isinstance(scenario.plan.algorithm, AnchoredRounds)
-    return [Notice(_ANCHORED_NOTE, code="anchored_rounds")] if is_anchored else []

@@ -10,8 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import torch
-from torch.nn import functional
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.seeds import derive_seed, make_rng
@@ -81,11 +79,7 @@ def distilled_predictions(
         Class probabilities, shape (num_candidates, num_classes).
     """
     rows = np.arange(len(transfer)) if rows is None else rows
-    targets = torch.from_numpy(released[rows].astype(np.float32))
-
-    def loss(logits: torch.Tensor, indices: torch.Tensor) -> torch.Tensor:
-        return functional.cross_entropy(logits, targets[indices].to(logits.device))
-
+    loss = trainer.soft_label_loss(released[rows].astype(np.float32))
     with single_thread():
         shadow = model.build(
             released.shape[1],

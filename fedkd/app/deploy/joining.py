@@ -23,7 +23,8 @@ from fedkd.app.deploy.approval.client_check import check_setup, public_size
 from fedkd.app.deploy.approval.consent import record_consent
 from fedkd.app.deploy.approval.data_version import load_settings
 from fedkd.app.deploy.approval.decisions import review_plan
-from fedkd.app.deploy.approval.plan import JobPlan, parse_job
+from fedkd.app.deploy.approval.job_checks import parse_job
+from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.app.deploy.approval.review import describe_changes
 from fedkd.app.deploy.approval.schema import check_categories, job_schema
 from fedkd.app.deploy.enrollment import Invitation

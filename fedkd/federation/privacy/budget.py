@@ -286,7 +286,7 @@ def check_coordinator_epsilon(own: PrivacyPolicy, epsilon: float) -> None:
 def word_release_cost(
     cost: PrivacyCost,
     previous_events: Iterable[PrivacyEvent],
-    policy: PrivacyPolicy | None,
+    policy: PrivacyPolicy,
     *,
     repeated: bool,
 ) -> PrivacyCost:
@@ -297,7 +297,7 @@ def word_release_cost(
     Args:
         cost: The release's own cost, with its thresholding event.
         previous_events: The events in the client's ledger.
-        policy: The client's privacy policy, or None for no limits.
+        policy: The client's privacy policy.
         repeated: Whether the client already sent the same words with the same noise.
 
     Raises:
@@ -308,7 +308,7 @@ def word_release_cost(
     spent += [] if repeated else [event]
     delta = threshold_delta(spent)
     epsilon = compute_epsilon(spent, delta)
-    if policy is not None and policy.vocabulary_epsilon is not None:
+    if policy.vocabulary_epsilon is not None:
         for name, after, limit in (
             ("vocabulary_epsilon", epsilon, policy.vocabulary_epsilon),
             ("delta", delta, policy.delta),

@@ -36,15 +36,14 @@ def infer_label_distributions(
     metrics = {}
     for client, probs in predictions.items():
         guess = mean_prediction(probs)
-        distances = {
+        metrics[client] = {
             "tv": total_variation(truth[client], guess),
             "kl": kl_divergence(truth[client], guess),
+            "uniform_tv": total_variation(truth[client], uniform),
+            "uniform_kl": kl_divergence(truth[client], uniform),
+            "constant_tv": total_variation(truth[client], median),
+            "constant_kl": kl_divergence(truth[client], mean),
         }
-        distances["uniform_tv"] = total_variation(truth[client], uniform)
-        distances["uniform_kl"] = kl_divergence(truth[client], uniform)
-        distances["constant_tv"] = total_variation(truth[client], median)
-        distances["constant_kl"] = kl_divergence(truth[client], mean)
-        metrics[client] = distances
     return metrics
 
 

@@ -23,6 +23,7 @@ from fedkd.app.deploy.approval.client_check import check_setup
 from fedkd.app.deploy.approval.combination import describe_combinations, job_scope
 from fedkd.app.deploy.approval.consent import find_consent
 from fedkd.app.deploy.approval.data_version import current_version, load_settings
+from fedkd.app.deploy.approval.job_checks import parse_job, student_models
 from fedkd.app.deploy.approval.leakage import check_leakage, describe_leakage, measure_leakage
 from fedkd.app.deploy.approval.ledger_entries import (
     BY_OPERATOR,
@@ -32,7 +33,7 @@ from fedkd.app.deploy.approval.ledger_entries import (
     record_job_refusal,
     record_revocation,
 )
-from fedkd.app.deploy.approval.plan import JobPlan, parse_job, student_models
+from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.app.deploy.approval.review import describe_changes, describe_plan
 from fedkd.app.deploy.approval.schema import check_routine_schema, job_schema
 from fedkd.app.deploy.reply_times import coarse_approval_time

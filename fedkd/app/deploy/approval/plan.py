@@ -7,62 +7,54 @@ coordinator sees whether a job is approved.
 from __future__ import annotations
 
 import json
-import os
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import chdir
-from copy import deepcopy
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.cache.keys import digest
 from fedkd._utils.files import read_json, read_text_or_none, write_arrays, write_json
 from fedkd.algorithms import client_admission, client_schedule, full_job_schedule, job_schedule
 from fedkd.app.deploy.approval.classes import accept_classes, check_pinned_classes, unknown_classes
-from fedkd.app.deploy.approval.client_check import check_declarations, size_key
+from fedkd.app.deploy.approval.client_check import size_key
 from fedkd.app.deploy.approval.cost import estimate_cost
 from fedkd.app.deploy.approval.data_version import (
-    DATA_DIR,
     TEACHERS_DIR,
     VERSION_FILE,
     current_version,
     load_settings,
 )
+from fedkd.app.deploy.approval.job_checks import (
+    check_augmented,
+    check_earlier_approval,
+    check_query_source,
+    parse_job,
+    student_models,
+)
 from fedkd.app.deploy.approval.privacy_unit import check_budget_unit, client_unit
-from fedkd.app.deploy.approval.queries import check_augmented, check_query_source
+from fedkd.app.deploy.approval.private_data import JobData
 from fedkd.app.deploy.approval.schema import (
     accept_schema,
-    check_categories,
     check_schema,
     drop_bad_rows,
     job_schema,
-    validate_rows,
 )
-from fedkd.app.deploy.layout import check_deployable
 from fedkd.app.deploy.settings import STATE_DIR, check_model_section
 from fedkd.app.experiment.prepare import build_client_config
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.consent import check_policy_entries
-from fedkd.app.scenario.load import parse_scenario
-from fedkd.app.scenario.paths import resolve_paths
 from fedkd.app.tasks.classification.synthetic import ASSUMED_CLIENT_SIZE
 from fedkd.app.tasks.deployment import ClientSetup
 from fedkd.app.tasks.limits import Limits
 from fedkd.app.tasks.task_type import get_task
-from fedkd.data.samples import Samples
-from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import fingerprint, write_dataset
-from fedkd.data.types.table import TableRows
-from fedkd.data.types.text import Texts
-from fedkd.errors import DataError, DeployError, Notice, PolicyError
-from fedkd.federation.client_settings import PrivateFile
+from fedkd.errors import DataError, PolicyError
 from fedkd.federation.privacy import policy as policies
 from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.budget import check_coordinator_epsilon, open_budget
 from fedkd.federation.privacy.budget_split import share_noise
-from fedkd.federation.privacy.cohorts import COLUMN_SUFFIX
 from fedkd.federation.privacy.config import (
     MechanismSpec,
     PrivacyPolicy,
@@ -79,7 +71,6 @@ from fedkd.federation.protocol.client_config import (
     STATISTICS_DIR,
     TRAINING_FILE,
     ClientConfig,
-    check_transfer_size,
 )
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
@@ -90,12 +81,9 @@ from fedkd.federation.rounds import RoundsConfig
 from fedkd.federation.run_directory import run_name
 from fedkd.federation.schedule import Schedule
 from fedkd.federation.splits import EARLIER_SPLIT_FILE, Splits
-from fedkd.models import is_pretrained
-from fedkd.models.base import TrainableModel
 
 TEXTS_DIR = "texts"
 MECHANISM_FILE = "mechanism.json"
-_MIN_TEST_SAMPLES = 20
 _NEGLIGIBLE_SHARE = 1e-9
 # Jobs that differ only in these fields of `ClientConfig` share a teacher and its noisy releases.
 _JOB_FIELDS = {"encoding", "top_k", "bias_estimator", "num_bias_inputs", "secure_aggregation"}
@@ -181,14 +169,16 @@ class JobPlan:
         self.cost.check(self.own_policy.approval)
         check_augmented(scenario, job)
         self.notes: list[str] = list(first.warnings())
-        self._keys: dict[str, Sequence[str]] = {}
         self.schema = job_schema(job)
         if self.schema:
             check_schema(self.schema, settings.data, self.state)
         if get_mechanism(self.policy).unit:  # A refusal would reveal one malformed row.
             lenient = drop_bad_rows(settings)
             first = task.client_setup(scenario, lenient, job.public[scenario.seeds[0]])
-        self._read_data(first)
+        self._data = JobData(self.folder, first, settings, self.policy, self.schema)
+        self.private = self._data.private
+        self.test = self._data.test
+        self.notes += self._data.notes
         self.version = current_version(folder, settings)
         self.seeds = [self._plan_seed(seed, setup) for seed, setup in setups.items()]
         self._check_limits()
@@ -275,8 +265,7 @@ class JobPlan:
             else:
                 write_dataset(run_dir / TEXTS_DIR / "transfer.jsonl", public.transfer)
             write_dataset(run_dir / TEXTS_DIR / "test.jsonl", public.test)
-            for name, dataset in (("private", self.private), ("test", self.test)):
-                self._link_dataset(run_dir / f"{name}.jsonl", dataset)
+            self._data.link(run_dir)
             file = seed.teacher_dir / MECHANISM_FILE
             if not seed.is_trained:
                 write_json(file, MechanismSpec.from_mechanism(self.mechanism).model_dump())
@@ -396,60 +385,6 @@ class JobPlan:
             message = f"$key is $value, but the client's policy allows {self.policy.delta:g}."
             raise PolicyError(message, key="topics.vocabulary.delta", value=words.delta)
 
-    def _read_data(self, setup: ClientSetup[AnyScenario]) -> None:
-        data = self.settings.data
-        size = getattr(data, size_key(self.policy))
-        self.private = self.test = Samples.of(Texts())
-        if data.path or not is_pretrained(self.settings.teacher.model):
-            check_declarations(data, self.policy, labeled=isinstance(self.scenario, Scenario))
-            file = PrivateFile.find(self.folder, "data.path", data.path)
-            self.private = self._read_file(setup, file, "private")
-            size = size or len(self.private)
-        policies.check_policy(self.policy, size)
-        if data.test is not None:
-            file = PrivateFile.find(self.folder, "data.test", data.test)
-            self.test = self._read_file(setup, file, "test")
-            count = len(self.test)
-            if count < _MIN_TEST_SAMPLES:
-                text = f"Metrics over only {count} test samples can reveal individual predictions."
-                self.notes.append(Notice(text, code="small_test_set", count=count))
-
-    def _read_file(self, setup: ClientSetup[AnyScenario], file: PrivateFile, name: str) -> Samples:
-        samples, notes = setup.read_private(file)
-        self.notes += notes
-        samples = self._current_cohort(samples, file)
-        # Privacy budgets recognize samples by these keys, so a job's schema must not affect them.
-        self._keys[name] = samples.inputs.content_keys()
-        inputs = samples.inputs
-        public = self.job.public[self.scenario.seeds[0]].transfer
-        if isinstance(inputs, TableRows) and self.schema:
-            uses_dp = bool(get_mechanism(self.policy).unit)
-            if not (uses_dp or self.settings.data.schema_):
-                check_categories(inputs, self.schema)
-            repair = self.settings.data.repairs_cells
-            inputs, notes = validate_rows(
-                inputs, self.schema, file.raw_path, uses_dp=uses_dp, repair=repair
-            )
-            self.notes += notes
-        return replace(samples, inputs=InputSpec.of(public).conform(inputs, file.raw_path))
-
-    def _current_cohort(self, samples: Samples, file: PrivateFile) -> Samples:
-        """Leave out the people whose privacy budget is an earlier one."""
-        budget = open_budget(self.state, "")
-        budget.check_group_column(self.settings.data.group_column)
-        rows = budget.cohort_rows(samples.group)
-        count = len(samples.group) - len(rows)
-        if not count:
-            return samples
-        if not rows and file.raw_path == self.settings.data.path:
-            message = "Everyone in $value belongs to an earlier privacy budget."
-            hint = "Add other people, and run `fedkd deploy refresh DIR`."
-            code = "samples_in_earlier_budget"
-            raise DataError(message, key="data.path", value=file.raw_path, code=code, hint=hint)
-        text = f"{file.raw_path}: {count:,} samples of people in an earlier budget are left out."
-        self.notes.append(Notice(text, code="known_people", count=count))
-        return samples.select(rows)
-
     def _record_split(self) -> None:
         """Remember the job's samples, and tell each seed which ones its ancestors have used."""
         splits = Splits(self.state)
@@ -459,18 +394,6 @@ class JobPlan:
             file = seed.run_dir / EARLIER_SPLIT_FILE
             if self.job.ancestors and not file.is_file():  # A job's split must never change.
                 write_arrays(file, splits.look_up(self.job.ancestors, dataset))
-
-    def _link_dataset(self, link: Path, dataset: Samples) -> None:
-        """Point ``link`` to the client's single copy of a private dataset."""
-        keys = self._keys.get(link.stem)
-        file = self.state / DATA_DIR / f"{digest([dataset, keys])}.jsonl"
-        if not file.is_file():
-            dataset.write(file, keys)
-        if dataset:
-            write_json(file.with_suffix(COLUMN_SUFFIX), self.settings.data.group_column)
-        for part in file.parent.glob(f"{file.stem}.*"):
-            link.with_suffix(part.suffix).unlink(missing_ok=True)
-            link.with_suffix(part.suffix).symlink_to(os.path.relpath(part, link.parent))
 
     def _agreed_total(self) -> int | None:
         """Return the roster's total size of the job's clients, or None if it lacks any of them."""
@@ -506,18 +429,7 @@ class JobPlan:
             config = replace(config, ground_cost=tuple(map(tuple, cost)))
         teacher_dir = f"../../{TEACHERS_DIR}/{self._teacher_id(config, setup)}"
         run_dir = self.state / self.job.id / str(seed)
-        _check_earlier_approval(run_dir)
-        earlier = run_dir / CLIENT_CONFIG_FILE
-        if earlier.is_file() and read_json(earlier)["teacher_dir"] != teacher_dir:
-            message = "Job $value was approved for another data version or teacher."
-            hint = "Ask the coordinator to submit the scenario again."
-            raise DeployError(message, value=self.job.id, code="outdated_job", hint=hint)
-        history = open_budget(self.state, "").ledger.history
-        if self.job.id in history.answered and not earlier.is_file():
-            # Its pins are lost, so the server could unmask the same values for other survivors.
-            message = "This client has answered job $value, whose directory was since deleted."
-            hint = "Ask the coordinator to submit the scenario again."
-            raise DeployError(message, value=self.job.id, code="deleted_job", hint=hint)
+        check_earlier_approval(run_dir, teacher_dir)
         self._check_steps(config)
         steps = full_job_schedule(config, self.policy).admitted(
             client_admission(config, self.policy)
@@ -560,20 +472,6 @@ class JobPlan:
         return fingerprint([settings, *transfer.content_keys()])[:32]
 
 
-def _check_earlier_approval(run_dir: Path) -> None:
-    """Refuse a run of an older version, whose pins and stored replies would not be found.
-
-    The server could ask for everything again, at a cost that no review has shown.
-    """
-    try:
-        policies.read_policy(run_dir)
-    except PolicyError as error:
-        message = "Job $value was approved under a policy that this version of fedkd cannot read."
-        hint = "Ask the coordinator to submit the scenario again."
-        job = run_dir.parent.name
-        raise DeployError(message, value=job, code="outdated_job", hint=hint) from error
-
-
 def _with_lifetime_budget(accepted: PrivacyPolicy, own: PrivacyPolicy) -> PrivacyPolicy:
     """Restore the client's total budget, since a job's epsilon limits only that job.
 
@@ -584,45 +482,3 @@ def _with_lifetime_budget(accepted: PrivacyPolicy, own: PrivacyPolicy) -> Privac
     limits = accepted.max_unmasked_epsilon, own.max_unmasked_epsilon or own.epsilon
     update = {"epsilon": own.epsilon, "max_unmasked_epsilon": min(filter(None, limits))}
     return accepted.model_copy(update=update)
-
-
-def student_models(scenario: Scenario) -> list[str]:
-    """Describe the student's Hub ID, path or custom size. A default architecture has no entry."""
-    values = scenario.student.settings
-    keys = sorted(values.keys() - TrainableModel.model_fields.keys())
-    return [", ".join(f"{key} = {values.get(key)}" for key in ("model", *keys))] if keys else []
-
-
-def parse_job(job: Job, folder: Path) -> AnyScenario:
-    """Validate an untrusted job's scenario. Its model paths are relative to ``folder``."""
-    # Validate before resolving paths, so that the outcome cannot depend on which files exist.
-    scenario = parse_scenario(deepcopy(job.scenario), "job")
-    check_deployable(scenario, job.clients)
-    formats = {repr((p.class_names, p.label_sets, p.pretokenized)) for p in job.public.values()}
-    sets = [x for p in job.public.values() for x in (p.transfer, p.test, p.labeled) if x]
-    sampling = scenario.plan.sampling
-    has_wrong_samples = False
-    if sampling:
-        sets += [public.transfer for public in job.public.values()]
-        has_pool = bool(scenario.plan.data.transfer.pool)
-        has_wrong_samples = any(
-            bool(p.transfer) != has_pool or p.test or p.num_augmented for p in job.public.values()
-        )
-        has_wrong_samples |= has_pool and sets[-1].name != "text"
-    label_sets = scenario.labels.override if isinstance(scenario, Scenario) else ()
-    relabeled = {client for table in label_sets for client in table.clients}
-    forged = any(set(public.label_sets) != relabeled for public in job.public.values())
-    if (
-        set(job.public) != set(scenario.seeds)
-        or len(formats) > 1
-        or any(InputSpec.of(inputs) != InputSpec.of(sets[0]) for inputs in sets)
-        or forged
-        or has_wrong_samples
-        or scenario.run.input_dir
-    ):
-        raise DeployError("The job's data does not match its settings.", code="malformed_job")
-    if scenario.plan.queries_transfer_set:
-        for public in job.public.values():
-            num_original = len(public.transfer) - public.num_augmented
-            check_transfer_size(sampling.num_samples if sampling else num_original)
-    return parse_scenario(resolve_paths(deepcopy(job.scenario), folder, strict=False), "job")

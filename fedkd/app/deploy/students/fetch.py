@@ -15,7 +15,7 @@ from fedkd._utils.disk import MIN_FREE_BYTES, disk_full_error, free_bytes
 from fedkd._utils.files import atomic_open, file_lock, list_files, read_json_or_none, write_text
 from fedkd.app.deploy.approval.data_version import load_settings
 from fedkd.app.deploy.approval.decisions import approved_job, approved_jobs
-from fedkd.app.deploy.approval.plan import parse_job
+from fedkd.app.deploy.approval.job_checks import parse_job
 from fedkd.app.deploy.connection import connect
 from fedkd.app.deploy.probe import diagnose, raise_for_refusal
 from fedkd.app.deploy.settings import DELIVERED_FILE, MEMBER_PATH, STATE_DIR, STUDENT_LINK

@@ -1,0 +1,136 @@
+"""Checks of an untrusted job's settings and queries, which need no private data."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from pathlib import Path
+
+from fedkd._utils.files import read_json
+from fedkd.app.deploy.layout import check_deployable
+from fedkd.app.scenario.config import AnyScenario, Scenario
+from fedkd.app.scenario.load import parse_scenario
+from fedkd.app.scenario.paths import resolve_paths
+from fedkd.app.tasks.classification.transfer import draw_augmented
+from fedkd.data.types.spec import InputSpec
+from fedkd.errors import DeployError, PolicyError
+from fedkd.federation.privacy import policy as policies
+from fedkd.federation.privacy.budget import open_budget
+from fedkd.federation.privacy.config import (
+    QuerySource,
+)
+from fedkd.federation.protocol.client_config import (
+    CLIENT_CONFIG_FILE,
+    check_transfer_size,
+)
+from fedkd.federation.protocol.job import Job
+from fedkd.models.base import TrainableModel
+
+
+def student_models(scenario: Scenario) -> list[str]:
+    """Describe the student's Hub ID, path or custom size. A default architecture has no entry."""
+    values = scenario.student.settings
+    keys = sorted(values.keys() - TrainableModel.model_fields.keys())
+    return [", ".join(f"{key} = {values.get(key)}" for key in ("model", *keys))] if keys else []
+
+
+def parse_job(job: Job, folder: Path) -> AnyScenario:
+    """Validate an untrusted job's scenario. Its model paths are relative to ``folder``."""
+    # Validate before resolving paths, so that the outcome cannot depend on which files exist.
+    scenario = parse_scenario(deepcopy(job.scenario), "job")
+    check_deployable(scenario, job.clients)
+    formats = {repr((p.class_names, p.label_sets, p.pretokenized)) for p in job.public.values()}
+    sets = [x for p in job.public.values() for x in (p.transfer, p.test, p.labeled) if x]
+    sampling = scenario.plan.sampling
+    has_wrong_samples = False
+    if sampling:
+        sets += [public.transfer for public in job.public.values()]
+        has_pool = bool(scenario.plan.data.transfer.pool)
+        has_wrong_samples = any(
+            bool(p.transfer) != has_pool or p.test or p.num_augmented for p in job.public.values()
+        )
+        has_wrong_samples |= has_pool and sets[-1].name != "text"
+    label_sets = scenario.labels.override if isinstance(scenario, Scenario) else ()
+    relabeled = {client for table in label_sets for client in table.clients}
+    forged = any(set(public.label_sets) != relabeled for public in job.public.values())
+    if (
+        set(job.public) != set(scenario.seeds)
+        or len(formats) > 1
+        or any(InputSpec.of(inputs) != InputSpec.of(sets[0]) for inputs in sets)
+        or forged
+        or has_wrong_samples
+        or scenario.run.input_dir
+    ):
+        raise DeployError("The job's data does not match its settings.", code="malformed_job")
+    if scenario.plan.queries_transfer_set:
+        for public in job.public.values():
+            num_original = len(public.transfer) - public.num_augmented
+            check_transfer_size(sampling.num_samples if sampling else num_original)
+    return parse_scenario(resolve_paths(deepcopy(job.scenario), folder, strict=False), "job")
+
+
+def check_query_source(scenario: AnyScenario, accepted: QuerySource) -> None:
+    """Raise :class:`PolicyError` if the coordinator has more say in the queries than accepted."""
+    # The coordinator can put any text in a pool, as in a transfer set of its own.
+    sampling = None if scenario.plan.data.transfer.pool else scenario.plan.sampling
+    if accepted == "any" or (sampling and (accepted == "synthetic" or not sampling.statistic)):
+        return
+    origin = "a generator that the server chooses" if sampling else "the coordinator"
+    raise PolicyError(
+        f"The job's queries come from {origin}, but the client's $key is $value.",
+        key="approval.queries",
+        value=accepted,
+        hint=f"Ask the coordinator for a job with `data.transfer.from = '{accepted}'` and no "
+        "`data.transfer.pool`.",
+    )
+
+
+def check_augmented(scenario: AnyScenario, job: Job) -> None:
+    """Regenerate the augmented samples of each seed, and refuse a job that has any others.
+
+    Operators review the original samples only, and only those form the open-set background.
+
+    Raises:
+        PolicyError: If a sample that the job calls augmented is not.
+    """
+    for seed, public in job.public.items():
+        if not public.num_augmented:
+            continue
+        num_original = len(public.transfer) - public.num_augmented
+        original = public.transfer[:num_original]
+        own = (
+            draw_augmented(original, public.test, scenario, seed)
+            if isinstance(scenario, Scenario)
+            else None
+        )
+        if own is None or [*own.content_keys()] != [*public.transfer[num_original:].content_keys()]:
+            raise PolicyError(
+                "The job's $value augmented samples differ from those that this client derives "
+                "from its transfer set.",
+                value=public.num_augmented,
+                code="forged_augmentation",
+                hint="Check that the server runs the same version of fedkd, or ask for a job "
+                "without `data.transfer.num_augmented`.",
+            )
+
+
+def check_earlier_approval(run_dir: Path, teacher_dir: str) -> None:
+    """Raise :class:`DeployError` if approving a run again would lose its pins or stored replies.
+
+    The server could ask for everything again, at a cost that no review has shown, or unmask the
+    same values for other survivors.
+    """
+    job = run_dir.parent.name
+    hint = "Ask the coordinator to submit the scenario again."
+    try:
+        policies.read_policy(run_dir)  # Runs of fedkd 0.4 have removed keys.
+    except PolicyError as error:
+        message = "Job $value was approved under a policy that this version of fedkd cannot read."
+        raise DeployError(message, value=job, code="outdated_job", hint=hint) from error
+    earlier = run_dir / CLIENT_CONFIG_FILE
+    if earlier.is_file() and read_json(earlier)["teacher_dir"] != teacher_dir:
+        message = "Job $value was approved for another data version or teacher."
+        raise DeployError(message, value=job, code="outdated_job", hint=hint)
+    history = open_budget(run_dir.parents[1], "").ledger.history
+    if job in history.answered and not earlier.is_file():
+        message = "This client has answered job $value, whose directory was since deleted."
+        raise DeployError(message, value=job, code="deleted_job", hint=hint)

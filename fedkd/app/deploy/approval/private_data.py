@@ -1,0 +1,139 @@
+"""Read a client's private files for a job, and link its runs to a single copy of them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from fedkd._utils.cache.keys import digest
+from fedkd._utils.files import write_json
+from fedkd.app.deploy.approval.client_check import check_declarations, size_key
+from fedkd.app.deploy.approval.data_version import (
+    DATA_DIR,
+)
+from fedkd.app.deploy.approval.schema import (
+    check_categories,
+    validate_rows,
+)
+from fedkd.app.deploy.settings import STATE_DIR
+from fedkd.app.scenario.config import AnyScenario, Scenario
+from fedkd.app.tasks.deployment import ClientSetup
+from fedkd.data.samples import Samples
+from fedkd.data.schema import DataSchema
+from fedkd.data.types.spec import InputSpec
+from fedkd.data.types.table import TableRows
+from fedkd.data.types.text import Texts
+from fedkd.errors import DataError, Notice
+from fedkd.federation.client_settings import ClientSettings, PrivateFile
+from fedkd.federation.privacy import policy as policies
+from fedkd.federation.privacy.budget import open_budget
+from fedkd.federation.privacy.cohorts import COLUMN_SUFFIX
+from fedkd.federation.privacy.config import (
+    PrivacyPolicy,
+)
+from fedkd.models import is_pretrained
+
+_MIN_TEST_SAMPLES = 20
+
+
+class JobData:
+    """The private samples that a job may use. Reading them changes nothing.
+
+    Args:
+        folder: The client's directory.
+        setup: Reads the files for the job's task.
+        settings: The client's ``client.toml``.
+        policy: Its policy for the job.
+        schema: The schema that tables are read with, or None for other inputs.
+
+    Attributes:
+        private: The training set, without the people of earlier budgets.
+        test: The local test set, likewise.
+        notes: Data quality warnings for the operator.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        setup: ClientSetup[AnyScenario],
+        settings: ClientSettings,
+        policy: PrivacyPolicy,
+        schema: DataSchema | None,
+    ) -> None:
+        self._state = folder / STATE_DIR
+        self._settings = settings
+        self._schema = schema
+        self._uses_dp = bool(policy.protected_unit)
+        self._keys: dict[str, Sequence[str]] = {}
+        self.notes: list[str] = []
+
+        data = settings.data
+        size = getattr(data, size_key(policy))
+        self.private = self.test = Samples.of(Texts())
+        if data.path or not is_pretrained(settings.teacher.model):
+            check_declarations(data, policy, labeled=isinstance(setup.scenario, Scenario))
+            file = PrivateFile.find(folder, "data.path", data.path)
+            self.private = self._read_file(setup, file, "private")
+            size = size or len(self.private)
+        policies.check_policy(policy, size)
+        if data.test is not None:
+            file = PrivateFile.find(folder, "data.test", data.test)
+            self.test = self._read_file(setup, file, "test")
+            count = len(self.test)
+            if count < _MIN_TEST_SAMPLES:
+                text = f"Metrics over only {count} test samples can reveal individual predictions."
+                self.notes.append(Notice(text, code="small_test_set", count=count))
+
+    def link(self, run_dir: Path) -> None:
+        """Make both datasets available in a run's directory."""
+        self._link_dataset(run_dir / "private.jsonl", self.private)
+        self._link_dataset(run_dir / "test.jsonl", self.test)
+
+    def _read_file(self, setup: ClientSetup[AnyScenario], file: PrivateFile, name: str) -> Samples:
+        samples, notes = setup.read_private(file)
+        self.notes += notes
+        samples = self._current_cohort(samples, file)
+        # Privacy budgets recognize samples by these keys, so a job's schema must not affect them.
+        self._keys[name] = samples.inputs.content_keys()
+        inputs = samples.inputs
+        public = setup.public.transfer
+        if isinstance(inputs, TableRows) and self._schema:
+            if not (self._uses_dp or self._settings.data.schema_):
+                check_categories(inputs, self._schema)
+            repair = self._settings.data.repairs_cells
+            inputs, notes = validate_rows(
+                inputs, self._schema, file.raw_path, uses_dp=self._uses_dp, repair=repair
+            )
+            self.notes += notes
+        return replace(samples, inputs=InputSpec.of(public).conform(inputs, file.raw_path))
+
+    def _current_cohort(self, samples: Samples, file: PrivateFile) -> Samples:
+        """Leave out the people whose privacy budget is an earlier one."""
+        budget = open_budget(self._state, "")
+        budget.check_group_column(self._settings.data.group_column)
+        rows = budget.cohort_rows(samples.group)
+        count = len(samples.group) - len(rows)
+        if not count:
+            return samples
+        if not rows and file.raw_path == self._settings.data.path:
+            message = "Everyone in $value belongs to an earlier privacy budget."
+            hint = "Add other people, and run `fedkd deploy refresh DIR`."
+            code = "samples_in_earlier_budget"
+            raise DataError(message, key="data.path", value=file.raw_path, code=code, hint=hint)
+        text = f"{file.raw_path}: {count:,} samples of people in an earlier budget are left out."
+        self.notes.append(Notice(text, code="known_people", count=count))
+        return samples.select(rows)
+
+    def _link_dataset(self, link: Path, dataset: Samples) -> None:
+        """Point ``link`` to the client's single copy of a private dataset."""
+        keys = self._keys.get(link.stem)
+        file = self._state / DATA_DIR / f"{digest([dataset, keys])}.jsonl"
+        if not file.is_file():
+            dataset.write(file, keys)
+        if dataset:
+            write_json(file.with_suffix(COLUMN_SUFFIX), self._settings.data.group_column)
+        for part in file.parent.glob(f"{file.stem}.*"):
+            link.with_suffix(part.suffix).unlink(missing_ok=True)
+            link.with_suffix(part.suffix).symlink_to(os.path.relpath(part, link.parent))
