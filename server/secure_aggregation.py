@@ -283,6 +283,6 @@ def pin_clients(dispatcher: RequestDispatcher, sizes: Mapping[str, int]) -> dict
         reported = {"noise": dispatcher.noise_multipliers, "outgrown": dispatcher.outgrown}
         write_json(file, {"sizes": dict(sizes), **reported})
     pinned = read_json(file)
-    dispatcher.noise_multipliers = pinned["noise"]
+    dispatcher.noise_multipliers |= pinned["noise"]
     dispatcher.outgrown |= pinned.get("outgrown", {})
     return dict(pinned["sizes"])
