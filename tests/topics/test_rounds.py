@@ -73,7 +73,7 @@ def test_result_and_report_include_per_round_metrics(two_rounds: RunDirectory) -
 
 
 # These messages fall in the co-distillation, prediction and evaluation stages of round 2.
-@pytest.mark.parametrize("message", [69, 82, pytest.param(93, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("message", [63, 76, pytest.param(87, marks=pytest.mark.slow)])
 @pytest.mark.slow
 def test_run_resumed_in_second_round_matches_uninterrupted_run(
     message: int, two_rounds: RunDirectory, tmp_path: Path
@@ -227,7 +227,7 @@ def test_client_without_vocabulary_budget_stays_excluded_after_resume(tmp_path: 
     assert [set(r["clients"]) for r in read_json(uninterrupted.result)["rounds"]] == [
         set(NAMES[:2])
     ] * 2
-    for message in (30, 56):  # in the first and in the second round
+    for message in (24, 50):  # in the first and in the second round
         with pytest.raises(PowerCutError):
             run_in(str(message), on_message=power_cut(message))
         assert outcome(run_in(str(message))) == outcome(uninterrupted)
