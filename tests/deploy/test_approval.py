@@ -109,7 +109,7 @@ def test_second_student_is_free_and_refresh_redoes_only_that_client(root, policy
     third = releases(run_job(root, submit(root)))
     assert third["a"] != first["a"] and third["b"] == first["b"]
     assert 1.98 < spent(client) <= 2 and spent(other) == epsilon
-    assert len(list(client.glob("state/data/*"))) == 2, "one training set and one test set"
+    assert len(list(client.glob("state/data/*.jsonl"))) == 2, "one training set and one test set"
 
 
 def test_seeds_share_the_privacy_budget_as_forecast(root):

@@ -44,7 +44,7 @@ def test_automatic_approval_does_not_reveal_whether_a_file_exists(tmp_path, fold
     policy = f"{FIXED_NOISE}{AUTOMATIC}allow = ['defaults', 'student_evaluation']"
     client, job = deploy_reviews(tmp_path / "d", policy), submit(tmp_path / "d")
     assert receive_job(client, job.to_bytes())
-    name = str(next(client.glob("state/data/*")).relative_to(client / folder))
+    name = str(next(client.glob("state/data/*.jsonl")).relative_to(client / folder))
     students = ({"model": "encoder", "name": guess} for guess in (name, f"{name}x"))
     run = {"backend": "remote", "input_dir": folder}
     jobs = [forge(job, student=student, run=run) for student in students]
