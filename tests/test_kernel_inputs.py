@@ -7,7 +7,7 @@ import torch
 
 from fedkd.errors import ArgumentError, DataError
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
-from fedkd.topics.metrics.windows import count_cooccurrences
+from fedkd.topics.metrics.coherence import count_cooccurrences
 from fedkd.transport._kernels.sinkhorn import pad_marginals, total_cost_compiled
 from fedkd.transport.kernel import gibbs_kernel
 from fedkd.transport.sinkhorn import solve

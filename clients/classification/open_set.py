@@ -15,7 +15,7 @@ from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.open_set import apply_class_scales, fit_instance_weights
 from fedkd.federation.protocol.encoding import prediction_mask
 from fedkd.federation.protocol.release import Release
-from fedkd.generators.class_frequencies import noisy_frequencies, typical_rows_per_person
+from fedkd.generators.perturbation import noisy_frequencies, typical_rows_per_person
 from fedkd.models import parse_teacher
 from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import single_thread

@@ -30,7 +30,7 @@ from fedkd._utils.array_checks import (
 )
 from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd.aggregation.chunks import chunk_slices, iter_chunks, weighted_sum
-from fedkd.aggregation.config import RobustRule
+from fedkd.aggregation.config import AggregationConfig, RobustRule
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.means import mixture, weighted_geometric_mean
 from fedkd.aggregation.open_set import MAX_ODDS, MIN_ODDS
@@ -393,7 +393,8 @@ def _fit(
     check_literal("robust", robust, RobustRule)
     if not _is_between(cap, 0, 1) or not cap:
         raise ArgumentError("$key must be in (0, 1].", key="max_client_weight", value=cap)
-    return fit_ensemble(ensemble, prior_strength=strength, robust=robust, max_client_weight=cap)
+    config = AggregationConfig(prior_strength=strength, robust=robust, max_client_weight=cap)
+    return fit_ensemble(ensemble, config)
 
 
 def _load(ensemble: ArrayEnsemble, scheme: WeightingScheme = "size") -> tuple[AnyArray, AnyArray]:

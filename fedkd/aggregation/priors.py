@@ -8,13 +8,12 @@ the teacher's mean prediction on the transfer set. This only post-processes rele
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Literal
 
 import numpy as np
 
 from fedkd._utils.arrays import BoolArray, Float32Array, Float64Array
 from fedkd.aggregation.chunks import chunk_slices, read_teachers
-from fedkd.aggregation.config import RobustRule
+from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import Ensemble, EnsembleT
 from fedkd.aggregation.means import mixture
 from fedkd.aggregation.open_set import apply_class_scales, fit_instance_weights, reported_priors
@@ -28,42 +27,33 @@ MIN_STRENGTH_STEP = 1 / 32
 
 def fit_ensemble(
     predictions: EnsembleT,
-    *,
-    prior_correction: Literal["none", "mean-prediction"] = "mean-prediction",
-    prior_strength: float | Literal["tuned"],
-    instance_weights: Literal["open-set", "none"] = "open-set",
-    robust: RobustRule,
-    max_client_weight: float,
+    config: AggregationConfig,
     agreement_scores: AgreementScores | None = None,
 ) -> EnsembleT:
     """Apply robust aggregation, weight capping, instance weights and prior correction.
 
     Args:
         predictions: The ensemble to fit.
-        prior_correction: Whether to remove each teacher's class prior, its mean prediction.
-        prior_strength: Exponent of the prior correction, or "tuned" to estimate it.
-        instance_weights: Whether to use the teachers' open-set odds, if there are any.
-        robust: Robust aggregation rule.
-        max_client_weight: Cap on a teacher's fraction of the total size.
+        config: The ``[aggregation]`` settings.
         agreement_scores: Agreement between the teachers. Computed if needed and not given.
 
     Returns:
         A view of ``predictions`` that applies the corrections when it is read.
     """
-    if robust == "agreement":
+    if config.robust == "agreement":
         agreement_scores = agreement_scores or compute_agreement_scores(
             predictions, mean_predictions(predictions)
         )
         trust = np.where(agreement_scores.outliers, 0.0, 1.0)
         predictions = replace(predictions, trust_weights=trust)
     else:
-        predictions = replace(predictions, robust=robust)
-    sizes = cap_client_sizes(predictions.client_sizes, max_client_weight)
+        predictions = replace(predictions, robust=config.robust)
+    sizes = cap_client_sizes(predictions.client_sizes, config.max_client_weight)
     predictions = replace(predictions, client_sizes=sizes)
-    strength = 0.0 if prior_correction == "none" else prior_strength
+    strength = 0.0 if config.prior_correction == "none" else config.prior_strength
     unweighted = predictions  # Instance weights also rescale the teachers' classes.
     is_counted: BoolArray = np.zeros((predictions.num_teachers, 1), bool)
-    if instance_weights == "open-set" and predictions.odds is not None:
+    if config.instance_weights == "open-set" and predictions.odds is not None:
         predictions = fit_instance_weights(predictions)
         is_counted = np.asarray(reported_priors(predictions).any(axis=1, keepdims=True))
     # Teachers that are scaled to their class counts add up to the pooled posterior as they are.

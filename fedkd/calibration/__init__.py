@@ -7,8 +7,7 @@ from fedkd.calibration.decisions import (
     min_cost_decisions,
     threshold_decisions,
 )
-from fedkd.calibration.intercepts import match_prior
-from fedkd.calibration.scaling import Calibration, fit_to_labels
+from fedkd.calibration.scaling import Calibration, fit_to_labels, match_prior
 
 __all__ = [
     "Calibration",

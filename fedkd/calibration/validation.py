@@ -15,7 +15,7 @@ import scipy
 
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array, median_by_weight, softmax
 from fedkd._utils.columns import row_blocks
-from fedkd.calibration.intercepts import match_prior
+from fedkd.calibration.scaling import match_prior
 from fedkd.errors import ReleaseError
 
 VALIDATION_FRACTION = 0.1

@@ -50,10 +50,10 @@ def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferS
     """
     train = corpus.splits["train"]
     config = data.transfer
+    excluded = {"the test set": corpus.splits["test"], "the private data": train}
     # Only an explicit request makes private samples public, even in settings without a plan.
     if config.is_sampled or (config.from_ is None and config.source is None):
-        others = {"the test set": corpus.splits["test"], "the private data": train}
-        texts, notes = load_pool(data, train, seed, excluded=others)
+        texts, notes = load_pool(data, train, seed, excluded=excluded)
         return TransferSplit(train.select([]), train, notes, texts)
     if config.source is not None:
         candidates, load_warnings = load_unlabeled(config.source, data, InputSpec.of(train.inputs))
@@ -66,9 +66,7 @@ def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferS
         candidates = corpus.splits[config.split]
         origin = repr(config.split)
         warnings = []
-    excluded = {"the test set": corpus.splits["test"]}
-    if config.source is not None:
-        excluded["the private data"] = train
+        del excluded["the private data"]  # It loses the selected samples instead.
     pool, overlaps = unique_indices(candidates, seed, excluded)
     for other, count in overlaps.items():
         message = f"The transfer set omits the samples of {origin} that are in {other} ({count})."

@@ -19,7 +19,7 @@ from fedkd._utils.alignment import (
     align_cost,
     find_labels,
 )
-from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
+from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
 from fedkd.calibration.decisions import DecisionRule, RuleName
 from fedkd.data.bins import Bins
 from fedkd.data.coverage.findings import Summary
@@ -27,16 +27,16 @@ from fedkd.data.labels import LabelSpec, pos_label_index
 from fedkd.data.types.base import Inputs, single_sample_error
 from fedkd.data.types.spec import InputSpec, select_samples
 from fedkd.distillation.inputs import read_inputs, read_labels
-from fedkd.distillation.masking import TableMasker
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice
 from fedkd.metrics.scores import expected_values
 from fedkd.models import Classifier
-from fedkd.models.base import ClassifierWrapper, SoftLabelClassifier
+from fedkd.models.base import SoftLabelClassifier
 from fedkd.models.classifier import find_tokenizer, load_class_names, load_classifier
 from fedkd.models.coverage import TextUse, check_coverage, load_reference
 from fedkd.models.determinism import single_thread
 from fedkd.models.modules.adapter import ModuleClassifier
 from fedkd.models.personalization.classifier import PersonalizedClassifier
+from fedkd.models.runtime import unwrap
 from fedkd.models.subclass_head import class_module
 from fedkd.models.training.trainer import predict_proba
 
@@ -262,8 +262,8 @@ class TrainedClassifier:
     @property
     def estimator_(self) -> Any:
         """The fitted estimator of a scikit-learn student. It takes encoded features."""
-        model: Any = self._unwrapped
-        if not isinstance(self._unwrapped, SoftLabelClassifier):
+        model: Any = unwrap(self.model)
+        if not isinstance(unwrap(self.model), SoftLabelClassifier):
             raise AttributeError("Only a scikit-learn student has `estimator_`.")
         return model.estimator
 
@@ -274,7 +274,7 @@ class TrainedClassifier:
             if (module := self.model.as_module()) is None:
                 raise AttributeError("This blend is not one PyTorch module. Use `predict_proba`.")
             return module
-        if not isinstance(self._unwrapped, ModuleClassifier):
+        if not isinstance(unwrap(self.model), ModuleClassifier):
             raise AttributeError("Only a model from your own PyTorch module has `module_`.")
         return class_module(self.model)
 
@@ -369,11 +369,7 @@ class TrainedClassifier:
     @property
     def _takes_raw_inputs(self) -> bool:
         """Whether the model is a user's module, which does its own preprocessing."""
-        return type(self._unwrapped) is ModuleClassifier  # A subclass reads typed inputs.
-
-    @property
-    def _unwrapped(self) -> Classifier:
-        return self.model.inner if isinstance(self.model, ClassifierWrapper) else self.model
+        return type(unwrap(self.model)) is ModuleClassifier  # A subclass reads typed inputs.
 
     def _check_batch(self, inputs: Any) -> None:
         """Refuse one sample whose shape would be that of a batch for another student."""
@@ -388,10 +384,41 @@ class TrainedClassifier:
         if not hasattr(getattr(self, "estimator_", None), attribute):
             hint = f"Distill into `{name}()`, or use `sklearn.inspection` or SHAP."
             raise ArgumentTypeError(f"$key is not a {name}.", key="student", hint=hint)
-        return self._unwrapped
+        return unwrap(self.model)
 
 
 def _is_inspecting() -> bool:
     """Whether an inspection tool is calling, whose many inputs are unfamiliar on purpose."""
     modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
     return any(module.startswith(_INSPECTION_MODULES) for module in modules)
+
+
+@dataclass(frozen=True, eq=False)
+class TableMasker:
+    """Replace the hidden cells of a row with those of each background row.
+
+    SHAP's own maskers cannot compare text or categories.
+
+    Attributes:
+        background: The rows that stand in for unknown values. The time is proportional to them.
+        columns: The model's input columns. SHAP passes an array, so their order matters.
+    """
+
+    background: pd.DataFrame
+    columns: list[str]
+
+    @property
+    def shape(self) -> tuple[int, int]:
+        """The numbers of background rows and of columns."""
+        return len(self.background), len(self.background.columns)
+
+    def __call__(self, mask: BoolArray, row: AnyArray) -> tuple[AnyArray]:
+        """Return the model's argument: the background, with the cells of ``row`` where ``mask``.
+
+        Args:
+            mask: Which columns are known, shape (num_columns,).
+            row: The sample to explain, shape (num_columns,).
+        """
+        cells = np.where(mask, np.asarray(row, object), self.background.to_numpy(object))
+        names = list(map(str, self.background.columns))
+        return (cells[:, [names.index(name) for name in self.columns]],)

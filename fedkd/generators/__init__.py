@@ -8,8 +8,7 @@ from fedkd.generators.base import SENSITIVITY, Generator, GeneratorKind, PublicF
 from fedkd.generators.embeddings import EmbeddingGenerator, EmbeddingKind
 from fedkd.generators.hashed_texts import HashedTextGenerator, HashedTextKind
 from fedkd.generators.perturbation import Perturbation
-from fedkd.generators.registry import GENERATORS
-from fedkd.generators.serialization import MAX_GENERATOR_BYTES, load_generator
+from fedkd.generators.registry import GENERATORS, MAX_GENERATOR_BYTES, load_generator
 from fedkd.generators.tables import ColumnSummary, TableGenerator, TableKind, schema_generator
 from fedkd.generators.texts import TextGenerator, TextKind
 from fedkd.generators.word_sketch import WordSketch

@@ -10,7 +10,7 @@ import numpy as np
 from fedkd.errors import ArgumentError
 from fedkd.generators.base import SENSITIVITY, GeneratorKind
 from fedkd.generators.clipping import clipping_weights
-from fedkd.generators.serialization import load_generator
+from fedkd.generators.registry import load_generator
 
 NUM_TRIAL_SAMPLES = 8
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain, count
@@ -34,7 +34,6 @@ from fedkd.generators.base import (
 )
 from fedkd.generators.denoising import denoise_word_counts
 from fedkd.generators.perturbation import Perturbation, SampleWeights
-from fedkd.generators.selection import rank_texts
 
 MAX_VOCABULARY = 2**15
 MAX_WORD_BYTES = 20  # in UTF-8
@@ -44,6 +43,8 @@ INDEPENDENT_WORDS = 4  # Words are correlated, so evidence beyond these grows as
 SMOOTHING = 0.2  # pseudo-count of naive Bayes
 MIN_WORD_PEOPLE = 3  # at a client, over all classes, so that the threshold favors none
 WORD_NOISE = 1.0  # without DP, in a class's count of a word
+# Sums of integers do not depend on their order, or on the last bit of a machine's logarithm.
+_WEIGHT_UNIT = 2**16
 
 
 @dataclass(frozen=True)
@@ -356,3 +357,36 @@ def is_word(token: object) -> bool:
     """Return whether a token may be in a vocabulary: short, printable and without spaces."""
     is_printable = isinstance(token, str) and token.isprintable() and " " not in token
     return is_printable and 0 < len(str(token).encode()) <= MAX_WORD_BYTES
+
+
+def rank_texts(pool: Sequence[str], frequencies: Mapping[str, float]) -> Int64Array:
+    """Order texts by how much likelier their words are on the clients than in the pool.
+
+    With the clients' word distribution p and the pool's q, each distinct word of a text adds
+    log((p + q) / 2q), a smoothed cross-entropy difference (Moore and Lewis, 2010). The sum is
+    divided by the square root of their number, so that neither short nor long texts always win.
+
+    Args:
+        pool: Public texts.
+        frequencies: The number of private texts that contain each released word.
+
+    Returns:
+        Indices into ``pool``, the most typical first, shape (len(pool),). Ties keep their order.
+
+    Example:
+        >>> rank_texts(["rates rise", "a dull film", "a film"], {"dull": 9, "film": 20})
+        array([1, 2, 0])
+    """
+    texts = [set(tokenize(text)) for text in pool]
+    counts = Counter(word for words in texts for word in words)
+    public_total = counts.total() + len(counts)  # with a pseudo-count for each word
+    private_total = math.fsum(frequencies.values()) or 1.0
+    weights = {}
+    for word, num_texts in counts.items():
+        ratio = frequencies.get(word, 0.0) / private_total * public_total / (num_texts + 1)
+        weights[word] = round(_WEIGHT_UNIT * math.log((1 + ratio) / 2))
+    scores = [
+        sum(weights[word] for word in words) / math.sqrt(len(words)) if words else -math.inf
+        for words in texts
+    ]
+    return np.argsort(-np.array(scores), kind="stable")

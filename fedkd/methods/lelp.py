@@ -27,13 +27,14 @@ from fedkd.methods.base import (
     concat_chunks,
 )
 from fedkd.methods.kd import ConsensusMethod, SoftTargets
-from fedkd.methods.subclass.decoupled import SubclassTargets, subclass_balance
 from fedkd.methods.subclass.query import FollowUpKind, FollowUpQuery
 from fedkd.methods.subclass.targets import (
+    SubclassTargets,
     missing_subclass_warnings,
     oracle_subclasses,
     read_follow_ups,
     split_embeddings,
+    subclass_balance,
     tempered_subclasses,
 )
 from fedkd.models.inputs import take_rows

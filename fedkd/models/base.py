@@ -79,15 +79,6 @@ class Classifier(Protocol):
 
 
 @runtime_checkable
-class ClassifierWrapper(Protocol):
-    """A classifier that transforms the outputs of another one, which it trains and saves."""
-
-    @property
-    def inner(self) -> Classifier:
-        """The wrapped classifier."""
-
-
-@runtime_checkable
 class SoftLabelClassifier(Protocol):
     """A classifier that fits class probabilities itself, instead of following a gradient."""
 

@@ -8,9 +8,10 @@ from typing import Any
 
 from fedkd.errors import FedkdError, ModelError
 from fedkd.models import MODELS, is_pretrained
-from fedkd.models.base import Classifier, ClassifierWrapper, EstimatorModel, TrainableModel
+from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
 from fedkd.models.determinism import fork_rng
 from fedkd.models.personalization.classifier import KIND, PersonalizedClassifier
+from fedkd.models.runtime import unwrap
 from fedkd.models.serialization import METADATA_FILE, corrupt_model_error, read_metadata
 from fedkd.models.subclass_head import LAYOUT_FILE, MarginalizedClassifier, read_layout
 
@@ -56,8 +57,7 @@ def load_class_names(folder: Path) -> tuple[str, ...]:
 
 def find_tokenizer(classifier: Classifier) -> tuple[Any, int] | None:
     """Return the tokenizer and length limit of a trained classifier, if it has them."""
-    if isinstance(classifier, ClassifierWrapper):
-        classifier = classifier.inner
+    classifier = unwrap(classifier)
     owner: Any = getattr(classifier, "encoder", classifier)  # the classifier may be a plugin's
     return (owner.tokenizer, owner.max_tokens) if hasattr(owner, "tokenizer") else None
 

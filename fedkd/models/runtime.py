@@ -111,7 +111,6 @@ def autocast_to(precision: str | None, device: torch.device) -> AbstractContextM
 
 def unwrap(classifier: Classifier) -> Classifier:
     """Return the classifier inside any wrappers."""
-    # This runs in every step, and `isinstance` is slow with a protocol like `ClassifierWrapper`.
     while hasattr(classifier, "inner"):
         classifier = classifier.inner
     return classifier

@@ -36,7 +36,6 @@ L2Strength = Annotated[
 
 SGD_KEYS = ("epochs", "patience", "learning_rate", "weight_decay", "batch_size")
 MAX_LBFGS_ITERATIONS = 100
-OPEN_SET_ITERATIONS = 12
 STEPS_PER_ITERATION = 8  # minibatch steps that achieve about as much as one of L-BFGS
 
 
@@ -45,6 +44,7 @@ class ShallowModel(TrainableModel):
 
     max_small_samples = 1000
     anchored_iterations: ClassVar[int] = 15  # of L-BFGS, for a teacher in one round
+    open_set_iterations: ClassVar[int] = 12
 
     hidden_size: Annotated[int, Field(ge=0)] = Field(
         0, description="Size of the hidden layer, or 0 for a linear model."
@@ -101,7 +101,7 @@ class ShallowModel(TrainableModel):
     def open_set_steps(self, num_samples: int) -> int:
         """Return the length of an open-set model's schedule."""
         if self.uses_lbfgs:
-            return OPEN_SET_ITERATIONS
+            return self.open_set_iterations
         return super().open_set_steps(num_samples)
 
 

@@ -16,8 +16,7 @@ from fedkd.aggregation.ensemble import Ensemble, EnsembleT
 from fedkd.aggregation.means import mixture
 from fedkd.aggregation.open_set import class_credibility, fit_instance_weights, reported_priors
 from fedkd.aggregation.priors import mean_predictions
-from fedkd.calibration.intercepts import match_prior
-from fedkd.calibration.scaling import Calibration, PriorSource, fit_to_labels
+from fedkd.calibration.scaling import Calibration, PriorSource, fit_to_labels, match_prior
 from fedkd.generators.perturbation import COUNT_NOISE
 from fedkd.methods.base import Method
 from fedkd.pipeline.queries import Queries

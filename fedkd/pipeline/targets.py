@@ -12,12 +12,11 @@ from fedkd._utils.arrays import Float64Array
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import Ensemble, EnsembleT, Teacher, correct_bias, smooth_probs
 from fedkd.aggregation.open_set import reported_priors
-from fedkd.aggregation.priors import cap_client_sizes, prior_correction_factors
+from fedkd.aggregation.priors import cap_client_sizes, fit_ensemble, prior_correction_factors
 from fedkd.aggregation.robust import AgreementScores
 from fedkd.aggregation.weights import WeightingScheme, scheme_weights
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
-from fedkd.methods.aggregation import apply_aggregation_config
 from fedkd.methods.base import Method
 from fedkd.pipeline.calibration import add_class_prior
 from fedkd.pipeline.queries import Queries
@@ -83,7 +82,7 @@ def aggregate(
         if (only_clients, config) not in fitted:
             view = clients if only_clients else teachers
             agreement = replies.agreement if only_clients else None
-            view = apply_aggregation_config(view, config, agreement)
+            view = fit_ensemble(view, config, agreement)
             # The statistics count every client in full, so they would bypass a limit.
             if not (is_limited and settings.has_teachers):
                 view = add_class_prior(view, clients, queries)

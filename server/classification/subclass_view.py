@@ -10,7 +10,7 @@ from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import slugify, write_json
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.base import Targets
-from fedkd.methods.subclass.decoupled import SubclassTargets
+from fedkd.methods.subclass.targets import SubclassTargets
 
 NUM_EXAMPLES = 3
 MAX_CHARS = 160

@@ -28,7 +28,7 @@ from fedkd.aggregation import (
 )
 from fedkd.aggregation.config import AggregationConfig, RobustRule
 from fedkd.aggregation.means import mixture
-from fedkd.methods.aggregation import apply_aggregation_config
+from fedkd.aggregation.priors import fit_ensemble
 from fedkd.methods.knot import KNOT
 from fedkd.metrics import semantic_distance
 from tests.errors import raises
@@ -173,7 +173,7 @@ def test_functional_aggregation_api_matches_aggregation_config(make_predictions,
     sizes, bias = np.arange(1.0, 6.0), rng.dirichlet(np.ones(3), 5)
     options = {"robust": robust, "max_client_weight": 0.25}
     stored = make_predictions(probs.swapaxes(0, 1).copy(), sizes, bias)
-    expected = mixture(apply_aggregation_config(stored, AggregationConfig(**options)), weighting)
+    expected = mixture(fit_ensemble(stored, AggregationConfig(**options)), weighting)
     options |= {"sizes": sizes, "bias": bias, "weighting": weighting}
     np.testing.assert_allclose(soft_labels(probs, **options), expected, atol=1e-5)
     np.testing.assert_allclose(aggregate(*prepare_teachers(probs, **options)), expected, atol=1e-5)

@@ -15,11 +15,10 @@ from fedkd.aggregation.chunks import iter_chunks
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import PROB_FLOOR
 from fedkd.aggregation.means import geometric_mean, mixture
-from fedkd.aggregation.priors import mean_predictions
+from fedkd.aggregation.priors import fit_ensemble, mean_predictions
 from fedkd.aggregation.weights import WeightingScheme, scheme_weights
 from fedkd.federation.protocol.encoding import decode, encode_top_k, quantize_sqrt
 from fedkd.federation.protocol.predictions import TeacherPredictions
-from fedkd.methods.aggregation import apply_aggregation_config
 from tests.oracles import reference_probs
 
 NUM_SAMPLES = 30
@@ -139,7 +138,7 @@ def test_teacher_weight_is_zero_if_prediction_equals_class_bias_estimate(tmp_pat
         AggregationConfig(prior_correction="none"),
         AggregationConfig(),
     ):
-        view = apply_aggregation_config(predictions, config)
+        view = fit_ensemble(predictions, config)
         (_, weights), *_ = iter_chunks(view, "bias")
         assert weights[2, 5] == pytest.approx(0, abs=1e-5)
         assert (np.delete(weights[:, 5], 2) > 0.01).all()

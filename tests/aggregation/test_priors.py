@@ -11,6 +11,7 @@ from fedkd.aggregation.priors import (
     MAX_ACCURACY_DROP,
     MIN_STRENGTH_STEP,
     cap_client_sizes,
+    fit_ensemble,
     mean_predictions,
     prior_correction_factors,
     tune_prior_strength,
@@ -19,7 +20,6 @@ from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
 from fedkd.errors import ScenarioError
 from fedkd.methods import Requirements
-from fedkd.methods.aggregation import apply_aggregation_config
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.transport.ground_cost import LabelSpace
 from server.classification.pipeline import apply_same_aggregation
@@ -35,11 +35,7 @@ def random_probs(teachers: int = 3, num_samples: int = 400, num_classes: int = 3
 
 
 def mixture(predictions, config):
-    return (
-        CrossEntropy()
-        .build_targets(apply_aggregation_config(predictions, config), SPACE)
-        .probs.numpy()
-    )
+    return CrossEntropy().build_targets(fit_ensemble(predictions, config), SPACE).probs.numpy()
 
 
 def test_class_prior_correction_with_zero_strength_has_no_effect(make_predictions) -> None:
@@ -74,9 +70,7 @@ def test_prior_correction_makes_constant_teacher_uninformative(make_predictions)
 
 def test_aggregating_other_samples_reuses_transfer_set_class_priors(make_predictions) -> None:
     probs, other = random_probs(num_samples=300), random_probs(num_samples=50)[:, ::-1]
-    combined = apply_aggregation_config(
-        make_predictions(probs, sizes=np.array([5.0, 2.0, 1.0])), CORRECTED
-    )
+    combined = fit_ensemble(make_predictions(probs, sizes=np.array([5.0, 2.0, 1.0])), CORRECTED)
     aggregated = apply_same_aggregation(make_predictions(other), combined)
     assert aggregated is not None
     ensemble = CrossEntropy().ensemble(aggregated, SPACE)
@@ -144,7 +138,7 @@ def test_tuned_prior_correction_strength_is_largest_within_accuracy_tolerance(
     priors = mean_predictions(predictions)
     strength = tune_prior_strength(predictions, priors)
     assert 0 < strength < 1
-    assert apply_aggregation_config(predictions, AggregationConfig()).prior_strength == strength
+    assert fit_ensemble(predictions, AggregationConfig()).prior_strength == strength
     assert expected_loss(probs, priors, strength) <= MAX_ACCURACY_DROP
     assert expected_loss(probs, priors, strength + MIN_STRENGTH_STEP) > MAX_ACCURACY_DROP
     mirrored = make_predictions(probs[::-1, :, ::-1])

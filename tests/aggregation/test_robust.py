@@ -12,7 +12,7 @@ from fedkd._utils.registry import parse_config
 from fedkd.aggregation import robust
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.means import mixture
-from fedkd.aggregation.priors import mean_predictions
+from fedkd.aggregation.priors import fit_ensemble, mean_predictions
 from fedkd.aggregation.robust import (
     AgreementScores,
     compute_agreement_scores,
@@ -20,7 +20,6 @@ from fedkd.aggregation.robust import (
     weighted_median,
 )
 from fedkd.errors import ScenarioError
-from fedkd.methods.aggregation import apply_aggregation_config
 from tests.errors import raises
 
 RNG = np.random.default_rng(0)
@@ -127,13 +126,13 @@ def test_agreement_excludes_adversarial_teacher(make_predictions):
     probs = teachers(5)
     probs[0] = probs[0, :, ::-1]
     predictions = make_predictions(probs)
-    left_out = apply_aggregation_config(predictions, AggregationConfig(robust="agreement"))
+    left_out = fit_ensemble(predictions, AggregationConfig(robust="agreement"))
     assert (left_out.trust_weights.tolist(), left_out.robust) == ([0, 1, 1, 1, 1], "none")
 
 
 def test_precomputed_agreement_scores_are_reused(make_predictions):
     scores = AgreementScores(np.array([0.8, 0.0, 0.8, 0.8]), np.ones(4), 0.01)
-    view = apply_aggregation_config(
+    view = fit_ensemble(
         make_predictions(teachers(4)), AggregationConfig(robust="agreement"), scores
     )
     assert view.trust_weights.tolist() == [1, 0, 1, 1]
@@ -142,7 +141,7 @@ def test_precomputed_agreement_scores_are_reused(make_predictions):
 def test_no_teacher_is_downweighted_with_only_two_teachers(make_predictions):
     probs = teachers(2)
     probs[0] = probs[0, :, ::-1]
-    trust = apply_aggregation_config(
+    trust = fit_ensemble(
         make_predictions(probs), AggregationConfig(robust="agreement")
     ).trust_weights
     np.testing.assert_allclose(trust, 1)

@@ -8,6 +8,7 @@ from torch import nn
 
 import fedkd
 from fedkd._utils.files import read_json, write_json
+from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.priors import fit_ensemble
 from fedkd.calibration import Calibration, DecisionRule
@@ -103,7 +104,7 @@ def test_student_without_a_bias_is_reported_as_uncalibrated():
 def test_robust_aggregation_ignores_the_class_counts_of_an_attacker():
     probs = np.stack([risks(X), risks(X), np.tile([0.0, 1.0], (len(X), 1))], axis=1)
     ensemble = ArrayEnsemble(len(X), 2, np.ones(3), class_counts=probs.sum(axis=0), probs=probs)
-    view = fit_ensemble(ensemble, prior_strength=0, robust="median", max_client_weight=1)
+    view = fit_ensemble(ensemble, AggregationConfig(prior_strength=0, robust="median"))
     prior = Population(view, np.arange(len(X))).prior
     np.testing.assert_allclose(prior.frequencies, risks(X).mean(axis=0), atol=1e-3)
 

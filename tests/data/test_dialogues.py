@@ -7,7 +7,7 @@ from fedkd.app.tasks.task_type import make_plan
 from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.federation import split_federation
-from fedkd.data.readers.dialogues import join_context
+from fedkd.data.readers.cleaning import join_context
 from fedkd.errors import DataError, PolicyError, ScenarioError
 from tests.errors import codes, raises
 

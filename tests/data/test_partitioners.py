@@ -12,7 +12,7 @@ from flwr_datasets import partitioner as peers
 
 from fedkd._utils.seeds import derive_seed
 from fedkd.data.clients_config import ClientsConfig
-from fedkd.data.partitioners import partition_indices
+from fedkd.data.partition import partition_indices
 from fedkd.data.samples import Samples, hash_order
 from fedkd.errors import DataError
 

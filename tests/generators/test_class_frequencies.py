@@ -3,8 +3,12 @@
 import numpy as np
 import pytest
 
-from fedkd.generators.class_frequencies import noisy_frequencies, typical_rows_per_person
-from fedkd.generators.perturbation import COUNT_NOISE, Perturbation
+from fedkd.generators.perturbation import (
+    COUNT_NOISE,
+    Perturbation,
+    noisy_frequencies,
+    typical_rows_per_person,
+)
 
 SOURCES = [Perturbation(str(index).encode()) for index in range(2000)]
 

@@ -6,8 +6,7 @@ import numpy as np
 import pytest
 from sklearn.feature_extraction.text import CountVectorizer
 
-from fedkd.generators.selection import rank_texts
-from fedkd.generators.texts import TextKind
+from fedkd.generators.texts import TextKind, rank_texts
 
 RELATED = [f"good film number{index}" for index in range(30)]
 UNRELATED = [f"rates rise number{index}" for index in range(100)]

@@ -14,7 +14,7 @@ from fedkd.app.report.results import load_results
 from fedkd.app.report.sections.subclasses import subclass_section
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.base import Targets, concat_chunks
-from fedkd.methods.subclass.decoupled import SubclassTargets
+from fedkd.methods.subclass.targets import SubclassTargets
 from fedkd.models.output_layout import OutputLayout
 from server.classification.subclass_view import (
     choose_examples,

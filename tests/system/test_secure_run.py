@@ -14,6 +14,7 @@ from fedkd._utils.files import read_json, read_jsonl
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import PROB_FLOOR
 from fedkd.aggregation.means import mixture
+from fedkd.aggregation.priors import fit_ensemble
 from fedkd.aggregation.weights import scheme_weights
 from fedkd.app.audit.run import audit_seed
 from fedkd.app.experiment.runner import run_scenario
@@ -30,7 +31,6 @@ from fedkd.federation.privacy.secure_aggregation.plan import (
 from fedkd.federation.protocol.messages import parse_request
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.methods import parse_methods
-from fedkd.methods.aggregation import apply_aggregation_config
 from tests.errors import codes, events, raises
 from tests.system.dropouts import DropoutClients
 from tests.system.small import run, small
@@ -119,7 +119,7 @@ def test_class_prior_correction_is_applied_before_secure_aggregation(plain, tmp_
     folder = run(ten_clients(tmp_path, privacy=SECURE, aggregation=aggregation))
     names = tuple(sorted(read_json(plain.result)["clients"]))
     store = {"folder": plain.transfer_predictions, "clients": names, "client_sizes": np.ones(10)}
-    predictions = apply_aggregation_config(
+    predictions = fit_ensemble(
         TeacherPredictions(num_samples=150, num_classes=7, **store),
         AggregationConfig(**aggregation),
     )

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from fedkd.losses import gaussian_w2
-from fedkd.topics.aggregation import TopicAggregator
+from fedkd.topics.alignment import TopicAggregator
 from tests.oracles import gaussian_barycenter
 from tests.topics.synthetic import NUM_TOPICS, VOCAB_SIZE, make_teacher_outputs
 

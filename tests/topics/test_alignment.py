@@ -6,8 +6,8 @@ import numpy as np
 import ot
 import pytest
 
-from fedkd.topics.aggregation import TopicAggregator
 from fedkd.topics.alignment import (
+    TopicAggregator,
     TopicFeatures,
     align_topics,
     standardize,

@@ -12,9 +12,8 @@ from hypothesis import strategies as st
 from fedkd.errors import DataError
 from fedkd.topics.data.corpus import load_corpus
 from fedkd.topics.data.vocabulary import Vocabulary
-from fedkd.topics.metrics.coherence import C_V_WINDOW, NPMI_WINDOW, c_v, npmi
+from fedkd.topics.metrics.coherence import C_V_WINDOW, NPMI_WINDOW, c_v, count_cooccurrences, npmi
 from fedkd.topics.metrics.diversity import top_words
-from fedkd.topics.metrics.windows import count_cooccurrences
 from tests.errors import raises
 
 METRICS = {"c_npmi": (npmi, NPMI_WINDOW), "c_v": (c_v, C_V_WINDOW)}

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from fedkd.models.determinism import fork_rng
-from fedkd.topics.aggregation import TopicAggregator
+from fedkd.topics.alignment import TopicAggregator
 from fedkd.topics.loss import TopicDistillationLoss, TopicTargets
 from fedkd.topics.method import TopicMethod
 from fedkd.topics.model.inference import infer_posterior, raw_logits, word_distributions

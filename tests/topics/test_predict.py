@@ -24,11 +24,15 @@ from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.model.files import save_topic_model
 from fedkd.topics.model.inference import topic_word_scores
 from fedkd.topics.model.inputs import DocumentInputs
-from fedkd.topics.model.lsa import WEIGHTS_FILE, load_lsa
 from fedkd.topics.model.network import build_network
 from fedkd.topics.model.predict import filter_to_vocabulary, load_predictor
 from fedkd.topics.model.settings import student_settings
-from fedkd.topics.model.text_encoder import fit_text_encoder, load_text_encoder
+from fedkd.topics.model.text_encoder import (
+    WEIGHTS_FILE,
+    fit_text_encoder,
+    load_lsa,
+    load_text_encoder,
+)
 from fedkd.topics.model.training import train_network
 from tests.errors import raises
 from tests.tiny_bert import write_tiny_bert

@@ -29,8 +29,7 @@ from fedkd.app.tasks.classification.privacy_units import count_people
 from fedkd.app.tasks.task_type import get_task
 from fedkd.data.config import LabelsConfig
 from fedkd.data.federation import Federation, PublicSets, forget_large_splits
-from fedkd.data.records import encode_groups
-from fedkd.data.samples import Samples
+from fedkd.data.samples import Samples, encode_groups
 from fedkd.data.schema.common_values import find_common_values
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs

@@ -20,7 +20,7 @@ from fedkd.data.bins import Bins
 from fedkd.data.readers.cleaning import all_numeric, to_class_name, to_label
 from fedkd.data.readers.sources import ResolvedSource, read_source
 from fedkd.data.readers.tables import NPZ_SUFFIX, AllColumns, ColumnNames
-from fedkd.data.records import record_keys
+from fedkd.data.samples import record_keys
 from fedkd.data.schema import DataSchema
 from fedkd.data.schema.cells import parse_number
 from fedkd.data.schema.draft import MIN_PARSED_FRACTION, MIN_TEXT_WORDS, infer_type

@@ -33,7 +33,7 @@ from fedkd.app.scenario.load import parse_scenario, read_values, resolve_plugins
 from fedkd.app.scenario.paths import resolve_paths, unresolve_paths
 from fedkd.data.config import DataConfig
 from fedkd.data.frames import FrameWriter, client_frames, is_frame
-from fedkd.data.partitioners import apply_partitioner
+from fedkd.data.partition import apply_partitioner
 from fedkd.data.schema import DataSchema
 from fedkd.data.tensors import converted_type, has_tensors, is_batch, to_frame
 from fedkd.data.types.text import TextPairs

@@ -17,7 +17,6 @@ from fedkd._utils.arrays import Float64Array
 from fedkd._utils.columns import Cells, Coded, to_cells
 from fedkd._utils.text import NA_MARKERS, to_number, to_text
 from fedkd.data.bins import assign_bins, bin_names
-from fedkd.data.readers.dialogues import join_context
 from fedkd.data.readers.images import apply_image_schema
 from fedkd.data.readers.tables import INPUT_ROLE, ColumnNames, RawTable, Table
 from fedkd.data.samples import MAX_LISTED, format_truncated
@@ -31,6 +30,7 @@ HOLD_OUT_HINT = "To test on held-out training samples, set only `data.source = {
 _INTEGRAL_FLOAT = re.compile(r"(-?(?:0|[1-9]\d*))\.0+", re.ASCII)
 _INDEX = re.compile(r"0|[1-9]\d{0,8}", re.ASCII)
 _NUMBER = re.compile(r"[+-]?\d+(\.\d+)?", re.ASCII)
+SEPARATOR = " [SEP] "
 
 
 def clean_tables(
@@ -335,3 +335,47 @@ def _labels(raw: RawTable, origin: str, columns: ColumnNames) -> Coded:
             message = f"The labels include both $value and {to_class_name(spelling)!r}. Use one."
             raise DataError(message, value=spelling, file=origin, code="inconsistent_labels")
     return cells.rename(names)
+
+
+def join_context(
+    texts: Sequence[str], dialogues: Sequence[str], turns: Sequence[str], count: int
+) -> tuple[list[str], list[int]]:
+    """Append up to ``count`` previous turns of its dialogue to each text, most recent first.
+
+    This follows KNOT's reference code, which appends up to eight previous turns.
+
+    Empty texts stay empty and are never used as context. Rows may be in any order, and ties between
+    turn numbers are broken by row order.
+
+    Args:
+        texts: The utterance of each row.
+        dialogues: The dialogue ID of each row.
+        turns: The turn number of each row, as written in the file.
+        count: Maximum number of previous turns to append.
+
+    Returns:
+        The joined texts, and the indices of rows without a dialogue ID or turn number.
+    """
+    joined = list(texts)
+    invalid = []
+    members: dict[str, list[tuple[float, int]]] = defaultdict(list)
+    for row, (dialogue, turn) in enumerate(zip(dialogues, turns, strict=True)):
+        number = _parse_turn(turn)
+        if not dialogue or number is None:
+            invalid.append(row)
+        elif texts[row]:
+            members[dialogue].append((number, row))
+    for rows in members.values():
+        order = [row for _, row in sorted(rows)]
+        for position, row in enumerate(order):
+            previous = order[max(0, position - count) : position]
+            joined[row] = SEPARATOR.join(texts[index] for index in (row, *reversed(previous)))
+    return joined, invalid
+
+
+def _parse_turn(text: str) -> float | None:
+    try:
+        number = float(text)
+    except ValueError:
+        return None
+    return number if math.isfinite(number) else None

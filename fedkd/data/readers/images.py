@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from fedkd.data.readers.tables import ColumnNames, RawTable, Table
+from fedkd.data.samples import format_truncated
 from fedkd.data.types.image import Images
 from fedkd.data.types.pixels import FULL_RANGES
 from fedkd.errors import Notice
@@ -30,7 +31,6 @@ _GROUPING = re.compile(
     re.IGNORECASE,
 )
 _SITE = re.compile(r"(site|hospital|clinic|cent(er|re)|client)([\W_]+\w+|\w|\d+)", re.IGNORECASE)
-_MAX_LISTED = 4
 
 
 def find_images(folder: Path) -> Iterator[str]:
@@ -71,7 +71,7 @@ def read_image_folder(
     if not metadata:
         cells = _read_directories(files, folder.name, infer=columns.infer_images)
         if "site" in cells and columns.label == "label" and columns.domain is None:
-            sites = _truncate(sorted(set(cells["site"])))
+            sites = format_truncated(sorted(set(cells["site"])))
             text = (
                 f"The directories {sites} in {origin} are read as sites, not as classes. Set "
                 "`data.domain_column = 'site'` to confirm, or `data.label_column = 'site'`."
@@ -158,11 +158,7 @@ def _report_skipped(
     suffixes = Counter(f.suffix.lower() or f.name for f in files if not _NOT_DATA.fullmatch(f.name))
     if not suffixes:
         return []
-    kinds = _truncate([f"{count} {suffix}" for suffix, count in suffixes.most_common()])
+    kinds = format_truncated([f"{count} {suffix}" for suffix, count in suffixes.most_common()])
     remedy = "list them in the metadata file" if has_metadata else "convert them to PNG or JPEG"
     text = f"Skipped {suffixes.total()} files in {origin} ({kinds}). To use them, {remedy}."
     return [Notice(text, code="skipped_files", count=suffixes.total(), suffixes=dict(suffixes))]
-
-
-def _truncate(names: Sequence[str]) -> str:
-    return ", ".join(names[:_MAX_LISTED]) + (", …" if names[_MAX_LISTED:] else "")

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import math
 import re
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -24,6 +23,7 @@ from fedkd.data.schema.cells import (
     split_amount,
     to_datetime,
 )
+from fedkd.data.schema.common_values import count_words
 from fedkd.data.schema.differences import find_nearly_equal
 from fedkd.data.schema.model import (
     MAX_CATEGORIES,
@@ -324,14 +324,7 @@ def is_free_text(cells: Coded) -> bool:
 
 def frequent_words(texts: Iterable[str], min_count: int, groups: Sequence[str] = ()) -> list[str]:
     """Return the lowercase words of the most texts or ``groups``, and of at least ``min_count``."""
-    word_sets: Iterable[set[str]] = (set(find_words(text)) for text in texts)
-    if groups:
-        by_person: dict[str, set[str]] = defaultdict(set)
-        for person, words in zip(groups, word_sets, strict=True):
-            by_person[person] |= words
-        word_sets = by_person.values()
-    counts = Counter(chain.from_iterable(word_sets))
-    frequent = _most_common(counts, min_count, MAX_WORDS)
+    frequent = _most_common(count_words(Coded.of(texts), groups), min_count, MAX_WORDS)
     # Out of context, ICU may split a word again, and a schema could not list it.
     return [word for word in frequent if find_words(word) == [word]]
 

@@ -13,12 +13,16 @@ import json
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NotRequired, TypedDict
+from typing import IO, Any, NotRequired, TypedDict
+
+import numpy as np
 
 from fedkd._utils.cache.memory import SizedCache
+from fedkd._utils.columns import Coded
 from fedkd._utils.files import atomic_open, read_rows, write_rows
 from fedkd._utils.mapped_files import MappedFile
-from fedkd.data.types import get_input_type, table_file
+from fedkd.data.schema import DataSchema
+from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
 from fedkd.data.types.table import TableRows
@@ -29,7 +33,8 @@ INPUTS_SUFFIX = ".inputs"
 _HEADER_SIZE = 64  # holds the type's name, and keeps the arrays after it aligned
 _MIN_CACHED_BYTES = 2**20
 _MAX_CACHED_BYTES = 2**27
-_TABLE_HEADER = table_file.FORMAT_NAME.encode().ljust(_HEADER_SIZE)
+_TABLE_HEADER = b"coded table".ljust(_HEADER_SIZE)
+_WORD = 8  # bytes of the header's length, and the alignment of the arrays
 
 
 class StoredDataset(TypedDict):
@@ -59,7 +64,7 @@ def write_dataset(
         with atomic_open(path.with_suffix(INPUTS_SUFFIX)) as file:
             if type(inputs) is TableRows:
                 file.write(_TABLE_HEADER)
-                table_file.write_table(inputs, file)
+                _write_table(inputs, file)
             else:
                 _write(inputs, file)
     write_rows(path, {"text" if is_text else "key": keys or inputs.content_keys(), **columns})
@@ -73,7 +78,7 @@ def load_dataset(path: Path, *, missing_ok: bool = False) -> StoredDataset:
     if "key" in rows or (not rows and binary.is_file()):
         buffer = memoryview(MappedFile(binary))
         is_coded = buffer[:_HEADER_SIZE] == _TABLE_HEADER
-        inputs = table_file.read_table(buffer[_HEADER_SIZE:]) if is_coded else _parse(buffer)
+        inputs = _read_table(buffer[_HEADER_SIZE:]) if is_coded else _parse(buffer)
     dataset: StoredDataset = {"inputs": inputs, "label": rows.get("label", [])}
     if "group" in rows:
         dataset["group"] = rows["group"]
@@ -124,7 +129,7 @@ def serialized_size(path: Path) -> int:
     if stored[:_HEADER_SIZE] != _TABLE_HEADER:
         return len(stored)
     buffer = io.BytesIO()
-    _write(table_file.read_table(stored[_HEADER_SIZE:]), buffer)
+    _write(_read_table(stored[_HEADER_SIZE:]), buffer)
     return buffer.tell()
 
 
@@ -173,3 +178,39 @@ def fingerprint(items: Iterable[str]) -> str:
         hasher.update(len(data).to_bytes(8, "big"))
         hasher.update(data)
     return hasher.hexdigest()
+
+
+def _write_table(rows: TableRows, file: IO[bytes]) -> None:
+    """Write a JSON header with the rows' own categories, then the numbers, codes and row hashes.
+
+    Jobs use :meth:`TableRows.write` instead. They are untrusted, and with codes a small one could
+    stand for any amount of text.
+    """
+    strings = [cells.coded for cells in rows.strings]
+    values = [cells.values.tolist() for cells in strings]
+    header = json.dumps({"num_rows": len(rows), "values": values, **rows.schema}).encode()
+    header += b" " * (-len(header) % _WORD)
+    file.write(len(header).to_bytes(_WORD, "little") + header)
+    file.write(np.asarray(rows.numbers, "<f8").ravel("F").data)
+    file.writelines(cells.codes.astype("<i4").data for cells in strings)
+    file.write(rows.hashes.tobytes())
+
+
+def _read_table(buffer: memoryview) -> TableRows:
+    """Invert :func:`_write_table` without copying. Raise ``ValueError`` if it is truncated."""
+    offset = _WORD + int.from_bytes(buffer[:_WORD], "little")
+    header = json.loads(bytes(buffer[_WORD:offset]))
+    columns = tuple(header["columns"])
+    categorical = tuple(header["categorical"])
+    num_rows = header["num_rows"]
+    width = len(columns) - len(categorical)
+    numbers = np.frombuffer(buffer, "<f8", num_rows * width, offset).reshape(width, num_rows).T
+    offset += numbers.nbytes
+    strings = []
+    for values in header["values"]:
+        codes = np.frombuffer(buffer, "<i4", num_rows, offset)
+        strings.append(Coded(np.array(values, object), codes))
+        offset += codes.nbytes
+    schema = DataSchema.model_validate(header["data_schema"]) if "data_schema" in header else None
+    rows = TableRows(columns, categorical, numbers, tuple(strings), schema)
+    return rows.with_hashes(np.frombuffer(buffer, "S32", num_rows, offset))

@@ -17,8 +17,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd.data.records import encode_groups
-from fedkd.data.samples import hash_texts
+from fedkd.data.samples import encode_groups, hash_texts
 from fedkd.data.types import to_inputs
 from fedkd.errors import PolicyError
 from fedkd.federation.releases.statistic import PrivateData

@@ -28,8 +28,7 @@ from fedkd.generators.moments import GramCode
 from fedkd.generators.perturbation import COUNT_NOISE, Perturbation, SampleWeights
 from fedkd.generators.tables.classifier import fit_classifier
 from fedkd.generators.tables.copula import fit_copula
-from fedkd.generators.tables.generator import TableGenerator
-from fedkd.generators.tables.layout import TableLayout
+from fedkd.generators.tables.generator import TableGenerator, TableLayout
 from fedkd.generators.tables.moments import ClassSums, TableMoments
 
 MAX_BINS = 48

@@ -45,7 +45,6 @@ MODULES_DIR = "sentence_modules"  # a final student's own copy of its encoder
 
 # Chosen on held-out training samples of banking77 and clinc150.
 OPEN_SET_L2_STRENGTH = 2.5
-OPEN_SET_ITERATIONS = 20
 
 
 class EncoderModel(ShallowModel):
@@ -56,6 +55,7 @@ class EncoderModel(ShallowModel):
     cheap_training = True
     cosine_decay = True
     is_portable = True
+    open_set_iterations = 20  # enough to learn rare classes, and chosen with the L2 strength
 
     model: Literal["encoder"] = "encoder"
     epochs: Epochs = 20
@@ -95,12 +95,6 @@ class EncoderModel(ShallowModel):
         """Return a linear head on the same encoder."""
         encoder = self.model_dump(include={"name", "max_length", "dtype", "eval_batch_tokens"})
         return EncoderModel(**encoder, l2_strength=OPEN_SET_L2_STRENGTH)
-
-    def open_set_steps(self, num_samples: int) -> int:
-        """Return the length of an open-set model's schedule, long enough to learn rare classes."""
-        if self.uses_lbfgs:
-            return OPEN_SET_ITERATIONS
-        return super().open_set_steps(num_samples)
 
     def check_packages(self) -> None:
         """Require sentence-transformers."""

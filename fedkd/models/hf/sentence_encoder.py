@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import hashlib
+import os
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property, lru_cache, partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
 import torch
+from pydantic import TypeAdapter
 
 from fedkd._utils.arrays import Float32Array, Float64Array, Int32Array, Int64Array
+from fedkd._utils.cache.keys import digest, environment_key
+from fedkd._utils.cache.stages import CACHE_VARIABLE
 from fedkd._utils.cache.texts import cached_embeddings
-from fedkd._utils.files import modification_stamp, read_json_or_none
+from fedkd._utils.files import hash_directory, modification_stamp, read_json_or_none, write_json
 from fedkd._utils.imports import import_optional, require
 from fedkd._utils.offload import OFFLOAD, embedding_device_type, run_embedding
 from fedkd._utils.progress import track
@@ -23,20 +28,19 @@ from fedkd.models.base import Precision
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hf import loading
 from fedkd.models.hf.allow_list import check_model_dir
-from fedkd.models.hf.encoder_info import (
-    SOURCES,
-    EncoderInfo,
-    TokenizerInfo,
-    info_file,
-    read_info,
-    write_info,
-)
 from fedkd.models.hf.hub import find_base_model, model_files, model_load_error, resolve_model_dir
 from fedkd.models.hf.tokenization import TokenInputs, static_tokenizer
 from fedkd.models.inputs import eval_batches
 from fedkd.models.pipeline import collect_rows, to_device
 from fedkd.models.runtime import use_hardware
 
+SOURCES = (  # all of fedkd's code that can change an embedding or a description
+    "models/hf/allow_list.py",
+    "models/hf/loading.py",
+    "models/hf/sentence_encoder.py",
+    "models/hf/tokenization.py",
+    "models/pipeline.py",
+)
 EVAL_BATCH_SIZE = 64
 # Incomplete batches are filled with repeated texts, so a larger token budget slows small inputs.
 # CUDA needs a few thousand tokens before a small encoder's kernels outlast their launches.
@@ -45,6 +49,69 @@ MAX_LABEL_TOKENS = 128
 MODEL2VEC = "model2vec"
 Collate = Callable[[Int64Array, int], dict[str, Any]]
 """Maps sample indices, shape (batch_size,), and a padded length to the network's input."""
+
+
+@dataclass(frozen=True)
+class TokenizerInfo:
+    """The tokenizer metadata needed to count truncated and unknown tokens without Transformers.
+
+    Attributes:
+        definition: The tokenizer in the JSON format of the ``tokenizers`` library.
+        unk_token_id: ID of the unknown token, if there is one.
+        num_special_tokens: Number of tokens that are added to each text.
+    """
+
+    definition: str = field(repr=False)
+    unk_token_id: int | None
+    num_special_tokens: int
+
+    @classmethod
+    def of(cls, tokenizer: Any) -> Self | None:
+        """Describe a Transformers tokenizer, or return None if it has no JSON definition."""
+        backend = getattr(tokenizer, "backend_tokenizer", None)
+        if backend is None:
+            return None
+        return cls(backend.to_str(), tokenizer.unk_token_id, tokenizer.num_special_tokens_to_add())
+
+
+@dataclass(frozen=True)
+class EncoderInfo:
+    """The properties of an encoder that has been loaded successfully.
+
+    It is cached on disk, since importing Transformers and loading a model takes longer than
+    training heads on cached embeddings.
+
+    Attributes:
+        fingerprint: Hash of the weights, tokenizer and settings.
+        max_tokens: Length to which texts are truncated.
+        embedding_dim: Size of one embedding.
+        is_static: Whether it averages static token embeddings instead of running a transformer.
+        tokenizer: Its tokenizer, unless only Transformers can run it.
+    """
+
+    fingerprint: str
+    max_tokens: int
+    embedding_dim: int
+    is_static: bool
+    tokenizer: TokenizerInfo | None
+
+
+def info_file(name: str, max_tokens: int | None) -> Path | None:
+    """Return the cache path of an encoder's description, or None if ``FEDKD_CACHE`` is "off".
+
+    Like the Hub's files, it belongs to no run, so the default is the user's cache directory. The
+    file name covers the content of the model's files, the code that loads them and its libraries.
+    """
+    setting = os.environ.get(CACHE_VARIABLE)
+    if setting == "off":
+        return None
+    root = setting or Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "fedkd")
+    contents = [hash_directory(folder, "") for folder in model_files(name)]
+    key = digest([environment_key(SOURCES), contents, max_tokens])
+    return Path(os.path.expanduser(root), "encoders", f"{key}.json")  # noqa: PTH111  # never raises
+
+
+_INFO_ADAPTER = TypeAdapter(EncoderInfo)
 
 
 @dataclass(frozen=True)
@@ -249,11 +316,13 @@ def open_sentence_encoder(name: str, max_tokens: int | None = None) -> SentenceE
     """
     require("sentence_transformers")  # not only once a text is missing from the cache
     file = info_file(name, max_tokens)
-    if file and (info := read_info(file)):
-        return SentenceEncoder(name, info)
+    if file is None:
+        return load_sentence_encoder(name, max_tokens)
+    with suppress(OSError, ValueError):  # It may be missing or corrupt.
+        return SentenceEncoder(name, _INFO_ADAPTER.validate_json(file.read_bytes()))
     encoder = load_sentence_encoder(name, max_tokens)
-    if file:
-        write_info(file, encoder.info)
+    with suppress(OSError):  # The directory may be read-only.
+        write_json(file, asdict(encoder.info))
     return encoder
 
 

@@ -31,12 +31,13 @@ from fedkd.models.modules.adapter import (
     ModuleClassifier,
     copy_module,
     eval_logits,
+    find_head,
+    find_row_mixing,
     forward,
     isolated,
     to_batch,
 )
 from fedkd.models.modules.batches import BatchFormat
-from fedkd.models.modules.layers import find_head, find_row_mixing
 from fedkd.models.runtime import unwrap
 from fedkd.models.serialization import read_metadata, read_weights, save_classifier
 from fedkd.models.shallow import DenseNetwork

@@ -18,7 +18,7 @@ from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array, Int64Array
 from fedkd._utils.progress import track
 from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.errors import ModelError, Notice
-from fedkd.models.base import Classifier, ClassifierWrapper, SoftLabelClassifier, TrainableModel
+from fedkd.models.base import Classifier, SoftLabelClassifier, TrainableModel
 from fedkd.models.determinism import fork_rng
 from fedkd.models.head import LinearProbe, capture_inputs, output_layer, pool_features
 from fedkd.models.hf.encoder import EncoderModel
@@ -196,7 +196,7 @@ def _fit_new_head(
     groups: Sequence[str],
 ) -> bool:
     """Fit a linear probe, since a random head distorts pretrained features (Kumar et al., 2022)."""
-    is_wrapped = isinstance(classifier, ClassifierWrapper)
+    is_wrapped = hasattr(classifier, "inner")
     inner = classifier.inner if is_wrapped else classifier
     layer = output_layer(inner.module)
     if layer is None or not vars(layer).get("needs_probe"):

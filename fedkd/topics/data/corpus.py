@@ -23,9 +23,16 @@ from fedkd.data.readers.tables import ColumnNames
 from fedkd.data.samples import format_truncated
 from fedkd.errors import DataError, Notice, closest
 from fedkd.topics.config import PreprocessingConfig
-from fedkd.topics.data.documents import TokenizedDocuments, concat_documents, encode_labels
+from fedkd.topics.data.documents import (
+    CORPUS_FILE,
+    VOCABULARY_FILE,
+    TokenizedDocuments,
+    concat_documents,
+    encode_labels,
+    is_octis,
+    read_octis,
+)
 from fedkd.topics.data.generated import NAME, generate_topic_corpus
-from fedkd.topics.data.octis import CORPUS_FILE, VOCABULARY_FILE, is_octis, read_octis
 
 CorpusSource = str | Sequence[str] | dict[str, str]
 

@@ -1,17 +1,21 @@
-"""Tokenized documents, the common output format of all topic corpus readers."""
+"""Tokenized documents, and their OCTIS directory format (Terragni et al., EACL 2021)."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd.data.readers.cleaning import match_class_names, sort_class_names
+from fedkd.data.readers.cleaning import match_class_names, sort_class_names, to_class_name
+from fedkd.data.readers.sources import read_class_names
 from fedkd.errors import DataError, closest
 
 SPLITS = ("train", "val", "test")
+CORPUS_FILE = "corpus.tsv"
+VOCABULARY_FILE = "vocabulary.txt"
 
 
 @dataclass(frozen=True)
@@ -84,3 +88,82 @@ def encode_labels(
                 hint=f"Add it to labels.json or use one of: {', '.join(names)}.",
             )
     return np.array([index_of[label] for label in labels], np.int64), names
+
+
+def is_octis(folder: Path) -> bool:
+    """Return whether a directory contains an OCTIS ``corpus.tsv`` file."""
+    return (folder / CORPUS_FILE).is_file()
+
+
+def read_octis(
+    folder: Path, name: str, declared: Sequence[str] | None = None
+) -> tuple[TokenizedDocuments, tuple[str, ...]]:
+    """Read the documents and the vocabulary (in file order) of an OCTIS directory.
+
+    ``corpus.tsv`` has no header. Its columns are the preprocessed text, an optional split (train,
+    val or test; train by default) and an optional label.
+
+    Args:
+        folder: Directory with corpus.tsv, vocabulary.txt and optionally labels.json.
+        name: Name of the directory in error messages.
+        declared: Class names for integer labels. Overrides labels.json.
+
+    Raises:
+        DataError: If a file is missing or malformed.
+    """
+    vocabulary = _read_vocabulary(folder / VOCABULARY_FILE, f"{name}/{VOCABULARY_FILE}")
+    origin = f"{name}/{CORPUS_FILE}"
+    lines = _read_lines(folder / CORPUS_FILE, origin)
+    rows = [[_unquote(field) for field in line.split("\t")] for line in lines]
+    origins = tuple((origin, number) for number in range(1, len(rows) + 1))
+    splits = tuple(_parse_split(row, number, origin) for number, row in enumerate(rows, start=1))
+    values = [to_class_name(row[2]) if len(row) > 2 else "" for row in rows]
+    labels: Int64Array | None = None
+    names: tuple[str, ...] = ()
+    if any(values):
+        file = folder / "labels.json"
+        declared = declared or (read_class_names(file) if file.is_file() else None)
+        labels, names = encode_labels(values, declared, origins)
+    tokens = tuple(tuple(row[0].split()) for row in rows)
+    return TokenizedDocuments(tokens, splits, origins, labels, names), vocabulary
+
+
+def _read_vocabulary(file: Path, origin: str) -> tuple[str, ...]:
+    if not file.is_file():
+        raise DataError(f"{origin} is missing. It must list one word per line.", code="not_found")
+    words = tuple(word for word in (line.strip() for line in _read_lines(file, origin)) if word)
+    if len(set(words)) != len(words):
+        repeated = next(word for index, word in enumerate(words) if word in words[:index])
+        raise DataError(f"{origin} lists $value twice.", value=repeated, code="duplicate_word")
+    return words
+
+
+def _read_lines(file: Path, origin: str) -> list[str]:
+    try:
+        text = file.read_text(encoding="utf-8-sig")
+    except UnicodeDecodeError as error:
+        raise DataError(f"{origin} must be encoded as UTF-8.", code="bad_encoding") from error
+    # str.splitlines would also split at Unicode separators inside a document.
+    lines = text.replace("\r\n", "\n").split("\n")
+    lines = lines[:-1] if lines[-1] == "" else lines
+    if not lines:
+        raise DataError(f"{origin} is empty.", code="empty_file")
+    return lines
+
+
+def _unquote(field: str) -> str:
+    """Remove the CSV quoting that pandas adds to some fields."""
+    quoted = len(field) > 1 and field[0] == field[-1] == '"'
+    return field[1:-1].replace('""', '"') if quoted else field
+
+
+def _parse_split(row: Sequence[str], number: int, origin: str) -> str:
+    split = row[1].strip() if len(row) > 1 else "train"
+    if split not in SPLITS:
+        raise DataError(
+            f"The split in row {number} of {origin} must be train, val or test, got $value.",
+            code="unknown_split",
+            value=split,
+            hint="Use three tab-separated columns: text, split and label.",
+        )
+    return split

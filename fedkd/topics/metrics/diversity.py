@@ -52,25 +52,3 @@ def near_duplicates(topics: IntegerArray) -> float:
     shared = (topics[:, None, :, None] == topics[None, :, None, :]).sum(axis=(2, 3))
     np.fill_diagonal(shared, 0)
     return float((2 * shared.max(axis=1) >= topics.shape[1]).mean())
-
-
-def irbo(topics: IntegerArray, p: float = 0.9) -> float:
-    """Return inverted rank-biased overlap (RBO): 1 minus the mean RBO over all topic pairs.
-
-    See Bianchi et al., "Pre-training is a Hot Topic", ACL 2021. Uses extrapolated RBO at depth
-    k = ``top_k`` (Webber et al., TOIS 2010, eq. 32): X_k/k · p^k + (1 - p)/p · Σ_d X_d/d · p^d,
-    where X_d is the overlap of two top-d lists. Ranges from 0 (identical rankings) to 1 (disjoint).
-    ``topics`` contains ranked word indices, shape (num_topics >= 2, top_k).
-    """
-    top_k = topics.shape[1]
-    unique, column = np.unique(topics, return_inverse=True)
-    column = column.reshape(topics.shape)
-    occurrence = np.zeros((len(topics), len(unique)))
-    first, second = np.triu_indices(len(topics), 1)
-    overlap = np.zeros(len(first))
-    for depth in range(1, top_k + 1):
-        occurrence[np.arange(len(topics)), column[:, depth - 1]] = 1
-        agreement = (occurrence @ occurrence.T)[first, second] / depth
-        overlap += (1 - p) / p * agreement * p**depth
-    overlap += agreement * p**top_k
-    return float(1 - overlap.mean())

@@ -9,9 +9,15 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Int64Array
-from fedkd.topics.metrics.coherence import C_V_WINDOW, NPMI_WINDOW, c_v, npmi
-from fedkd.topics.metrics.diversity import diversity, irbo, near_duplicates
-from fedkd.topics.metrics.windows import Cooccurrence, count_cooccurrences
+from fedkd.topics.metrics.coherence import (
+    C_V_WINDOW,
+    NPMI_WINDOW,
+    Cooccurrence,
+    c_v,
+    count_cooccurrences,
+    npmi,
+)
+from fedkd.topics.metrics.diversity import diversity, near_duplicates
 
 
 @dataclass(frozen=True)
@@ -38,7 +44,6 @@ class TopicEvaluator:
             "npmi": _defined(coherence.mean),
             "c_v": _defined(c_v(self.c_v_counts, topics).mean),
             "diversity": diversity(topics),
-            "irbo": irbo(topics),
             "near_duplicates": near_duplicates(topics),
             "npmi_by_topic": [_defined(value) for value in coherence.per_topic],
             "topics": [[self.vocabulary[word] for word in topic] for topic in topics],

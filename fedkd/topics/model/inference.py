@@ -11,7 +11,7 @@ from scipy.sparse import csr_array
 from torch import Tensor
 
 from fedkd._utils.arrays import BoolArray, Float64Array, FloatArray, softmax
-from fedkd.topics.metrics.perplexity import perplexity
+from fedkd.errors import DataError
 from fedkd.topics.model.inputs import DocumentInputs
 from fedkd.topics.model.lda import LDA, fold_in
 from fedkd.topics.model.network import TopicNetwork, check_documents, on_device
@@ -183,3 +183,19 @@ def held_out_likelihood(words: FloatArray, bags: csr_array) -> HeldOutLikelihood
     log_probs = np.log((1 - SMOOTHING) * probs + SMOOTHING / words.shape[1])
     total = np.bincount(row, bags.data * log_probs, bags.shape[0]).astype(np.float64)
     return HeldOutLikelihood(total, np.asarray(bags.sum(1), np.float64))
+
+
+def perplexity(log_likelihood: float, num_tokens: float) -> float:
+    """Return the per-token perplexity, given the total log-likelihood in nats.
+
+    Raises:
+        DataError: If the log-likelihood is positive or NaN, or there are no tokens.
+    """
+    if not num_tokens > 0 or not log_likelihood <= 0:
+        raise DataError(
+            "Perplexity needs a log-likelihood <= 0 and a positive token count, got $value.",
+            code="undefined_perplexity",
+            value=(log_likelihood, num_tokens),
+            hint="Check that the test documents contain in-vocabulary words.",
+        )
+    return float(np.exp(-log_likelihood / num_tokens))

@@ -17,7 +17,7 @@ from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.errors import FedkdError
-from fedkd.models.base import ClassifierWrapper
+from fedkd.models.runtime import unwrap
 from fedkd.models.tabular.estimator import EstimatorStudent
 from fedkd.models.tabular.inspection import column_importance
 
@@ -66,7 +66,7 @@ def features_section(result: SeedResult, method: str) -> str:
 
 def _rename_rare_features(student: TrainedClassifier, common: Mapping[str, Sequence[str]]) -> None:
     """Hide rare categories and words in an estimator's encoder. It then cannot read rows."""
-    model = student.model.inner if isinstance(student.model, ClassifierWrapper) else student.model
+    model = unwrap(student.model)
     if isinstance(model, EstimatorStudent):
         for by_column in (model.encoder.categories, model.encoder.words):
             for name, values in by_column.items():

@@ -16,6 +16,7 @@ from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import read_json
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.means import mixture
+from fedkd.aggregation.priors import fit_ensemble
 from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.app.report.metrics import Metric
 from fedkd.app.report.results import read_result
@@ -29,7 +30,6 @@ from fedkd.data.server_data import ServerDataset
 from fedkd.federation.protocol.encoding import prediction_mask
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.methods.aggregation import apply_aggregation_config
 from fedkd.metrics.scores import METRIC_NAMES, compute_scores
 from fedkd.models import TrainableModel, classifier, parse_model
 from fedkd.models.determinism import single_thread
@@ -136,7 +136,7 @@ def _validation_targets(
     inputs = folder.public_inputs("transfer")
     predictions = _read_predictions(folder, len(inputs), sizes)
     if scenario.data.has_test_set:  # otherwise, the run's own evaluation is uncorrected too
-        predictions = apply_aggregation_config(predictions, AggregationConfig())
+        predictions = fit_ensemble(predictions, AggregationConfig())
     samples = student_samples(scenario.data, len(inputs), folder.read_manifest().num_augmented)
     covered, indices = samples.split(predictions)
     student: TrainableModel = parse_model(scenario.student, "student")

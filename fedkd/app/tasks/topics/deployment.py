@@ -49,7 +49,7 @@ from fedkd.topics.data.corpus import (
     check_stop_words,
     is_pretokenized,
 )
-from fedkd.topics.data.octis import is_octis, read_octis
+from fedkd.topics.data.documents import is_octis, read_octis
 from fedkd.topics.model.factory import check_topic_packages, load_embeddings
 from fedkd.topics.model.settings import (
     TopicModelSettings,

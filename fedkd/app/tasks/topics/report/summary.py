@@ -23,13 +23,12 @@ TOPIC_METRIC_SPECS = {
     "npmi_raw": Metric("NPMI by raw β"),
     "c_v": Metric("C_V"),
     "diversity": Metric("Diversity"),
-    "irbo": Metric("IRBO"),
     "near_duplicates": Metric("Near-duplicate topics", False, "duplicates"),
     "perplexity": Metric("Perplexity", higher_is_better=False, decimals=0),
     "accuracy": Metric("Accuracy of θ", short_name="acc"),
     "num_parameters": Metric("Parameters", higher_is_better=False, decimals=0),
 }
-_TESTED = ("npmi", "c_v", "diversity", "irbo", "perplexity", "accuracy")
+_TESTED = ("npmi", "c_v", "diversity", "perplexity", "accuracy")
 _PRINTED = ("npmi", "near_duplicates", "perplexity", "accuracy")
 BEST_TEACHERS = "teachers: best"
 MEAN_TEACHERS = "teachers: mean"

@@ -22,8 +22,8 @@ from fedkd.errors import rescope_error_key
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.determinism import single_thread
 from fedkd.models.training.checkpoints import checkpointing
-from fedkd.topics.aggregation import TopicAggregator
 from fedkd.topics.alignment import (
+    TopicAggregator,
     TopicFeatures,
     align_topics,
     standardize,

@@ -20,10 +20,10 @@ from fedkd.topics.method import TopicMethod
 from fedkd.topics.metrics.coherence import npmi
 from fedkd.topics.metrics.diversity import diversity, top_words
 from fedkd.topics.metrics.evaluation import TopicEvaluator
-from fedkd.topics.metrics.perplexity import perplexity
 from fedkd.topics.model.inference import (
     evaluate_likelihood,
     infer_posterior,
+    perplexity,
     word_distributions,
 )
 
