@@ -52,16 +52,16 @@ def init_deployment(root: Path, names: Sequence[str], host: str, port: int, file
         text = f"min_reply_seconds = 0\n{text}"
         (folder / "client.toml").write_text(f"{text}\n{table}")
         set_policy(folder)
-        _set_key(folder, bytes([index]) * 32)  # A random one would make results vary.
+        set_perturbation_key(folder, bytes([index]) * 32)  # A random one would make results vary.
 
 
 def share_noise(client: Path, simulated: Path) -> None:
     """Give a deployed client the key of a simulated one, so that their results can be equal."""
     perturbation = load_client(simulated).perturbation
     if perturbation is not None:
-        _set_key(client, perturbation.key)
+        set_perturbation_key(client, perturbation.key)
 
 
-def _set_key(client: Path, key: bytes) -> None:
-    (client / "state").mkdir(mode=0o700, exist_ok=True)
+def set_perturbation_key(client: Path, key: bytes) -> None:
+    (client / "state").mkdir(mode=0o700, parents=True, exist_ok=True)
     write_secret(client / "state" / PERTURBATION_KEY_FILE, key)

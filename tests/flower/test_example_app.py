@@ -1,4 +1,4 @@
-"""The example app runs with `flwr run` on Flower's own, unmodified executables."""
+"""The example app runs with `flwr run` on Flower's own executables."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ import torch
 
 from fedkd._utils.processes import terminate_tree
 from fedkd.federation.run_directory import RunDirectory
+from tests.deploy.federation import set_perturbation_key
 from tests.errors import events
+from tests.flower import preloaded
 from tests.system.anchored import held_out_losses
 from tests.system.deployment import free_ports
 
@@ -28,9 +30,12 @@ TIMEOUT = 900
 @pytest.fixture
 def start(tmp_path):
     """Return a function that starts a Flower command, which is stopped after the test."""
+    path = [tmp_path / "bin", Path(sys.executable).parent, os.environ["PATH"]]
     environment = os.environ | {
+        "FLWR_SUPEREXEC_TASK_POLL_INTERVAL": "0.3",
+        "TEST_FLOWER_POLL_SECONDS": "0.4",
         "HOME": str(tmp_path),
-        "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+        "PATH": os.pathsep.join(map(str, path)),
         "PYTHONPATH": f"{ROOT}{os.pathsep}{os.environ['PYTHONPATH']}",
     }
 
@@ -61,6 +66,8 @@ def wait_until_healthy(superlink, address):
 @pytest.mark.slow
 @pytest.mark.parametrize("runtime", ["simulation", "deployment"])
 def test_example_app_trains_an_accurate_student(runtime, start, tmp_path, monkeypatch):
+    for index in range(2):
+        set_perturbation_key(tmp_path / f".fedkd-digits/client-{index}", bytes([index]) * 32)
     port, *node_ports = free_ports(3)
     address = f"127.0.0.1:{port}"
     (tmp_path / "config.toml").write_text(
@@ -69,6 +76,9 @@ def test_example_app_trains_an_accurate_student(runtime, start, tmp_path, monkey
     # `flwr run` would start a simulation SuperLink itself, but detached and on a fixed port.
     options = ["--simulation"] if runtime == "simulation" else []
     superlink = start("link", "flower-superlink", "--insecure", f"--port={port}", *options)
+    if runtime == "deployment":
+        preloaded.write_launcher(tmp_path / "bin")
+        start(".", sys.executable, "-P", preloaded.__file__, tmp_path / "bin")
     wait_until_healthy(superlink, address)
     for index, node_port in enumerate(node_ports if runtime == "deployment" else []):
         start(

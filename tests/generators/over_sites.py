@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from benchmarks.quality.statistic_attacks import Dataset
 from fedkd.generators import Generator, Perturbation
 from fedkd.generators.clipping import clipping_weights
+from tests.generators.attacks import Dataset
 
 
 def fit_over_sites(data: Dataset, parts: list[np.ndarray], seed: int) -> Generator:

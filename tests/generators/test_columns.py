@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 from sklearn.metrics import log_loss, roc_auc_score
 
-from benchmarks.quality.statistic_attacks import Dataset
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.table import TableRows
 from fedkd.federation.protocol.sampling import Template
 from fedkd.generators import SENSITIVITY, TableKind
 from fedkd.models.tabular.preprocessing import TableEncoder
+from tests.generators.attacks import Dataset
 from tests.generators.conftest import bounded
 from tests.generators.over_sites import fit_over_sites
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from benchmarks.quality.statistic_attacks import Dataset, Setting, attack, reconstruct_only_patient
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.table import TableRows
 from fedkd.generators import EmbeddingKind, Perturbation, TableKind, TextKind
 from fedkd.generators.columns import FEATURE_SCALE
 from fedkd.generators.perturbation import COUNT_NOISE
+from tests.generators.attacks import Dataset, Setting, attack, reconstruct_only_patient
 from tests.generators.conftest import bounded
 
 KEY = Perturbation(b"key")

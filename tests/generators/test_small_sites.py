@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 from sklearn.metrics import roc_auc_score
 
-from benchmarks.quality.statistic_attacks import Dataset
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.table import TableRows
 from fedkd.generators import EmbeddingKind, TableKind, TextKind
+from tests.generators.attacks import Dataset
 from tests.generators.conftest import bounded
 from tests.generators.over_sites import fit_over_sites
 

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from fedkd.algorithms import ALGORITHMS, ClippedSums
+from fedkd.app.engines import ray_cluster
 from fedkd.errors import ArgumentError
 from fedkd.federation.schedule import Schedule
 from fedkd.testing import check_algorithm
@@ -40,15 +41,26 @@ def passed(outcomes):
     return [name for name, outcome in outcomes.items() if outcome == "passed"]
 
 
-@pytest.mark.slow
-def test_fd_passes(tmp_path):
-    outcomes = check_algorithm(toy(tmp_path, "fd", rounds=2))
-    assert passed(outcomes) == ["ledger", "masked", "resumed", "ray"]
+@pytest.fixture(scope="class")
+def shared_ray():
+    with ray_cluster.connect("local"):
+        yield
 
 
 @pytest.mark.slow
-def test_algorithm_with_a_student_passes(tmp_path):
-    assert passed(check_algorithm(with_student(tmp_path))) == ["ledger", "masked", "resumed", "ray"]
+@pytest.mark.usefixtures("shared_ray")
+class TestWithRay:
+    def test_fd_passes(self, tmp_path):
+        outcomes = check_algorithm(toy(tmp_path, "fd", rounds=2))
+        assert passed(outcomes) == ["ledger", "masked", "resumed", "ray"]
+
+    def test_algorithm_with_a_student_passes(self, tmp_path):
+        outcomes = check_algorithm(with_student(tmp_path))
+        assert passed(outcomes) == ["ledger", "masked", "resumed", "ray"]
+
+    def test_algorithm_that_depends_on_its_process_fails(self, tmp_path):
+        with pytest.raises(AssertionError, match=r"^ray:"):
+            check_algorithm(toy(tmp_path, mistake="process"), checks=["ray"])
 
 
 @pytest.mark.slow
@@ -90,7 +102,6 @@ def test_clipped_sums_pass_under_dp(tmp_path, unit):
     [
         ("masked", {"mistake": "parts"}),
         ("resumed", {"mistake": "unseeded"}),
-        pytest.param("ray", {"mistake": "process"}, marks=pytest.mark.slow),
         ("bound", {"name": "count", "remembers": True}),
     ],
 )

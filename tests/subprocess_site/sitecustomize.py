@@ -8,6 +8,8 @@ because some tests check that a process works without it.
 import atexit
 import gc
 import os
+import sys
+import time
 
 gc.set_threshold(500_000)
 atexit.register(gc.freeze)
@@ -16,3 +18,15 @@ if "TEST_SECRETS_SEED" in os.environ:
     import seeded_secrets
 
     seeded_secrets.install()
+
+
+def poll_sooner(seconds, sleep=time.sleep):
+    """Shorten the three seconds for which Flower waits before it looks for messages again."""
+    caller = sys._getframe(1).f_globals.get("__name__")
+    if caller in ("flwr.supernode.start_client_internal", "flwr.superlink.grid.http_grid"):
+        seconds = min(seconds, float(os.environ["TEST_FLOWER_POLL_SECONDS"]))
+    sleep(seconds)
+
+
+if "TEST_FLOWER_POLL_SECONDS" in os.environ:
+    time.sleep = poll_sooner

@@ -12,16 +12,17 @@ import pytest
 from sklearn.metrics import roc_auc_score
 
 import fedkd
-from benchmarks.quality import heart_tutorial
 from fedkd._utils.files import read_json, read_jsonl
 from fedkd.app.deploy import daemon
 from fedkd.data.catalog.recipes import bundled_schema
 from fedkd.federation.run_directory import RunDirectory
+from tests.deploy.reviews import configure
 from tests.shell import run_script, shell_script
 from tests.subprocess_site.seeded_secrets import SEED_VARIABLE
 from tests.system.deployment import free_ports
 
-PAGE = heart_tutorial.PAGE.read_text(encoding="utf-8")
+ROOT = Path(__file__).parents[2]
+PAGE = (ROOT / "docs/heart-disease.md").read_text(encoding="utf-8")
 SCHEMA = read_json(bundled_schema("heart_disease"))
 # The number of patients and the disease rate of each real file.
 HOSPITALS = {
@@ -49,7 +50,9 @@ def generate_patients(size: int, rate: float, seed: int) -> pd.DataFrame:
 
 
 def shrink(arguments: list[str]) -> list[str]:
-    """Train one method on few synthetic rows, without the baselines."""
+    """Train one method on few synthetic rows, without the baselines or long reply delays."""
+    if arguments[:2] == ["deploy", "up"] and arguments[2] in HOSPITALS:
+        configure(Path(arguments[2]), min_reply_seconds=0.05)
     changes = []
     if arguments[0] == "run":
         changes += ['method=[{name="cross-entropy"}]', "data.transfer.max_samples=1000"]
@@ -60,7 +63,9 @@ def shrink(arguments: list[str]) -> list[str]:
 def test_tutorial_quotes_the_recorded_output_of_each_run() -> None:
     """``python -m benchmarks.quality.heart_tutorial`` records it."""
     quoted = re.findall(r"^fedkd (run [^\n]*).*?^```text\n(.*?)^```", PAGE, re.S | re.M)
-    recorded = heart_tutorial.RESULT.read_text("utf-8").split("$ fedkd ")[1:]
+    recorded = (
+        (ROOT / "benchmarks/results/heart_tutorial.txt").read_text("utf-8").split("$ fedkd ")[1:]
+    )
     assert len(quoted) == PAGE.count("```text")
     for (command, excerpt), output in zip(quoted, recorded, strict=True):
         assert {command, *excerpt.splitlines()} <= set(output.splitlines())
