@@ -105,7 +105,7 @@ class Client:
         retrains = rounds is not None and rounds.revisit_epochs > 0
         return self if retrains else replace(self, round=0)
 
-    @property
+    @cached_property
     def root(self) -> Path:
         """Directory of the privacy ledger, lock and noise secret, shared by all deployed runs."""
         return self.folder.resolve().parents[1] if self.config.deployed else self.folder
@@ -133,7 +133,7 @@ class Client:
         """
         return self.cache_dir / "public" if self.config.deployed else self.cache_dir
 
-    @property
+    @cached_property
     def run_name(self) -> str | None:
         """Configuration and seed that identify this run in the ledger, or None in simulations."""
         return run_name(self.folder) if self.config.deployed else None

@@ -59,9 +59,11 @@ class BaseConfig(BaseModel):
     @classmethod
     def _reject_booleans(cls, value: Any, info: ValidationInfo) -> Any:
         """Reject booleans in non-boolean fields, which pydantic would coerce to 1 and 0."""
-        kind = cls.model_fields[str(info.field_name)].annotation
         items = value if isinstance(value, list | tuple) else (value,)
-        if any(isinstance(item, bool) for item in items) and bool not in (kind, *get_args(kind)):
+        if bool not in map(type, items):
+            return value
+        kind = cls.model_fields[str(info.field_name)].annotation
+        if bool not in (kind, *get_args(kind)):
             message = "$key does not accept true or false. Use a number or a quoted string."
             raise ScenarioError(message, key=info.field_name, value=value, code="invalid_value")
         return value

@@ -6,6 +6,7 @@ import ast
 import re
 from collections import defaultdict
 from collections.abc import Iterator
+from functools import cache
 from graphlib import CycleError, TopologicalSorter
 from importlib.util import resolve_name
 from pathlib import Path
@@ -31,12 +32,15 @@ def source_files(*packages: str) -> list[Path]:
     return [file for name in packages for file in sorted((ROOT / name).rglob("*.py"))]
 
 
-TREES = {
-    file.relative_to(ROOT).as_posix(): ast.parse(file.read_text(encoding="utf-8"))
-    for file in source_files("fedkd", *APPS)
-}
+@cache
+def syntax_tree(file: str) -> ast.Module:
+    """Parse on demand, since every pytest worker imports this module."""
+    return ast.parse((ROOT / file).read_text(encoding="utf-8"))
+
+
+FILES = [file.relative_to(ROOT).as_posix() for file in source_files("fedkd", *APPS)]
 MODULES = {
-    file.removesuffix(".py").removesuffix("/__init__").replace("/", "."): file for file in TREES
+    file.removesuffix(".py").removesuffix("/__init__").replace("/", "."): file for file in FILES
 }
 
 
@@ -69,11 +73,12 @@ def imported_names(node: ast.AST, parent: str, *, plugins: bool) -> Iterator[str
         yield from imported_names(child, parent, plugins=plugins)
 
 
+@cache
 def import_graph(*, plugins: bool) -> dict[str, set[str]]:
     graph = {}
     for module, file in MODULES.items():
         parent = file.rpartition("/")[0].replace("/", ".")
-        names = set(imported_names(TREES[file], parent, plugins=plugins))
+        names = set(imported_names(syntax_tree(file), parent, plugins=plugins))
         graph[module] = (names & MODULES.keys()) - {module}
     return graph
 
@@ -119,7 +124,7 @@ def test_runtime_names_no_algorithm():
     names = {"anchor", "anchoring"}
     for key, kind in ALGORITHMS.built_in().items():
         names |= {key, kind.__name__, kind.__module__.rpartition(".")[2]}
-    files = [file for file in TREES if file.startswith(RUNTIME)]
+    files = [file for file in FILES if file.startswith(RUNTIME)]
     sources = {file: words((ROOT / file).read_text(encoding="utf-8")) for file in files}
     found = {
         (file, words(name).strip())
@@ -156,8 +161,8 @@ def test_tables_that_the_plan_completes_are_read_from_the_plan():
     pattern = r"scenario\.(privacy|aggregation|data\.transfer|clients\.evaluate_student)\b"
     readers = {
         file
-        for file, tree in TREES.items()
-        for node in ast.walk(tree)
+        for file in FILES
+        for node in ast.walk(syntax_tree(file))
         if isinstance(node, ast.Attribute) and re.search(f"{pattern}$", ast.unparse(node))
     }
     assert readers
@@ -272,7 +277,7 @@ def is_scenario_key(key: str) -> bool:
 
 
 def test_errors_name_only_existing_scenario_keys():
-    references = [(file, *found) for file, tree in TREES.items() for found in referenced_keys(tree)]
+    references = [(file, *found) for file in FILES for found in referenced_keys(syntax_tree(file))]
     assert len(references) > 100
     unknown = {f"{file}:{line} {key}" for file, line, key in references if not is_scenario_key(key)}
     assert not unknown, "\n".join(sorted(unknown))

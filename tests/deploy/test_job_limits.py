@@ -119,13 +119,21 @@ def test_expensive_job_is_refused_even_by_the_operator(client, num_classes, tabl
 
 
 def test_rounds_and_seeds_multiply_the_time_until_the_operator_raises_the_limit(client):
-    job = forge(submit(client.parents[1], "data={transfer.from='synthetic'}"), data=SYNTHETIC)
-    job = forge(job, seeds=[*range(100)], rounds={"count": 1000})
-    job = Job(**job.model_dump() | {"public": dict.fromkeys(range(100), job.public[0])})
+    base = forge(submit(client.parents[1], "data={transfer.from='synthetic'}"), data=SYNTHETIC)
+
+    def hours(num_seeds, num_rounds):
+        job = forge(base, seeds=[*range(num_seeds)], rounds={"count": num_rounds})
+        job = Job(**job.model_dump() | {"public": dict.fromkeys(range(num_seeds), job.public[0])})
+        return JobPlan(client, job).cost.cpu_hours
+
+    one_seed = hours(1, 1000)
+    assert 100 * one_seed > JobPlan(client, base).own_policy.approval.max_cpu_hours == 24
+    set_policy(client, f"{CONSENT}{TIME} = {one_seed}")
+    assert hours(2, 100) < one_seed
     with raises(PolicyError, key=TIME):
-        JobPlan(client, job)
+        hours(2, 1000)
     set_policy(client, f"{CONSENT}{TIME} = 1e6")
-    assert JobPlan(client, job).cost.cpu_hours > 24
+    assert hours(2, 1000) == pytest.approx(2 * one_seed)
 
 
 def test_job_like_the_largest_benchmarks_is_within_the_default_limits(client):

@@ -61,6 +61,7 @@ _INVITE_AGAIN = (
     "The coordinator can issue another with `fedkd deploy invite`. A client that has already "
     "joined accepts it with `fedkd deploy renew DIR --invitation FINGERPRINT`."
 )
+_TEMPLATES = Environment(loader=PackageLoader("fedkd.app.deploy"), undefined=StrictUndefined)
 
 
 class Invitation(Document):
@@ -383,13 +384,12 @@ def _new_directory(folder: Path, templates: list[str], **context: object) -> Ite
         raise DeployError("$value already exists.", key="DIR", value=str(folder), hint=hint)
     new = folder.with_name(f".{folder.name}.{os.getpid()}.new")
     new.mkdir(parents=True, mode=0o700)
-    loader = Environment(loader=PackageLoader("fedkd.app.deploy"), undefined=StrictUndefined)
     context |= {"unit": slugify(str(context["name"])).lower(), "folder": folder.resolve()}
     context |= {"python": sys.executable, "user": f"{os.getuid()}:{os.getgid()}"}
     try:
         write_marker(new)
         for name in (*templates, "fedkd.service", "compose.yaml", "image/Dockerfile"):
-            write_text(new / name, loader.get_template(Path(name).name).render(context) + "\n")
+            write_text(new / name, _TEMPLATES.get_template(Path(name).name).render(context) + "\n")
         shutil.copy(bundled_path("constraints.txt"), new / "image")
         yield new
         new.rename(folder)

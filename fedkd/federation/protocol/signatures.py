@@ -6,6 +6,7 @@ These are the keys that Flower uses for node authentication. Each node keeps its
 
 from __future__ import annotations
 
+from functools import lru_cache
 from pathlib import Path
 
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -26,12 +27,14 @@ from fedkd.errors import DeployError
 
 PEERS_DIR = "peers"
 NODE_KEY_FILE = "node.key"
+# Parsing a key takes longer than signing with it. The file is still read for every signature.
+_parse_private_key = lru_cache(maxsize=8)(load_ssh_private_key)
 
 
 def read_private_key(key: Path) -> EllipticCurvePrivateKey:
     """Read a node's private key; raise ``DeployError`` if the file is invalid."""
     try:
-        private = load_ssh_private_key(key.read_bytes(), password=None)
+        private = _parse_private_key(key.read_bytes(), password=None)
     except (OSError, ValueError, UnsupportedAlgorithm) as error:
         raise _invalid_key(key) from error
     if not isinstance(private, EllipticCurvePrivateKey):
