@@ -8,6 +8,7 @@ import re
 import sys
 import tomllib
 from collections.abc import Iterator
+from functools import cache
 from importlib import import_module, metadata
 from itertools import chain
 from pathlib import Path
@@ -45,12 +46,14 @@ def imported_names(file: Path) -> Iterator[str]:
                     yield name
 
 
-IMPORTS = {
-    (file.relative_to(ROOT).as_posix(), name)
-    for package in PACKAGES
-    for file in (ROOT / package).rglob("*.py")
-    for name in imported_names(file)
-}
+@cache
+def all_imports() -> set[tuple[str, str]]:
+    return {
+        (file.relative_to(ROOT).as_posix(), name)
+        for package in PACKAGES
+        for file in (ROOT / package).rglob("*.py")
+        for name in imported_names(file)
+    }
 
 
 def distribution_name(requirement: str) -> str:
@@ -58,7 +61,7 @@ def distribution_name(requirement: str) -> str:
 
 
 def test_imports_match_declared_dependencies():
-    modules = {name.partition(".")[0] for _, name in IMPORTS}
+    modules = {name.partition(".")[0] for _, name in all_imports()}
     providers = metadata.packages_distributions()
     imported = {
         module: set(map(canonicalize_name, providers.get(module, [module])))
@@ -84,7 +87,7 @@ def test_flower_internals_are_imported_only_by_the_flower_wrapper_package():
     public = {f"{module}.{name}" for module in FLOWER_API for name in import_module(module).__all__}
     assert not {
         (file, name)
-        for file, name in IMPORTS
+        for file, name in all_imports()
         if name.partition(".")[0] == "flwr"
         and name not in {*public, *FLOWER_API}
         and not file.startswith("fedkd/federation/_flower/")
@@ -99,7 +102,7 @@ def test_errors_name_an_extra_that_installs_the_missing_package():
 def test_optional_packages_are_only_imported_by_import_optional():
     optional = "|".join(imports.EXTRAS)
     direct = re.compile(rf'(^ *(import|from) |import_module\(")({optional})\b', re.M)
-    files = {file for file, _ in IMPORTS}
+    files = {file for file, _ in all_imports()}
     assert not [file for file in files if direct.search((ROOT / file).read_text(encoding="utf-8"))]
 
 

@@ -26,6 +26,7 @@ from tests.deploy.federation import set_policy
 from tests.deploy.jobs import approve, details, run_job, submit
 from tests.errors import assert_refused, events, raises
 from tests.runtime.requests import STEP
+from tests.subprocess_site.seeded_secrets import SEED_VARIABLE
 from tests.system.small import run as run_simulation
 from tests.system.small import write_scenario
 
@@ -124,7 +125,8 @@ def test_overflow_is_refused_from_public_sizes(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.soak
-def test_loopback_deployment(tmp_path):
+def test_loopback_deployment(tmp_path, monkeypatch):
+    monkeypatch.setenv(SEED_VARIABLE, "0")
     changes = {
         "privacy": PRIVACY | {"spare_clients": 0},
         "data.source": write_data(tmp_path / "large.csv", size=900),
