@@ -13,7 +13,7 @@ from fedkd.app.experiment.runner import open_engine, run_other_experiments
 from fedkd.app.scenario.execution import check_output_dir
 from fedkd.app.scenario.load import read_scenario, scenario_from_run_config
 from fedkd.app.tasks.task_type import get_task
-from fedkd.errors import QuorumError
+from fedkd.errors import QuorumError, ScenarioError
 from fedkd.federation.run_directory import RunDirectory, lock_run_directory
 
 from .outages import failure_reasons
@@ -41,6 +41,9 @@ def main(grid: Grid, context: Context) -> None:
     else:
         scenario = scenario_from_run_config(config)
         get_task(scenario).check(scenario)
+        if cv := scenario.plan.data.cv:
+            message = "$key = $value needs several runs, but `flwr run` starts only one."
+            raise ScenarioError(message, key="data.cv", value=cv, hint="Use `fedkd run`.")
         check_output_dir(scenario.run.output_dir)
         folder = prepare_run(scenario, seed)
         if scenario.experiments[1:]:  # The nodes of a Flower run serve only one directory.

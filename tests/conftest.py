@@ -186,23 +186,6 @@ def blank_charts_by_default(request):
         yield
 
 
-@pytest.fixture(scope="session", autouse=True)
-def default_max_folds() -> Iterator[int]:
-    """Keep the tests' tiny sites from running five times. ``cross_validation`` opts in."""
-    from fedkd.metrics import sites
-
-    default = sites.MAX_FOLDS
-    sites.MAX_FOLDS = 1
-    yield default
-    sites.MAX_FOLDS = default
-
-
-@pytest.fixture
-def cross_validation(default_max_folds, monkeypatch):
-    """Cross-validate the federation if a site's test set is too small, as users' runs do."""
-    monkeypatch.setattr("fedkd.metrics.sites.MAX_FOLDS", default_max_folds)
-
-
 @pytest.fixture
 def blank_charts(monkeypatch):
     """Build the figures of reports, but skip matplotlib's layout and rendering, which are slow."""

@@ -23,6 +23,7 @@ def _check_edges(edges: tuple[float, ...]) -> tuple[float, ...]:
 BinEdges = Annotated[tuple[FiniteFloat, ...], AfterValidator(_check_edges)]
 SAMPLED_ORIGINS = ("synthetic", "schema")
 DEFAULT_NUM_SAMPLED = 8000
+DEFAULT_TEST_SIZE = 0.2
 
 
 class BaseTransferConfig(BaseConfig):
@@ -164,7 +165,7 @@ class BaseDataConfig(BaseReaderConfig):
         "then the transfer set, and the classes come from `labels.keep` or the teachers.",
     )
     test_size: Annotated[float, Field(ge=0, lt=1)] = Field(
-        0.2,
+        DEFAULT_TEST_SIZE,
         description="Fraction of the training data held out if there is no test split. With 0, no "
         "test set is used and the run reports agreement with the teachers instead of accuracy.",
     )
@@ -173,6 +174,11 @@ class BaseDataConfig(BaseReaderConfig):
     def has_test_set(self) -> bool:
         """Whether students are evaluated on true labels rather than against the teachers."""
         return self.labeled and self.test_size > 0 and self.has_source
+
+    @property
+    def has_test_scores(self) -> bool:
+        """Whether the result has scores on true labels."""
+        return self.has_test_set
 
     @property
     def has_source(self) -> bool:
@@ -202,11 +208,38 @@ class DataConfig(ReaderConfig, BaseDataConfig):
     max_samples: PositiveInt | None = Field(
         None, description="Randomly subsample the training set to this size. Unlimited by default."
     )
+    cv: Annotated[int, Field(ge=2, strict=True)] | None = Field(
+        None,
+        description="Number of cross-validation folds, each of which is one more simulation. The "
+        "student then holds out no test set, and every score is out-of-fold. ε covers that student "
+        "alone, not the folds.",
+    )
+
+    @property
+    def has_test_set(self) -> bool:
+        """Whether the run itself holds out labeled samples. With ``cv``, only its folds do."""
+        return super().has_test_set and not self.cv
+
+    @property
+    def has_test_scores(self) -> bool:
+        """Whether the result has scores on true labels, from a test set or out of fold."""
+        return self.has_test_set or bool(self.cv)
 
     @property
     def discloses_samples(self) -> bool:
         """Whether the transfer set consists of training samples, which thereby become public."""
         return self.labeled and self.transfer.source is None and self.transfer.from_ == "train"
+
+    @model_validator(mode="after")
+    def _check_folds(self) -> Self:
+        if self.cv and self.test_size not in (0, DEFAULT_TEST_SIZE):
+            message = "$key = $value has no effect, since `data.cv` replaces the test set."
+            raise ScenarioError(message, key="test_size", value=self.test_size, hint="Remove it.")
+        if self.cv and self.context_turns and self.group_column != self.dialogue_column:
+            message = "$key = $value would split dialogues, whose turns contain each other."
+            hint = f"Set `data.group_column = {self.dialogue_column!r}`."
+            raise ScenarioError(message, key="cv", value=self.cv, hint=hint)
+        return self
 
     @model_validator(mode="after")
     def _check_context(self) -> Self:

@@ -101,7 +101,7 @@ def load_corpus(
     warnings += quality_checks.find_rare_labels(renamed, names)
     warnings += quality_checks.find_disjoint_sources(renamed)
     warnings += quality_checks.find_unknown_names(labels_config, all_names)
-    warnings += quality_checks.find_unused_splits(sources, split_names, data.test_size)
+    warnings += quality_checks.find_unused_splits(sources, split_names, data)
     missing = [source.name for source in sources if transfer_split not in {*source.tables, "test"}]
     if missing:
         message = f"The transfer split {transfer_split!r} is missing from {', '.join(missing)}."

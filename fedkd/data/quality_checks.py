@@ -11,7 +11,7 @@ import numpy as np
 
 from fedkd._utils.columns import factorize
 from fedkd._utils.text import NA_MARKERS, normalize_text
-from fedkd.data.config import LabelsConfig
+from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.readers.cleaning import to_class_name
 from fedkd.data.readers.sources import Source
 from fedkd.data.samples import Samples, format_truncated
@@ -122,16 +122,22 @@ def find_unknown_names(labels_config: LabelsConfig, names: Sequence[str]) -> lis
 
 
 def find_unused_splits(
-    sources: Sequence[Source], read: Sequence[str], test_size: float
+    sources: Sequence[Source], read: Sequence[str], data: DataConfig
 ) -> list[str]:
-    """Warn if a source has no "test" split but has unused splits that could serve as one."""
+    """Warn about unused splits that could serve as the test set."""
     warnings: list[str] = []
     for source in sources:
         unread = [split for split in source.splits if split not in read]
-        if unread and "test" not in source.splits:
+        if unread and data.cv:
             message = (
-                f"{source.name} has no 'test' split, so {test_size:.0%} of its training samples "
-                f"are held out. Unused splits: {format_truncated(unread)}."
+                f"`data.cv` only divides the training split of {source.name}. Unused splits: "
+                f"{format_truncated(unread)}."
+            )
+            warnings.append(Notice(message, code="unused_splits"))
+        elif unread and "test" not in source.splits:
+            message = (
+                f"{source.name} has no 'test' split, so {data.test_size:.0%} of its training "
+                f"samples are held out. Unused splits: {format_truncated(unread)}."
             )
             warnings.append(Notice(message, code="unused_splits"))
     return warnings

@@ -177,7 +177,6 @@ class Plan(BasePlan):
             students.
         requires_rounds: Whether the scenario asks for these rounds, whatever their noise.
         compares_sites: Whether a simulation trains each site's own model, to show what it gains.
-        may_cross_validate: Whether it reruns the federation if a site's test set is too small.
         code_version: The user's version of custom code, for cache keys.
 
     Example:
@@ -197,7 +196,6 @@ class Plan(BasePlan):
     student_rounds: RoundsConfig | None
     requires_rounds: bool
     compares_sites: bool
-    may_cross_validate: bool
     code_version: str | None
 
     @property

@@ -36,8 +36,9 @@ ROUNDS_DIR = "rounds"
 FOLDS_DIR = "folds"
 EXPERIMENTS_DIR = "experiments"
 MODEL_DIR = "model"  # a client's own model, after the last step that used it
-_NESTED_RUN = rf"/{FOLDS_DIR}/fold-\d+|/{EXPERIMENTS_DIR}/[^/]+/\d+"
-_RUN_PATH = re.compile(rf"(.*/)[^/]+/[0-9a-f]{{12,16}}/\d+({_NESTED_RUN})?")
+_FOLD = rf"/{FOLDS_DIR}/fold-\d+"
+_EXPERIMENT = rf"/{EXPERIMENTS_DIR}/[^/]+/(fold-)?\d+"
+_RUN_PATH = re.compile(rf"(.*/)[^/]+/[0-9a-f]{{12,16}}/\d+({_FOLD})?({_EXPERIMENT})?")
 TEMPLATE_FILE = "template.jsonl"  # no samples, but the input type and schema of a sampled set
 POOL_FILE = "pool.jsonl"  # any public texts from which a generator selects the transfer set
 GENERATOR_FILE = "generator.bin"
@@ -93,6 +94,7 @@ class Manifest:
         num_augmented: Number of augmented samples at the end of the transfer set.
         common_values: The categories and words that a report may name, by table column.
         warning_codes: The code of each of the ``warnings``, by its text.
+        cv_reason: Why cross-validation would help, if it would.
     """
 
     class_names: Sequence[str]
@@ -105,6 +107,7 @@ class Manifest:
     num_augmented: int = 0
     common_values: Mapping[str, Sequence[str]] = field(default_factory=dict)
     warning_codes: Mapping[str, str] = field(default_factory=dict)
+    cv_reason: str = ""
 
 
 @dataclass(frozen=True)
@@ -239,6 +242,11 @@ class RunDirectory:
         """Return the run directory of one of those folds."""
         return RunDirectory(self.folds / f"fold-{number}")
 
+    @property
+    def is_fold(self) -> bool:
+        """Whether this is such a fold, or one of its experiments."""
+        return re.fullmatch(r"fold-\d+", self.root.name) is not None
+
     def experiment(self, key: str) -> RunDirectory:
         """Return this seed's directory for a further experiment, given its first method's key."""
         return RunDirectory(self.root / EXPERIMENTS_DIR / slugify(key) / self.root.name)
@@ -252,6 +260,11 @@ class RunDirectory:
     def predictions_file(self) -> Path:
         """File with the test set predictions of all students and baselines."""
         return self.root / "predictions.npz"
+
+    @property
+    def predictions_dtype(self) -> str:
+        """Their precision. Those of a fold are scored again, and the others are only plotted."""
+        return "float32" if self.is_fold else "float16"
 
     @property
     def result(self) -> Path:

@@ -9,7 +9,7 @@ from typing import TypedDict
 import numpy as np
 from scipy.special import betainc
 
-from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
+from fedkd._utils.arrays import AnyArray, Float64Array, FloatArray, Int64Array
 from fedkd.metrics.bootstrap import make_bootstrap, paired_bootstrap_errors
 from fedkd.metrics.intervals import NORMAL_QUANTILE
 from fedkd.metrics.risk import (
@@ -25,7 +25,6 @@ STUDENT = "student"
 PERSONALIZED = "personalized"
 MIN_EVENTS = 5  # samples outside the largest class
 MIN_TEST_SAMPLES = 20  # or groups
-MAX_FOLDS = 5  # with which a simulation cross-validates if a test set has fewer
 CALIBRATED_RATIOS = (0.8, 1.25)  # of expected over observed counts
 _MEANS = ("accuracy", "brier", *REGRESSION_METRICS)  # the metrics that any test set determines
 
@@ -193,6 +192,27 @@ def find_count_error(
         observed=float(observed[label]),
         p_value=min(1.0, 2 * num_tests * float(tails[worst])),
     )
+
+
+def count_errors_by_site(
+    probs: FloatArray, truth: Mapping[str, AnyArray], names: Sequence[str], positive: int
+) -> dict[str, CountError | None]:
+    """Apply :func:`find_count_error` to each site that has test samples.
+
+    Args:
+        probs: Class probabilities, shape (num_samples, num_classes).
+        truth: The labels as "test", the "client" and any "groups", each of shape (num_samples,).
+        names: The name of each client.
+        positive: Index of the class to report, among two.
+    """
+    errors = {}
+    for index, name in enumerate(names):
+        rows = truth["client"] == index
+        if rows.any():
+            groups = truth["groups"][rows].tolist() if "groups" in truth else ()
+            y_true = truth["test"][rows].astype(np.int64)
+            errors[name] = find_count_error(probs[rows], y_true, positive=positive, groups=groups)
+    return errors
 
 
 def find_limitation(y_true: Int64Array, groups: Sequence[str] = ()) -> str:

@@ -70,7 +70,8 @@ def evaluate_agreement(
         raise DataError(message, code="no_held_out_predictions")
     if outcome.folder.soft_labels.is_file() and not outcome.has_teachers:
         ensemble = np.load(outcome.folder.soft_labels)
-        outcome.folder.warn(_SELF_AGREEMENT)
+        if not context.plan.data.cv:  # The folds' scores will replace the agreement.
+            outcome.folder.warn(_SELF_AGREEMENT)
     else:
         ensemble = mixture(outcome.replies.transfer)
     targets = ensemble[held_out]

@@ -27,6 +27,7 @@ from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods import parse_methods
 from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap
+from fedkd.metrics.chance import check_against_constant
 from fedkd.metrics.scores import (
     compute_scores,
     decision_scores,
@@ -36,13 +37,12 @@ from fedkd.metrics.scores import (
     score_by_client,
 )
 from fedkd.metrics.sharpness import CONTROL_PREFIX, match_entropy, mean_entropy
-from fedkd.metrics.sites import CountError, find_count_error
+from fedkd.metrics.sites import CountError, count_errors_by_site
 from fedkd.transport.ground_cost import LabelSpace
 
 from ..requests import parse_round_index
 from ..result import student_hash
 from ..task import RunContext
-from .chance import check_against_constant
 from .client_evaluation import ClientEvaluation
 from .distill import ROUND_OUTPUTS_FILE, read_test_probabilities
 from .pipeline import RoundOutcome
@@ -121,7 +121,9 @@ def evaluate_classifiers(
     notices = check_against_constant(outcome.students, baselines, metrics, bootstrap)
     write_labels(folder, space)
     plotted = predictions if len(names) <= MAX_PAIRWISE_CLIENTS else {**students, **baselines}
-    saved = {f"probs/{key}": probs.astype(np.float16) for key, probs in plotted.items()}
+    saved = {
+        f"probs/{key}": probs.astype(folder.predictions_dtype) for key, probs in plotted.items()
+    }
     write_arrays(
         folder.predictions_file, {"y_true": y_true, "client": owner, **annotations, **saved}
     )
@@ -153,14 +155,7 @@ def _count_errors(
     """Test each simulated site's class counts. A deployment's test samples belong to no site."""
     if context.plan.clients.partition.by not in NATURAL_PARTITIONS:
         return {}
-    errors = {}
-    for index, name in enumerate(context.manifest.clients):
-        rows = truth["client"] == index
-        if rows.any():
-            groups = truth["groups"][rows].tolist() if "groups" in truth else ()
-            y_true = truth["test"][rows].astype(np.int64)
-            errors[name] = find_count_error(probs[rows], y_true, positive=positive, groups=groups)
-    return errors
+    return count_errors_by_site(probs, truth, list(context.manifest.clients), positive)
 
 
 def write_labels(folder: RunDirectory, space: LabelSpace) -> None:

@@ -18,6 +18,7 @@ from fedkd.callbacks import RoundMetrics
 from fedkd.data.bins import Bins
 from fedkd.data.labels import LabelSpec
 from fedkd.data.server_config import GENERATOR_BASELINE
+from fedkd.data.transfer import held_out_start
 from fedkd.data.types import to_inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import Notice, ReleaseError
@@ -87,7 +88,7 @@ class ClassificationServer:
         self.label_sets = {client: label_set.groups for client, label_set in own.items()}
 
         self.trainer = trainer = _student_trainer(context, self.space)
-        self.held_out = trainer.samples.held_out  # Indices into the samples of a round.
+        self.held_out = _agreement_samples(context)
         self.teacher: ServerTeacher | None = None
         if plan.server is not None:
             # Each round may hold out other samples, so the server's baselines predict them all.
@@ -232,6 +233,16 @@ def query_source(context: RunContext) -> QuerySource:
     return QuerySource(names, None, generator, size, context.seed, featurize, pool)
 
 
+def _agreement_samples(context: RunContext) -> range:
+    """Return the samples of a round on which a run without a test set measures agreement.
+
+    With ``data.cv``, the folds' scores replace that agreement, so students also train on them.
+    """
+    plan = context.plan
+    stop = plan.rounds.num_queries(len(context.transfer.inputs)) - context.manifest.num_augmented
+    return range(0) if plan.data.has_test_set else range(held_out_start(stop), stop)
+
+
 def _student_trainer(context: RunContext, space: LabelSpace) -> StudentTrainer:
     """Describe the students' data, and what is saved with them."""
     plan = context.plan
@@ -239,10 +250,9 @@ def _student_trainer(context: RunContext, space: LabelSpace) -> StudentTrainer:
     transfer = to_inputs(context.transfer.inputs)
     num_queries = plan.rounds.num_queries(len(transfer))
     samples = student_samples(data, num_queries, context.manifest.num_augmented)
-    test = context.test.inputs
+    test = context.test.inputs if data.has_test_set else transfer[_agreement_samples(context)]
     fit_inputs = None
     if samples.held_out:
-        test = transfer[samples.held_out]
         train = transfer[[i for i in range(len(transfer)) if i not in samples.held_out]]
         # Clients rebuild the preprocessing of tables and images from the whole transfer set.
         fit_inputs = transfer if transfer.schema else train

@@ -9,8 +9,8 @@ from scipy.special import expit, logit
 
 import fedkd
 from fedkd.metrics.bootstrap import compute_bootstrap_errors, gain_over_constant, make_bootstrap
+from fedkd.metrics.chance import check_against_constant
 from fedkd.metrics.scores import score_by_client
-from server.classification.chance import check_against_constant
 
 RNG = np.random.default_rng(0)
 COST = 1 - np.eye(2)

@@ -1,4 +1,4 @@
-"""Cross-validation of the federation, for sites whose test sets are too small."""
+"""``data.cv``: a student without a test set, and out-of-fold scores."""
 
 from __future__ import annotations
 
@@ -7,25 +7,47 @@ from collections import Counter
 import numpy as np
 import pandas as pd
 import pytest
+from sklearn.metrics import log_loss, roc_auc_score
 
-from fedkd._utils.files import read_arrays
+import fedkd
+from fedkd._utils.files import read_arrays, read_json
 from fedkd.app.experiment import runner
 from fedkd.app.experiment.results import find_ledger_dirs
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.results import read_result
-from fedkd.app.tasks.classification.folds import count_folds, fold_scenario, split_fold
+from fedkd.app.report.sites_text import describe_folds
+from fedkd.app.report.summary import MEAN_BASELINE
+from fedkd.app.report.summary_text import print_results
+from fedkd.app.tasks.classification.folds import reason_to_cross_validate, split_fold
 from fedkd.callbacks import Callback
 from fedkd.data.federation import split_federation
-from fedkd.errors import DataError
+from fedkd.data.types.storage import load_dataset
+from fedkd.errors import DataError, FedkdError
 from tests.cache.tiny import tiny, write_data
 
-pytestmark = pytest.mark.usefixtures("cross_validation", "blank_charts")
+pytestmark = pytest.mark.usefixtures("blank_charts")
 SITES = {"data.domain_column": "site", "clients.partition.by": "domain"}
-THREE_FOLDS = SITES | {"data.test_size": 0.33, "rounds.count": 1, "teacher.max_steps": 2}
+TWO_FOLDS = SITES | {"data.cv": 2, "rounds.count": 1, "teacher.max_steps": 2}
 
 
 def split(scenario):
     return split_federation(scenario.plan.data, scenario.labels, scenario.clients, 0)
+
+
+def patients():
+    """Two sites, each with 30 people who have two rows."""
+    rng = np.random.default_rng(0)
+    frame = pd.DataFrame(rng.normal(size=(120, 2)), columns=["a", "b"])
+    frame["y"] = frame.a + rng.normal(size=120)
+    frame["person"] = np.arange(120) // 2
+    return frame
+
+
+def fit(frame, folder, **arguments):
+    small = {"data.transfer.max_samples": 60, "student.epochs": 2, "teacher.max_steps": 2}
+    overrides = small | {"run.output_dir": str(folder)}
+    sites = {"north": frame[:60], "south": frame[60:]}
+    return fedkd.fit(sites, "y", group="person", overrides=overrides, **arguments)
 
 
 @pytest.mark.parametrize("unit", ["group", "text"])
@@ -34,109 +56,191 @@ def test_every_sample_is_tested_once_and_never_trained_on_at_any_site(unit, tmp_
     frame = pd.read_csv(file, index_col=0)  # Some of its dialogues span two sites.
     pd.concat([frame, frame[frame.site == "x"].assign(site="y")]).to_csv(file)
     groups = {"data.group_column": "dialogue_id"} if unit == "group" else {}
-    data = split(tiny(tmp_path, SITES, groups))
+    data = split(tiny(tmp_path, SITES, groups, {"data.cv": 5}))
 
     def units(federation, part):
         return Counter(u for c in federation.clients for u in getattr(getattr(c, part), unit))
 
-    everything = units(data, "train") + units(data, "test")
-    tested = units(data, "test")
-    for number in range(1, 5):
+    everything = units(data, "train")
+    tested = Counter()
+    for number in range(5):
         fold = split_fold(data, number, 5, seed=0)
         assert not units(fold, "train") & units(fold, "test")
         assert units(fold, "train") + units(fold, "test") == everything
         tested += units(fold, "test")
-    assert tested == everything
+    assert tested == everything and tested.total() == len(pd.read_csv(file))
 
 
 @pytest.mark.parametrize(
     ("size", "changes", "expected"),
     [
-        (150, {}, 5),
-        (150, {"data.test_size": 0.25}, 4),
-        (600, {}, 1),  # The test sets suffice.
-        (45, {}, 1),  # Not even all samples do.
-        (150, {"run.baselines": False}, 1),
-        (150, {"clients.partition.by": "iid"}, 1),
-        (150, {"clients.label_shifts": [0, 0, 1]}, 1),
-        (150, {"student": {"model": "transformer", "name": "bert"}}, 1),
-        (150, {"student": {"model": "transformer", "name": "bert"}, "run.baselines": True}, 5),
+        (150, {}, "x, y, z"),
+        (600, {}, ""),  # The test sets suffice.
+        (45, {}, " 9 "),  # Not even all of a site's samples do, but the pooled scores gain.
+        (150, {"clients.partition.by": "iid"}, " 30 "),
+        (150, {"clients.label_shifts": [0, 0, 1]}, ""),
+        (150, {"data.cv": 2}, ""),
     ],
 )
-def test_folds_run_only_where_they_help_and_are_allowed(size, changes, expected, tmp_path):
+def test_folds_are_suggested_where_they_help_and_are_allowed(size, changes, expected, tmp_path):
     write_data(tmp_path / "data.csv", size=size)
     scenario = tiny(tmp_path, SITES, changes)
-    assert count_folds(scenario, split(scenario)) == expected
+    reason = reason_to_cross_validate(scenario, split(scenario))
+    assert expected in reason if expected else not reason
+
+
+def test_default_run_only_suggests_folds(tmp_path, monkeypatch):
+    monkeypatch.delattr(runner, "run_folds")
+    result = run_scenario(tiny(tmp_path, TWO_FOLDS, {"data.cv": None}))
+    assert result.num_folds is None and result.sites.num_test_samples.sum() == 30
+    assert "cv=5" in str(result) and "cv=5" in result.report.read_text()
+    assert "out-of-fold" not in str(result)
 
 
 def test_supplied_test_set_is_not_mixed_into_folds(tmp_path):
     files = {"train": write_data(tmp_path / "a.csv"), "test": write_data(tmp_path / "b.csv", 1, 36)}
     scenario = tiny(tmp_path, SITES, {"data.source": files})
-    assert count_folds(scenario, split(scenario)) == 1
+    assert not reason_to_cross_validate(scenario, split(scenario))
+    data = split(tiny(tmp_path, TWO_FOLDS, {"data.source": files}))
+    assert sum(len(client.train) + len(client.test) for client in data.clients) == 150
+    assert "unused_splits" in [warning.code for warning in data.warnings]
 
 
-def test_folds_have_the_protocol_of_the_first_method(tmp_path):
-    methods = [{"name": "cross-entropy"}, {"name": "knot", "weights": "uniform"}]
-    scenario = tiny(tmp_path, SITES, {"method": methods})
-    assert fold_scenario(scenario).plan.student_rounds == scenario.plan.student_rounds is not None
+def test_scores_are_those_of_the_students_that_did_not_see_the_rows(tmp_path, monkeypatch, capsys):
+    frame = patients().assign(y=lambda rows: (rows.y > 0).astype(int))
+    risks = pd.Series(np.nan, frame.index)
+    simulate = runner._simulate
+
+    def predict_unseen_rows(grid_for, folder, seed):
+        simulate(grid_for, folder, seed)
+        seen = [load_dataset(folder.client(index) / "private.jsonl")["group"] for index in (0, 1)]
+        unseen = frame[~frame.person.astype(str).isin(np.concatenate(seen))]
+        assert len(unseen) == (60 if folder.is_fold else 0)
+        if len(unseen):
+            student = fedkd.load_student(folder.root / "student")
+            risks[unseen.index] = student.predict_proba(unseen)[:, 1]
+
+    monkeypatch.setattr(runner, "_simulate", predict_unseen_rows)
+    result = fit(frame, tmp_path, cv=2)
+
+    scores = result.metrics.iloc[0]
+    assert scores.nll == pytest.approx(log_loss(frame.y, risks), abs=1e-5)
+    assert scores.auroc == pytest.approx(roc_auc_score(frame.y, risks), abs=1e-3)
+    briers = np.square(risks - frame.y).to_numpy().reshape(2, 60).mean(axis=1)
+    np.testing.assert_allclose(result.sites.student, briers, atol=1e-5)
+    (run,) = result.seeds
+    assert set(Counter(read_arrays(run.predictions_file)["groups"]).values()) == {2}
+    assert result.client_models["north"].blend.num_samples == 60
+    assert list(result.client_metrics.index) == ["north", "south"]
+
+    assert result.num_folds == read_json(result.folder / "summary.json")["num_folds"] == 2
+    print_results(result.folder)
+    card = (run.root / "student" / "README.md").read_text()
+    texts = [capsys.readouterr().out, result._repr_html_(), result.report.read_text(), card]
+    for shown in (*texts, result, result.metrics, result.sites, result.client_metrics):
+        assert "out-of-fold" in str(shown)
+    assert "agreement" not in card + str(result)
+    assert "cv" not in result.export_job(tmp_path / "job", bounded=False).read_text()
 
 
-@pytest.mark.parametrize("privacy", [{}, {"privacy": {"epsilon": 8.0, "secure_aggregation": True}}])
-def test_interrupted_folds_resume_and_leave_the_run_unchanged(privacy, tmp_path, monkeypatch):
+def test_mean_baseline_predicts_the_mean_of_the_other_folds(tmp_path):
+    result = fit(patients(), tmp_path, cv=2, bins=3, method="kd")
+    arrays = read_arrays(result.seeds[0].predictions_file)
+    first, second = (arrays["target"][arrays["fold"] == fold] for fold in (0, 1))
+    residuals = np.concatenate([first - second.mean(), second - first.mean()])
+    assert result.metrics.rmse[MEAN_BASELINE] == pytest.approx(np.sqrt(np.mean(residuals**2)))
+
+
+def test_every_experiment_and_baseline_is_cross_validated(tmp_path):
+    changes = {
+        "data.cv": 2,
+        "rounds": {"protocol": "consensus", "count": 2},
+        "method": [{"name": "cross-entropy"}, {"name": "kd"}],
+        "baseline": [
+            {"name": "local-only"},
+            {"name": "fedavg", "num_rounds": 2, "learning_rate": 0.1},
+        ],
+    }
+    scenario = tiny(tmp_path, changes, public=True)
+    results = run_scenario(scenario)
+    result = read_result(results.seeds[0])
+    assert len(scenario.experiments) == 2
+    for name in (*result.methods, "fedavg", "centralized"):
+        assert (
+            sum(row["support"] for row in result.per_class[name].values()) == 120
+        )  # 30 are public
+    assert 0 < results.metrics.accuracy["local-only"] <= 1
+    for name in result.methods:
+        assert "out-of-fold" in (result.folder.student(name) / "README.md").read_text()
+
+
+def test_interrupted_folds_resume_and_stay_out_of_the_ledger(tmp_path, monkeypatch):
     write_data(tmp_path / "data.csv", size=81)
-    scenario = tiny(tmp_path, THREE_FOLDS, privacy)
-    (run,) = run_scenario(scenario, cross_validate=False).seeds
-    before = {f: f.read_bytes() for f in run.root.rglob("*") if f.is_file() and f != run.result}
-    methods = read_result(run).methods
+    privacy = {"privacy": {"epsilon": 8.0, "secure_aggregation": True}}
+    scenario = tiny(tmp_path, TWO_FOLDS, privacy)
     simulate = runner._simulate
     seeds = []
 
-    def interrupt_second(grid_for, folder, seed):
-        seeds.append(seed)
-        simulate(grid_for, folder, seed)
-        if len(seeds) == 2:
+    def interrupt(grid_for, folder, seed):
+        if not folder.done:
+            seeds.append(seed)
+            simulate(grid_for, folder, seed)
             raise KeyboardInterrupt
 
-    monkeypatch.setattr(runner, "_simulate", interrupt_second)
-    with pytest.raises(KeyboardInterrupt):
-        run_scenario(scenario)
-    assert find_ledger_dirs(run.root.parent) == [run.root]
+    monkeypatch.setattr(runner, "_simulate", interrupt)
+    for _ in range(3):
+        with pytest.raises(KeyboardInterrupt):
+            run_scenario(scenario)
+    assert find_ledger_dirs(scenario.folder()) == [scenario.folder(0)]
+    ledger = (scenario.folder(0) / "ledger.jsonl").read_bytes()
     run_scenario(scenario)
-    run_scenario(scenario)
+    results = run_scenario(scenario)
 
-    assert len(seeds) == 3 and len({0, *seeds}) == 3  # Each fold has its own noise.
-    changed = {file.name for file, content in before.items() if file.read_bytes() != content}
-    assert changed <= {"README.md"}  # Every report rewrites the model card.
-    result = read_result(run)
-    assert result.methods == methods and not run.folds.exists()
-    folds = [read_arrays(file) for file in run.baselines.glob("sites-*.npz")]
-    for index, name in enumerate("xyz"):
-        site = result.sites["clients"][name]
-        hits = [fold[f"{index}/student"].argmax(1) == fold[f"{index}/label"] for fold in folds]
-        assert site["scores"]["student"]["accuracy"] == pytest.approx(np.concatenate(hits).mean())
-        assert site["num_samples"] == 27 and site["paired_errors"]["personalized"]["accuracy"] > 0
+    assert len(seeds) == len(set(seeds)) == 3  # Each fold has its own noise.
+    (run,) = results.seeds
+    assert (run.root / "ledger.jsonl").read_bytes() == ledger and not run.folds.exists()
+    assert results.metrics.epsilon.iloc[0] == pytest.approx(8, rel=0.01)
+    assert results.sites.num_test_samples.tolist() == [27] * 3 and results.sites.gain.notna().all()
+    assert "ε" in describe_folds([read_result(run)])[0]
 
 
-def test_folds_do_not_reach_callbacks(tmp_path):
+def test_folds_do_not_reach_callbacks_or_redistilled_students(tmp_path):
     rounds = []
 
     class Recorder(Callback):
         def on_round_end(self, metrics):
             rounds.append(metrics)
 
-    write_data(tmp_path / "data.csv", size=81)
-    scenario = tiny(tmp_path, THREE_FOLDS, {"data.test_size": 0.5})
-    result = read_result(run_scenario(scenario, callbacks=[Recorder()]).seeds[0])
-    assert result.sites["num_folds"] == 2 and len(rounds) == result.num_rounds == 1
+    scenario = tiny(tmp_path, TWO_FOLDS, {"run.baselines": False})
+    result = run_scenario(scenario, callbacks=[Recorder()])
+    assert result.num_folds == 2 and len(rounds) == 1
+    other = fedkd.redistill(result.folder, {"method": "kd"})
+    assert other.num_folds is None and "accuracy" not in other.metrics
+    assert "centralized" in run_scenario(tiny(tmp_path, TWO_FOLDS)).metrics.index
 
 
-def test_fold_that_cannot_run_leaves_the_results_of_the_test_set(tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    ("changes", "key"),
+    [
+        ({"data.cv": 1}, "data.cv"),
+        ({"data.cv": True}, "data.cv"),
+        ({"data.cv": 151}, "data.cv"),
+        ({"data.group_column": "site"}, "data.cv"),
+        ({"data.context_turns": 1}, "data.cv"),
+        ({"data.test_size": 0.3}, "data.test_size"),
+    ],
+)
+def test_impossible_folds_are_refused_by_the_plan(changes, key, tmp_path):
+    with pytest.raises(FedkdError) as error:
+        fedkd.plan(tiny(tmp_path, TWO_FOLDS, changes))
+    assert error.value.key == key
+
+
+def test_fold_that_cannot_run_leaves_no_completed_seed(tmp_path, monkeypatch):
     def refuse(*_):
-        raise DataError("Mrs Q is missing.", code="too_few")
+        raise DataError("Too few.", code="too_few")
 
     monkeypatch.setattr("fedkd.app.experiment.cross_validation.prepare", refuse)
-    write_data(tmp_path / "data.csv", size=81)
-    results = run_scenario(tiny(tmp_path, THREE_FOLDS))
-    page = results.report.read_text()
-    assert "too_few" in page and "Mrs Q" not in page
-    assert read_result(results.seeds[0]).sites["clients"]["x"]["limitation"]
+    with pytest.raises(DataError, match="fold 1 of 2"):
+        run_scenario(tiny(tmp_path, TWO_FOLDS))
+    assert not list(tmp_path.rglob("result.json"))

@@ -1,4 +1,4 @@
-"""Cross-validate a simulated federation, for sites whose test sets are too small for an interval.
+"""Cross-validate a simulated federation, whose own student holds out no test set.
 
 Each fold is a separate simulation with its own noise and ledger, of which only the out-of-fold
 predictions are kept. Like the baselines, this evaluation is outside the run's privacy guarantee.
@@ -7,91 +7,156 @@ predictions are kept. Like the baselines, this evaluation is outside the run's p
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable
-from dataclasses import dataclass, replace
-from pathlib import Path
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from statistics import fmean, mode
+from typing import Any
 
-from fedkd._utils.progress import Progress, announce, disable_progress
+import numpy as np
+
+from fedkd._utils.arrays import AnyArray
+from fedkd._utils.files import read_arrays, write_arrays
+from fedkd._utils.progress import Progress, disable_progress
 from fedkd._utils.seeds import derive_seed
-from fedkd.app.experiment.prepare import write_federation, write_scenario
-from fedkd.app.report.results import read_result
-from fedkd.app.scenario.config import AnyScenario, Scenario
-from fedkd.app.tasks.classification.folds import count_folds, fold_scenario, split_fold
+from fedkd.app.experiment.prepare import experiment_folders, write_federation, write_scenario
+from fedkd.app.report.results import SeedResult, read_result
+from fedkd.app.report.summary import MEAN_BASELINE
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.classification.baselines import add_baselines, has_baselines, mark_finished
+from fedkd.app.tasks.classification.folds import split_fold
 from fedkd.app.tasks.classification.prepare import prepare
-from fedkd.app.tasks.classification.sites import compare_sites, predict_sites, predictions_file
+from fedkd.app.tasks.classification.scoring import Scorer
+from fedkd.app.tasks.classification.sites import compare_sites, predictions_file
+from fedkd.data.clients_config import NATURAL_PARTITIONS
 from fedkd.data.federation import Federation, split_federation
-from fedkd.errors import EngineError, FedkdError, shareable_error
+from fedkd.errors import FedkdError, Notice
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR, PAIRED_BOOTSTRAP_ERROR
+from fedkd.metrics.chance import check_against_constant
+from fedkd.metrics.sites import count_errors_by_site
 
 Simulate = Callable[[RunDirectory, int], None]  # runs a prepared directory with a seed
 
 
-@dataclass(frozen=True)
-class CrossValidation:
-    """The folds of a scenario's first seed. They test every sample, so other seeds need none."""
-
-    scenario: Scenario
-    folder: RunDirectory
-    data: Federation
-    num_folds: int
-
-    @classmethod
-    def pending(cls, scenario: AnyScenario) -> CrossValidation | None:
-        """Return the cross-validation that a completed run needs and lacks, if any."""
-        if not (isinstance(scenario, Scenario) and scenario.plan.may_cross_validate):
-            return None
-        seed = scenario.seeds[0]
-        folder = RunDirectory(scenario.folder(seed))
-        sites = read_result(folder).sites
-        is_limited = any(site["limitation"] for site in sites.get("clients", {}).values())
-        if "num_folds" in sites or not (is_limited and predictions_file(folder).is_file()):
-            return None
-        data = split_federation(
-            scenario.plan.data, scenario.labels, scenario.clients, seed, scenario.server
-        )
-        num_folds = count_folds(scenario, data)
-        return cls(scenario, folder, data, num_folds) if num_folds > 1 else None
-
-    def run(self, simulate: Simulate) -> None:
-        """Run the unfinished folds, and replace the sites' results with those of all folds.
-
-        If a fold's data rules out a run, the results of the test set remain, with a warning.
-        """
-        announce(
-            f"A site's test set is too small, so {self.num_folds - 1} more runs cross-validate the "
-            "federation.\nThe student is already saved, and does not change."
-        )
-        result = read_result(self.folder)
+def run_folds(scenario: Scenario, seed: int, simulate: Simulate) -> list[SeedResult]:
+    """Run or resume each fold of a prepared seed, with its baselines, and return their results."""
+    num_folds = scenario.data.cv
+    assert num_folds
+    data = scenario.data.model_copy(update={"cv": None, "test_size": 1 / num_folds})
+    tested = scenario.model_copy(update={"data": data})
+    folders = [RunDirectory(scenario.folder(seed)).fold(fold) for fold in range(num_folds)]
+    for fold, folder in enumerate(folders):
+        fold_seed = derive_seed(seed, "", fold, "cross-validation") % 2**31
+        title = f"fold {fold + 1} of {num_folds}"
         try:
-            files = [self._finish_fold(simulate, fold) for fold in range(1, self.num_folds)]
-        except EngineError:  # Another attempt may succeed.
-            raise
+            with Progress(f"cross-validation: {title}", stage=True), disable_progress():
+                # The first experiment comes last, since its result includes the others.
+                for experiment, directory in reversed(experiment_folders(tested, folder)):
+                    assert isinstance(experiment, Scenario)
+                    if not directory.manifest.is_file():
+                        write_scenario(directory, tested if directory == folder else experiment)
+                        split = split_fold(_all_samples(scenario, seed), fold, num_folds, seed)
+                        prepared = prepare(experiment, fold_seed, directory, split)
+                        write_federation(experiment, fold_seed, prepared, directory)
+                    simulate(directory, fold_seed)
+                if tested.run.has_baselines and not has_baselines(tested, folder):
+                    add_baselines(tested, fold_seed, folder)
         except FedkdError as error:
-            text = f"The sites' gains could not be cross-validated: {shareable_error(error)}"
-            sites = {**result.sites, "num_folds": 1}
-            result = replace(result, warnings=[*result.warnings, text])
-        else:
-            sites = compare_sites(result, [predictions_file(self.folder), *files])
-            sites["num_folds"] = self.num_folds
-        shutil.rmtree(self.folder.folds, ignore_errors=True)
-        replace(result, sites=sites).write()
+            error.add_hint(f"This happened in {title} of `data.cv`, which trains on fewer samples.")
+            raise
+    return list(map(read_result, folders))
 
-    def _finish_fold(self, simulate: Simulate, fold: int) -> Path:
-        """Run or resume one fold, and return the file of its predictions."""
-        file = predictions_file(self.folder, fold)
-        if file.is_file():
-            return file
-        scenario = fold_scenario(self.scenario)
-        folder = self.folder.fold(fold)
-        run_seed = scenario.seeds[0]
-        seed = derive_seed(run_seed, "", fold, "cross-validation") % 2**31
-        title = f"cross-validation: run {fold} of {self.num_folds - 1}"
-        with Progress(title, stage=True), disable_progress():
-            if not folder.manifest.is_file():
-                write_scenario(folder, scenario)
-                split = split_fold(self.data, fold, self.num_folds, run_seed)
-                write_federation(scenario, seed, prepare(scenario, seed, folder, split), folder)
-            simulate(folder, seed)
-            predict_sites(scenario, read_result(folder), file)
-        shutil.rmtree(folder.root)
-        return file
+
+def _all_samples(scenario: Scenario, seed: int) -> Federation:
+    data = scenario.plan.data
+    return split_federation(data, scenario.labels, scenario.clients, seed, scenario.server)
+
+
+def score_out_of_fold(
+    scenario: Scenario, folder: RunDirectory, folds: Sequence[SeedResult]
+) -> None:
+    """Replace all scores of a completed seed with those of its folds, and delete the folds."""
+    result = read_result(folder)
+    arrays = _concatenate([read_arrays(fold.folder.predictions_file) for fold in folds])
+    write_arrays(folder.predictions_file, arrays)
+    scorer = Scorer(result, arrays)
+    # Rows without predictions, such as a mean over the clients' models, keep this average.
+    methods = _average([fold.methods for fold in folds])
+    baselines = _average([fold.baselines for fold in folds])
+    rows = methods | baselines
+    probs = {key: scorer.probs(key) for key in rows if f"probs/{key}" in arrays}
+    for key, scores in scorer.score_with_errors(probs).items():
+        rows[key].update(scores)
+    if MEAN_BASELINE in baselines:
+        baselines[MEAN_BASELINE] = scorer.score_mean([fold.folder for fold in folds])
+    students = {key: probs[key] for key in result.methods}
+    others = {key: probs[key] for key in baselines if key in probs}
+    notices = check_against_constant(students, others, rows, scorer.bootstrap)
+    notices += _check_algorithms(result, folds)
+    if scenario.clients.partition.by in NATURAL_PARTITIONS:
+        first = next(iter(students.values()))
+        truth = arrays | {"test": arrays["y_true"]}
+        errors = count_errors_by_site(first, truth, list(result.clients), result.positive)
+        result = replace(result, count_errors=errors)
+    if scenario.plan.compares_sites:
+        for index, fold in enumerate(folds):
+            write_arrays(
+                predictions_file(folder, index), read_arrays(predictions_file(fold.folder))
+            )
+        result = replace(result, sites=compare_sites(result))
+    replace(
+        result,
+        num_folds=len(folds),
+        num_held_out=None,
+        methods=methods,
+        baselines=baselines,
+        per_class={key: scorer.per_class(values) for key, values in probs.items()},
+        clients={
+            name: {**client, "num_test": sum(fold.clients[name]["num_test"] for fold in folds)}
+            for name, client in result.clients.items()
+        },
+        rounds=[{**record, "students": {}} for record in result.rounds],
+        warnings=list(dict.fromkeys([*result.warnings, *notices])),
+        warning_codes={**result.warning_codes, **{notice: notice.code for notice in notices}},
+    ).write()
+    if scenario.run.has_baselines:
+        mark_finished(scenario, folder)
+    shutil.rmtree(folder.folds)
+
+
+def _concatenate(folds: Sequence[Mapping[str, AnyArray]]) -> dict[str, AnyArray]:
+    """Join the arrays that all folds have, and add the "fold" of each sample."""
+    names = [name for name in folds[0] if all(name in fold for fold in folds)]
+    arrays = {name: np.concatenate([fold[name] for fold in folds]) for name in names}
+    arrays["fold"] = np.repeat(np.arange(len(folds)), [len(fold["y_true"]) for fold in folds])
+    if "groups" in arrays:  # Each fold has numbered its own people from 0.
+        arrays["groups"] = arrays["groups"] * len(folds) + arrays["fold"]
+    return arrays
+
+
+def _average(folds: Sequence[Any]) -> Any:
+    """Average the nested scores that all folds have, without the intervals of single folds."""
+    first = folds[0]
+    if isinstance(first, Mapping):
+        keys = [key for key in first if key not in (BOOTSTRAP_ERROR, PAIRED_BOOTSTRAP_ERROR)]
+        shared = [key for key in keys if all(key in fold for fold in folds)]
+        return {key: _average([fold[key] for fold in folds]) for key in shared}
+    if isinstance(first, list):  # FedAvg's rounds. A fold that stops early keeps its last one.
+        steps = range(max(map(len, folds)))
+        return [_average([fold[min(step, len(fold) - 1)] for fold in folds]) for step in steps]
+    if None in folds:
+        return None
+    is_number = not isinstance(first, bool | str)
+    return fmean(folds) if is_number and len(set(folds)) > 1 else mode(folds)
+
+
+def _check_algorithms(result: SeedResult, folds: Sequence[SeedResult]) -> list[Notice]:
+    """Warn if the folds, which are smaller, trained their students in another way than the run."""
+    others = [fold.algorithm for fold in folds if fold.algorithm != result.algorithm]
+    if not others:
+        return []
+    text = (
+        f"The student comes from the protocol {result.algorithm!r}, but {len(others)} of the folds "
+        f"ran {mode(others)!r}, so their scores may not describe it. Try more folds."
+    )
+    return [Notice(text, code="folds_differ")]

@@ -32,6 +32,7 @@ _HEADER = "# A job for `fedkd deploy`. Every site receives these settings.\n"
 _SIMULATION_KEYS = (
     "data.source",
     "data.test_size",
+    "data.cv",
     "data.domain_column",
     "clients.partition",
     "clients.names",

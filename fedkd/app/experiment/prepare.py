@@ -23,6 +23,7 @@ from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.experiments import renumber_methods
 from fedkd.app.scenario.load import dump_scenario
 from fedkd.app.scenario.published import describe_deviations
+from fedkd.app.tasks.classification.folds import reason_to_cross_validate
 from fedkd.app.tasks.classification.label_sets import resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
 from fedkd.app.tasks.classification.privacy_units import count_people
@@ -153,6 +154,9 @@ def write_federation(
         truth={"client": owner, **_fine_labels(federation), **_target_mean(federation)},
         clients=_client_statistics(federation, teachers, attacks),
         inputs=get_task(scenario).input_hashes(scenario),
+        cv_reason=reason_to_cross_validate(scenario, federation)
+        if isinstance(scenario, Scenario)
+        else "",
     )
 
 
@@ -176,6 +180,7 @@ def write_server_files(
     truth: Mapping[str, AnyArray],
     clients: Mapping[str, Mapping[str, Any]],
     inputs: Mapping[str, str] | None = None,
+    cv_reason: str = "",
 ) -> None:
     """Write the public datasets, their labels and the manifest, for a simulation or a deployment.
 
@@ -187,6 +192,7 @@ def write_server_files(
             test sample. Each is a scalar or has shape (num_samples,) of the set that it annotates.
         clients: Teacher type and, in a simulation, dataset statistics of each client.
         inputs: Hash of each input file, or None in a deployment.
+        cv_reason: Why cross-validation would help, if it would.
     """
     if data.is_sampled:
         Template.of(data.transfer.inputs, data.pool).write(folder.public)
@@ -213,6 +219,7 @@ def write_server_files(
         warnings=list(dict.fromkeys(map(shareable_text, data.warnings))),
         warning_codes={shareable_text(text): warning_code(text) for text in data.warnings},
         inputs=inputs,
+        cv_reason=cv_reason,
         num_augmented=data.num_augmented,
         common_values=_common_values(data, tests),
     )

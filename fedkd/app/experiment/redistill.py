@@ -91,6 +91,8 @@ def redistill_run(
     if isinstance(scenario, Scenario):
         clients = scenario.clients.model_copy(update={"evaluate_student": False})
         changes |= {"clients": clients, "baseline": ()}
+        if scenario.data.cv:  # The folds' releases are gone, so nothing can test the new students.
+            changes["data"] = scenario.data.model_copy(update={"cv": None, "test_size": 0.0})
         if not (scenario.plan.shares_budget or scenario.plan.is_custom):  # The server skips those.
             changes["rounds"] = RoundsTable(protocol="one-shot")
     task = get_task(scenario)

@@ -23,10 +23,10 @@ from fedkd.app.report.results import check_positive_class, read_result
 from fedkd.app.report.sections.leakage import describe_leakage, describe_scope
 from fedkd.app.report.seed_warnings import merge_warnings, with_codes
 from fedkd.app.report.sites import sites_frame, summarize_sites
-from fedkd.app.report.sites_text import site_findings, site_headline, site_warnings
+from fedkd.app.report.sites_text import describe_folds, site_findings, site_headline, site_warnings
 from fedkd.app.tasks.task_type import TaskType, task_from_results, task_from_student
 from fedkd.errors import ModelError, Notice, closest
-from fedkd.federation.run_directory import FOLDS_DIR, RunDirectory, completed_seeds, started_seeds
+from fedkd.federation.run_directory import RunDirectory, completed_seeds, started_seeds
 from fedkd.models.serialization import check_model_format
 from fedkd.models.student import Student
 
@@ -67,6 +67,15 @@ class RunResults:
         return task_from_student(folder).load_student(folder)
 
     @property
+    def num_folds(self) -> int | None:
+        """The number of folds if all scores are out-of-fold, or None without cross-validation."""
+        return read_result(self.seeds[0]).num_folds
+
+    def _labeled(self, scores: pd.DataFrame) -> pd.DataFrame:
+        """Make a table say that it is out-of-fold, wherever it is displayed."""
+        return scores.rename_axis(columns="out-of-fold") if self.num_folds else scores
+
+    @property
     def arrays(self) -> dict[str, GenericArray]:
         """The outputs of a custom ``[algorithm]`` in the first seed. Other runs have none."""
         file = self.seeds[0].arrays
@@ -92,7 +101,7 @@ class RunResults:
         import pandas as pd  # noqa: PLC0415  # slow to import
 
         scores = self.client_models.score()
-        return pd.DataFrame.from_dict(scores, orient="index").rename_axis("client")
+        return self._labeled(pd.DataFrame.from_dict(scores, orient="index").rename_axis("client"))
 
     def load_models(self) -> None:
         """Load the models now, before a variable that a module factory reads can change."""
@@ -125,7 +134,7 @@ class RunResults:
         frame = pd.DataFrame.from_dict(rows, orient="index", dtype=float)
         frame = frame.rename_axis(["model", "seed"]).dropna(axis="columns", how="all")
         epsilons = {row.name: row.epsilon for row in summary.models}
-        return frame.assign(epsilon=[epsilons[name] for name, _ in rows])
+        return self._labeled(frame.assign(epsilon=[epsilons[name] for name, _ in rows]))
 
     @property
     def metrics(self) -> pd.DataFrame:
@@ -142,7 +151,9 @@ class RunResults:
         ``note`` says why a gain is NaN. There are no rows if the run did not compare sites.
         """
         results = [read_result(seed) for seed in self.seeds]
-        return sites_frame(summarize_sites([r.sites for r in results], results[0].class_names))
+        return self._labeled(
+            sites_frame(summarize_sites([r.sites for r in results], results[0].class_names))
+        )
 
     @property
     def warnings(self) -> tuple[str, ...]:
@@ -175,9 +186,10 @@ class RunResults:
         sites = summarize_sites([r.sites for r in results], results[0].class_names)
         lines = [self.metrics.T.to_string(float_format="{:.3f}".format, na_rep=""), ""]
         if sites:
-            gains = sites_frame(sites).filter(regex="metric|student_gain|note")
+            gains = self.sites.filter(regex="metric|student_gain|note")
             lines += [gains.to_string(float_format="{:+.4f}".format), "", *site_headline(sites)]
             lines += site_findings(sites)
+        lines += describe_folds(results)
         lines += describe_leakage(results)
         lines += filter(None, [describe_scope(results)])
         lines += (f"Warning: {warning}" for warning in self.warnings)
@@ -268,6 +280,5 @@ def find_ledger_dirs(run: Path) -> list[Path]:
         return [run, *(other.root for other in RunDirectory(run).other_experiments())]
     depths = (f"{'*/' * depth}ledger.jsonl" for depth in range(1, 6))
     folders = {file.parent for pattern in depths for file in run.glob(pattern)}
-    return sorted(
-        folder for folder in folders if folder.parent.name not in ("clients", FOLDS_DIR)
-    ) or [run]
+    own = (folder for folder in folders if not RunDirectory(folder).is_fold)
+    return sorted(folder for folder in own if folder.parent.name != "clients") or [run]

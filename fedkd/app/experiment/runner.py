@@ -22,11 +22,12 @@ from fedkd.app.engines.inline import GridFactory, InlineGrid, MessageHook, UserC
 from fedkd.app.engines.placement import client_task_options, plan_placement
 from fedkd.app.engines.tasks import coordinate
 from fedkd.app.engines.workers import worker_pool
-from fedkd.app.experiment.cross_validation import CrossValidation
+from fedkd.app.experiment.cross_validation import run_folds, score_out_of_fold
 from fedkd.app.experiment.prepare import experiment_folders, prepare_run
 from fedkd.app.experiment.results import RunResults
 from fedkd.app.experiment.settings import read_scenario_values
-from fedkd.app.scenario.config import AnyScenario
+from fedkd.app.report.results import read_result
+from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.app.tasks.task_type import TaskType, check_execution, check_resumable, get_task
 from fedkd.callbacks import Callback, CallbackList
@@ -42,7 +43,6 @@ def run_scenario(
     log: LogFunction = lambda line: None,
     on_message: MessageHook | None = None,
     client_app: ClientApp | None = None,
-    cross_validate: bool = True,
 ) -> RunResults:
     """Run all unfinished seeds, then write ``summary.json`` and ``report.html``.
 
@@ -53,7 +53,6 @@ def run_scenario(
         log: Called with a progress line for each seed.
         on_message: Test hook that observes all messages.
         client_app: Replacement for the ClientApp, for tests.
-        cross_validate: Whether to rerun the federation if a site's test set is too small.
 
     Raises:
         FedkdError: If there is a problem that the user can fix. Calling again resumes the run.
@@ -82,10 +81,6 @@ def run_scenario(
             with open_engine(scenario, on_message, client_app) as grid_for:
                 calls = [(scenario, seed, grid_for, log, callback) for seed in pending]
                 list(map_seeds(_finish_seed, calls))
-        folds = CrossValidation.pending(scenario) if cross_validate else None
-        if folds:
-            with open_engine(scenario, client_app=client_app) as grid_for:
-                folds.run(partial(_simulate, grid_for))
         report = _update_report(task, base)
         return RunResults(base, tuple(folders), report, reused)
 
@@ -119,14 +114,16 @@ def _update_report(task: TaskType[AnyScenario], base: Path) -> Path:
 
 
 def pending_seeds(scenario: AnyScenario) -> list[int]:
-    """Return the seeds that lack their students or any requested baselines."""
+    """Return the seeds that lack their students, or any requested baselines or folds."""
     task = get_task(scenario)
     baselines = scenario.run.has_baselines
     folders = {seed: RunDirectory(scenario.folder(seed)) for seed in scenario.seeds}
     return [
         seed
         for seed, folder in folders.items()
-        if not folder.done or (baselines and not task.has_baselines(scenario, folder))
+        if not folder.done
+        or (baselines and not task.has_baselines(scenario, folder))
+        or (scenario.plan.data.cv and not read_result(folder).num_folds)
     ]
 
 
@@ -143,17 +140,35 @@ def _finish_seed(
 ) -> None:
     folder = RunDirectory(scenario.folder(seed))
     log(f"seed {seed}: {folder.root}")
-    if not folder.done:
-        seeds_overlap = scenario.run.backend == "ray" and len(scenario.seeds) > 1
-        callback.on_train_begin(seed)
-        with watch_rounds(folder, callback), label_stages(f"seed {seed}" if seeds_overlap else ""):
-            run_seed(scenario, seed, grid_for)
-        callback.on_train_end(seed)
-    elif read_scenario_values(folder.scenario).get("run", {}).get("baselines") is False:
+    if isinstance(scenario, Scenario) and scenario.data.cv:
+        # The folds come first, so that a completed seed never waits for its scores.
+        prepare_run(scenario, seed)
+        folds = run_folds(scenario, seed, partial(_simulate, grid_for))
+        _train_students(scenario, seed, grid_for, callback)
+        score_out_of_fold(scenario, folder, folds)
+        return
+    if (
+        folder.done
+        and read_scenario_values(folder.scenario).get("run", {}).get("baselines") is False
+    ):
         log("         ran without run.baselines; use --fresh to evaluate the teachers too")
+    _train_students(scenario, seed, grid_for, callback)
     if scenario.run.has_baselines:
         with folder.stage("baselines"):
             get_task(scenario).add_baselines(scenario, seed, folder)
+
+
+def _train_students(
+    scenario: AnyScenario, seed: int, grid_for: GridFactory, callback: Callback
+) -> None:
+    folder = RunDirectory(scenario.folder(seed))
+    if folder.done:
+        return
+    seeds_overlap = scenario.run.backend == "ray" and len(scenario.seeds) > 1
+    callback.on_train_begin(seed)
+    with watch_rounds(folder, callback), label_stages(f"seed {seed}" if seeds_overlap else ""):
+        run_seed(scenario, seed, grid_for)
+    callback.on_train_end(seed)
 
 
 def run_seed(scenario: AnyScenario, seed: int, grid_factory: GridFactory) -> RunDirectory:

@@ -49,6 +49,7 @@ def fit(
     text: str | Literal[False] | None = None,
     group: str | Literal[False] | None = None,
     bins: int | Sequence[float] | None = None,
+    cv: int | None = None,
     overrides: Mapping[str, Any] | None = None,
     fresh: bool = False,
     callbacks: Sequence[Callback] = (),
@@ -56,7 +57,7 @@ def fit(
     """Simulate a federation of sites on this machine, and distill one classifier.
 
     This infers a scenario as ``fedkd init`` does, prints any warnings to standard error and calls
-    :func:`run`. A fifth of each site's samples are held out for testing.
+    :func:`run`. A fifth of each site's samples are held out for testing, unless you pass ``cv``.
 
     Args:
         sites: A list, or a dict by name, of DataFrames, Hugging Face or torch Datasets, files or
@@ -81,6 +82,9 @@ def fit(
             by default.
         bins: The number of bins or the bin edges of a continuous label, or 0 if its values are
             classes. Inferred by default, but ``epsilon`` needs public edges.
+        cv: The number of cross-validation folds, each of which is one more run. The student then
+            holds out no test set, and every score is out-of-fold. A ``group`` stays in one fold.
+            ``epsilon`` covers that student alone, not the folds.
         overrides: Scenario keys to change, as in :func:`run`, such as ``{"seeds": [0, 1, 2]}``.
         fresh: Whether to first delete earlier results for the same settings and data.
         callbacks: :class:`Callback` objects, which receive each round's validation loss live.
@@ -111,10 +115,10 @@ def fit(
         labels = subtable(changes, "labels")
         declared = _read_schema(data.get("schema", schema))
         binning = _read_bins(labels.get("bins", bins))
+        writer = FrameWriter(snapshot_dir(changes), None, is_table=True, keys=paths)
         parts, label, notices = read_sites(sites, _column(data.get("label_column", label), "label"))
         check_num_teachers(teachers, len(parts))
         given = _given_roles(data, declared, label=label, text=text, group=group)
-        writer = FrameWriter(snapshot_dir(changes), None, is_table=True, keys=paths)
         if kind := parts[0].tensor_type:
             unused = {"schema": schema, "text": text, "group": group, "bins": bins}
             inferred = tensor_scenario(parts, str(label), input_type_for(kind, changes), unused)
@@ -129,6 +133,8 @@ def fit(
         settings = inferred.settings | {"data.source": [site.save(writer) for site in parts]}
         if epsilon is not None:
             settings["privacy.epsilon"] = epsilon
+        if cv is not None:
+            settings["data.cv"] = cv
         with open_scenario(settings, overrides) as scenario:
             if scenario.plan.privacy.uses_dp:
                 _refuse_private_settings(inferred, has_public_bins=isinstance(binning, Bins))

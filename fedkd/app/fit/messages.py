@@ -20,6 +20,7 @@ _ARGUMENTS = {
     "data.text_column": "text",
     "data.group_column": "group",
     "data.schema": "schema",
+    "data.cv": "cv",
     "labels.bins": "bins",
     "privacy.epsilon": "epsilon",
 }

@@ -85,7 +85,11 @@ def opening_html(results: Sequence[SeedResult], summary: Summary) -> str:
 
     It has no scripts or IDs and inherits the text color, so a notebook can show several.
     """
-    sentence, *caveats = (*federated_headline(results), *headline(summary))
+    sentence, *caveats = (
+        *federated_headline(results),
+        *headline(summary),
+        *describe_folds(results),
+    )
     plots = []
     curve = None
     if not results[0].num_held_out:
@@ -116,7 +120,6 @@ def site_gains(sites: SiteSummary) -> ForestPlot:
         f"{change} when a site replaces its own model with the shared student. "
         "Further right is better. A 95% interval that crosses zero may be chance."
     )
-    caption = " ".join((caption, *describe_folds(sites)))
     return ForestPlot("Each site’s gain", [*map(estimate, sites.rows), mean], caption, True)
 
 
@@ -189,7 +192,8 @@ def _model_scores(results: Sequence[SeedResult], summary: Summary) -> ForestPlot
 def _describe_metric(summary: Summary, metric: str) -> str:
     spec = summary.titles[metric]
     direction = {True: "; higher is better", False: "; lower is better", None: ""}
-    return f"{spec.title} on all test samples{direction[spec.higher_is_better]}."
+    samples = "samples, out-of-fold" if summary.num_folds else "test samples"
+    return f"{spec.title} on all {samples}{direction[spec.higher_is_better]}."
 
 
 def _describe_pooled(results: Sequence[SeedResult], summary: Summary) -> list[str]:

@@ -143,7 +143,7 @@ def _describe_calibration(results: Sequence[SeedResult]) -> dict[str, list[str]]
 def _facts(results: Sequence[SeedResult]) -> list[tuple[str, str]]:
     first = results[0]
     time = f"{fmean(sum(r.seconds.values()) for r in results):.0f} s"
-    if any(result.sites.get("num_folds", 1) > 1 for result in results):
+    if first.num_folds:
         time += " without cross-validation"
     sizes = {"Private samples": sum(first.train_sizes.values())}
     if first.num_held_out:

@@ -58,6 +58,7 @@ class SeedResult:
         devices: The devices that computed the teachers, their predictions and the students.
         choices: The plan's automatic choices, with their reasons.
         num_held_out: Number of transfer samples used for evaluation, if there is no test set.
+        num_folds: With cross-validation, the number of folds. All scores are then out-of-fold.
         num_disclosed: Number of training samples that were made public as the transfer set.
         num_augmented: Number of the ``num_transfer`` samples that augmentation derived from others.
         calibration: The temperature of each student, and the sources of it and of the class prior.
@@ -94,6 +95,7 @@ class SeedResult:
     vocab_size: int | None = None
     choices: Sequence[str] = ()
     num_held_out: int | None = None
+    num_folds: int | None = None
     num_disclosed: int = 0
     num_augmented: int = 0
     calibration: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)

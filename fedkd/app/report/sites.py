@@ -82,7 +82,6 @@ class SiteSummary:
         method: The method of the student.
         event: Name of the positive class, or None unless there are two classes.
         is_continuous: Whether the classes are bins of a continuous target.
-        num_folds: The number of folds whose predictions are pooled, or 1 for a single test set.
         class_names: The classes, in index order.
     """
 
@@ -90,7 +89,6 @@ class SiteSummary:
     method: str
     event: str | None
     is_continuous: bool = False
-    num_folds: int = 1
     class_names: Sequence[str] = ()
 
     @property
@@ -138,15 +136,10 @@ def significant_errors(errors: Mapping[str, CountError | None]) -> dict[str, Cou
 def summarize_sites(
     seeds: Sequence[Mapping[str, Any]], class_names: Sequence[str]
 ) -> SiteSummary | None:
-    """Aggregate the ``sites`` of each seed's result, or return None if no seed has any.
-
-    A cross-validated seed has tested every sample, so it supersedes those with one test set.
-    """
+    """Aggregate the ``sites`` of each seed's result, or return None if no seed has any."""
     seeds = [seed for seed in seeds if seed]
     if not seeds:
         return None
-    num_folds = max(seed.get("num_folds", 1) for seed in seeds)
-    seeds = [seed for seed in seeds if seed.get("num_folds", 1) == num_folds]
     names = dict.fromkeys(name for seed in seeds for name in seed["clients"])
     rows = tuple(
         _site_row(name, [seed["clients"][name] for seed in seeds if name in seed["clients"]])
@@ -155,9 +148,7 @@ def summarize_sites(
     is_continuous = any(row.score(STUDENT, "mae") for row in rows)
     is_binary = len(class_names) == 2 and not is_continuous
     event = class_names[seeds[0]["positive"]] if is_binary else None
-    return SiteSummary(
-        rows, seeds[0].get("method", ""), event, is_continuous, num_folds, class_names
-    )
+    return SiteSummary(rows, seeds[0].get("method", ""), event, is_continuous, class_names)
 
 
 def sites_frame(sites: SiteSummary | None) -> pd.DataFrame:

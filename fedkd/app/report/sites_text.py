@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
+from fedkd._utils.files import read_json_or_none
 from fedkd.app.report.formatting import (
     DASH,
     NOT_ESTIMABLE,
@@ -12,7 +13,7 @@ from fedkd.app.report.formatting import (
     join_words,
     shorten,
 )
-from fedkd.app.report.results import SeedResult
+from fedkd.app.report.results import SeedResult, seed_guarantee
 from fedkd.app.report.sites import MODELS, SiteRow, SiteSummary, significant_errors, summarize_sites
 from fedkd.app.report.summary import METRIC_SPECS, REGRESSION_SPECS, RISK_SPECS
 from fedkd.app.report.terminal.table import print_notes, print_table
@@ -59,15 +60,23 @@ def site_headline(sites: SiteSummary) -> tuple[str, ...]:
     return (notice, *doubts)
 
 
-def describe_folds(sites: SiteSummary) -> tuple[str, ...]:
-    """Say that the sites' results are cross-validated. Empty if they are not."""
-    if sites.num_folds == 1:
-        return ()
-    text = (
-        f"A site’s test set was too small, so the gains come from {sites.num_folds}-fold "
-        "cross-validation of the whole federation."
-    )
-    return (Notice(text, code="cross_validated", num_folds=sites.num_folds),)
+def describe_folds(results: Sequence[SeedResult]) -> tuple[Notice, ...]:
+    """Say that the scores are out-of-fold, or else why cross-validation would help, if it would."""
+    if num_folds := results[0].num_folds:
+        text = (
+            f"All scores are out-of-fold: {num_folds}-fold cross-validation reran the federation "
+            "and tested each sample once. The delivered student held out no test set."
+        )
+        if seed_guarantee(results[0].folder).unit:
+            text += " ε covers that student alone, not the folds or their scores."
+        return (Notice(text, code="cross_validated", num_folds=num_folds),)
+    if reason := (read_json_or_none(results[0].folder.manifest) or {}).get("cv_reason"):
+        text = (
+            f"{reason} To train and test on all samples in five more runs, pass `cv=5` to `fit` "
+            "or set `data.cv = 5`."
+        )
+        return (Notice(text, code="cross_validation_helps"),)
+    return ()
 
 
 def site_warnings(results: Sequence[SeedResult]) -> list[Notice]:
@@ -76,7 +85,6 @@ def site_warnings(results: Sequence[SeedResult]) -> list[Notice]:
         return []
     class_names = results[0].class_names
     sites = summarize_sites([result.sites for result in results], class_names)
-    # The comparison needs baselines, but it may have pooled several folds.
     errors = sites.miscalibrated(STUDENT) if sites else significant_errors(results[0].count_errors)
     notices = list(_describe_counts(errors, class_names, STUDENT))
     losing = sites.names(STUDENT, "loses") if sites else []
@@ -206,7 +214,7 @@ def print_sites(sites: SiteSummary) -> None:
     print_table(["", *titles, f"{SITE_SPECS[metric].short_name} gain"], lines)
     if len(sites.rows) > MAX_TERMINAL_ROWS:
         print_notes(f"These {MAX_TERMINAL_ROWS} sites gain least. The report has the others.")
-    print_notes(*describe_folds(sites), *site_findings(sites), "")
+    print_notes(*site_findings(sites), "")
 
 
 def print_site(sites: SiteSummary) -> None:

@@ -105,6 +105,7 @@ class Summary:
     the only student learned from a classifier fitted to the clients' statistics. ``table_metrics``
     are the columns that the scenario asks for, if any. The first is then the primary metric.
     ``stand_in`` names what the students learned from in place of teachers, if anything.
+    With ``num_folds``, all scores are out-of-fold.
     """
 
     scenario: str
@@ -119,6 +120,7 @@ class Summary:
     has_teachers: bool = True
     table_metrics: tuple[str, ...] = ()
     stand_in: str = ""
+    num_folds: int | None = None
 
     def row(self, name: str) -> SummaryRow | None:
         """Return the method or baseline with this name, or None."""
@@ -245,6 +247,7 @@ def summarize_metrics(
         has_teachers=results[0].has_teachers,
         stand_in=results[0].stand_in,
         table_metrics=table_metrics,
+        num_folds=results[0].num_folds,
     )
 
 
@@ -309,6 +312,7 @@ def summary_to_dict(summary: Summary) -> dict[str, Any]:
         VERSION_KEY: FORMAT_VERSION,
         "scenario": summary.scenario,
         "seeds": list(summary.seeds),
+        **({"num_folds": summary.num_folds} if summary.num_folds else {}),
         **stats,
         "paired": {"baseline": summary.baseline, **paired},
     } | ({"sites": _sites_to_dict(summary.sites)} if summary.sites else {})

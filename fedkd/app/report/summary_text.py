@@ -22,7 +22,7 @@ from fedkd.app.report.metrics import aggregate_seeds, compare_to_baseline, max_b
 from fedkd.app.report.results import SeedResult, kept_round, load_results
 from fedkd.app.report.sections.client_evaluation import federated_headline
 from fedkd.app.report.sections.leakage import describe_leakage
-from fedkd.app.report.sites_text import print_sites, site_headline
+from fedkd.app.report.sites_text import describe_folds, print_sites, site_headline
 from fedkd.app.report.summary import (
     AGREEMENT_CAVEAT,
     CENTRALIZED_BASELINE,
@@ -73,6 +73,10 @@ def headline(summary: Summary) -> tuple[str, ...]:
     return (_score_sentence(summary, student), *(site_headline(sites) if sites else ()))
 
 
+def _kind_of_score(summary: Summary) -> str:
+    return "an out-of-fold" if summary.num_folds else "a test"
+
+
 def _score_sentence(summary: Summary, student: SummaryRow) -> str:
     """Compare the student's main metric with local and pooled training, where they are known."""
     metric = next(iter(overview_metrics(summary)))
@@ -91,7 +95,7 @@ def _score_sentence(summary: Summary, student: SummaryRow) -> str:
             suffix = " without privacy" if is_private and math.isinf(row.epsilon) else ""
             others.append(f"{format_number(score, spec.decimals)} for {name}{suffix}")
     value = format_interval(student.metrics[metric].interval, spec.decimals)
-    text = f"The federated model has a test {spec.noun} of {value}"
+    text = f"The federated model has {_kind_of_score(summary)} {spec.noun} of {value}"
     if is_private:
         text += f" at ε = {format_epsilon(student.epsilon)}"
     if others:
@@ -107,7 +111,7 @@ def _requested_sentence(summary: Summary, student: SummaryRow) -> str:
     def score(row: SummaryRow) -> str:
         return format_interval(row.metrics[summary.primary_metric].interval, metric.decimals)
 
-    text = f"The {student.name} student has a test {metric.noun} of {score(student)}"
+    text = f"The {student.name} student has {_kind_of_score(summary)} {metric.noun} of {score(student)}"
     others = [f"{score(row)} for {row.name}" for row in summary.students[1:][:_MAX_COMPARED]]
     if control := summary.row(CONTROL_PREFIX + student.name):
         others.append(f"{score(control)} for an equally confident cross-entropy student")
@@ -277,7 +281,9 @@ def print_results(config_folder: Path) -> None:
     """Print a classification run's main results, its privacy guarantee and any warnings."""
     results = load_results(config_folder)
     summary = summarize(results)
-    notes = [*federated_headline(results), *headline(summary)]
+    notes = [*federated_headline(results), *headline(summary), *describe_folds(results)]
+    if summary.num_folds:
+        print_notes(f"Out-of-fold scores ({summary.num_folds} folds)")
     if results[0].num_held_out:
         print_metrics(summary)
     elif summary.table_metrics:

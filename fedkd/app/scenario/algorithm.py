@@ -96,7 +96,7 @@ def _unusable_settings(
 ) -> Iterator[ScenarioError]:
     reasons = dict.fromkeys(_BUILT_IN_KEYS, "replaces the built-in teachers and rounds")
     if not algorithm.has_student:
-        reasons |= dict.fromkeys(_STUDENT_KEYS, "has no global student")
+        reasons |= dict.fromkeys((*_STUDENT_KEYS, "data.cv"), "has no global student")
         if scenario.method:  # It implies a [student], which the user may not have written.
             del reasons["student"]
     reasons |= dict.fromkeys(_TRAINING_KEYS, "decides how the clients' models are trained")

@@ -33,7 +33,7 @@ from fedkd.federation.releases import CLASS_SUMS, TOPIC_STATISTICS, WORD_ANSWERS
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.generators import GENERATORS
 from fedkd.methods import METHODS, Method, needs_bias, parse_methods
-from fedkd.models import can_anchor, is_deep, is_pretrained, is_trainable
+from fedkd.models import can_anchor, is_deep, is_trainable
 from fedkd.models.spec import ModelSpec, TeacherSpec
 from fedkd.topics.method import distinct_queries, parse_topic_methods
 
@@ -127,6 +127,8 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
         ScenarioError: If a choice is impossible, or depends on an invalid ``[[method]]`` table.
     """
     draft = _Draft(scenario)
+    if scenario.data.cv:
+        draft.set("data.test_size", 0.0)
     custom = parse_algorithm(scenario)
     if custom:
         _choose_for_custom(draft, custom)
@@ -147,7 +149,6 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
         student_rounds=draft.tables.rounds if draft.is_anchored or draft.is_private else None,
         requires_rounds=draft.is_private and bool(_key_asking_for_rounds(scenario)),
         compares_sites=draft.compares_sites,
-        may_cross_validate=draft.compares_sites and _can_run_folds(scenario),
         code_version=scenario.run.code_version,
     )
 
@@ -534,7 +535,7 @@ def _choose_baselines(draft: _Draft[ClassificationTables]) -> None:
     has_sites = is_natural and 1 < clients.count <= MAX_COMPARED_SITES
     is_requested = any(baseline.name == "client-models" for baseline in tables.baseline)
     draft.compares_sites = run.has_baselines and (has_sites or is_requested)
-    if run.baselines is not None or run.backend == "remote" or not tables.data.has_test_set:
+    if run.baselines is not None or run.backend == "remote" or not tables.data.has_test_scores:
         return
     reason = "they would train a deep model again; `run.baselines = true` adds them"
     if is_deep(tables.student) and not tables.baseline:
@@ -544,18 +545,6 @@ def _choose_baselines(draft: _Draft[ClassificationTables]) -> None:
     if has_sites and has_deep_teacher and not is_requested:
         draft.compares_sites = False
         draft.choices.append(Choice("the sites' own models", "are skipped", reason))
-
-
-def _can_run_folds(tables: ClassificationTables) -> bool:
-    """Whether the federation can be trained again, and tested on its present training samples."""
-    if tables.clients.partition.by not in NATURAL_PARTITIONS:
-        return False
-    is_simulated = tables.run.backend != "remote" and tables.data.has_test_set
-    is_affordable = tables.run.baselines or not is_deep(tables.student)
-    alters_training_labels = tables.clients.label_shifts or tables.labels.override
-    # A pretrained teacher may have seen those samples, or charge for each query.
-    has_pretrained = any(is_pretrained(t.model) for t in _teacher_tables(tables.teacher).values())
-    return is_simulated and is_affordable and not (alters_training_labels or has_pretrained)
 
 
 def _choose_documents(draft: _Draft[TopicTables]) -> None:
@@ -596,7 +585,7 @@ def _built_in_algorithm(draft: _Draft[ClassificationTables]) -> Algorithm:
             equal_share=None if by_size else 1 / num_teachers,
         )
     if rounds and rounds.count > 1:
-        has_test_set = tables.data.has_test_set
+        has_test_set = tables.data.has_test_scores
         return ConsensusRounds(teachers=teachers, rounds=rounds, has_test_set=has_test_set)
     return OneShot(teachers=teachers)
 

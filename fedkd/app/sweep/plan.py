@@ -156,7 +156,7 @@ def _draws_curves(scenarios: Sequence[AnyScenario], settings: SweepConfig) -> bo
     """Return whether trials differ in epsilon, so that a ranking would pick the least private."""
     epsilons = {scenario.plan.privacy.epsilon for scenario in scenarios}
     is_tuning = not (settings.objective or TEST_ACCURACY).startswith("test/")
-    is_tested = all(scenario.data.has_test_set for scenario in scenarios)
+    is_tested = all(scenario.data.has_test_scores for scenario in scenarios)
     return len(epsilons) > 1 and is_tested and not is_tuning
 
 

@@ -16,6 +16,7 @@ from fedkd.app.report.metrics import MetricStats
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import SeedResult, read_result
 from fedkd.app.report.sections.client_evaluation import federated_headline
+from fedkd.app.report.sites_text import describe_folds
 from fedkd.app.report.summary import AGREEMENT_CAVEAT, Summary
 from fedkd.app.scenario.sharing import PathMask
 from fedkd.data.types.spec import InputSpec
@@ -91,6 +92,7 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
                 "Evaluation": {
                     "method": key,
                     "lead": lead,
+                    "folds": describe_folds(results) if summary.num_folds else (),
                     "metrics": metrics,
                     "caveat": AGREEMENT_CAVEAT,
                 },
@@ -104,7 +106,7 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
                 "Private values": {"found": private_values.values()},
             }
             sections = {name: render(section=name, **values[name]).strip() for name in values}
-            metadata = card_metadata(result, sources, metrics, index)
+            metadata = card_metadata(results[index], sources, metrics, index)
             inherited = inherited_guarantees(result.folder)
             # None removes a guarantee that the ledger no longer supports.
             metadata[PRIVACY_KEY] = privacy_metadata(totals, inherited) if totals else None
@@ -225,6 +227,8 @@ def card_metadata(
     ]
     source = data[0] if data else "private"
     dataset = {"name": ", ".join(data) or source, "type": source.removeprefix(HUB_PREFIX)}
+    if result.num_folds:
+        dataset["split"] = "out-of-fold"
     index = {"name": result.scenario, "results": [{"dataset": dataset, "metrics": metrics}]}
     hosted = [spec.split(":")[1].split("@")[0] for spec in data if spec.startswith(HUB_PREFIX)]
     metadata: dict[str, Any] = {}

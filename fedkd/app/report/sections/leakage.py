@@ -106,8 +106,6 @@ def describe_scope(results: Sequence[SeedResult]) -> Notice | None:
         "sent, and not the names of classes, columns and clients, a drafted schema, settings "
         f"inferred from the data, or choices made by comparing runs. {SEEDED_NOISE}"
     )
-    if any(result.sites.get("num_folds", 1) > 1 for result in results):
-        text += " Cross-validation reran the federation for this report only, also outside ε."
     return Notice(text, code="report_outside_epsilon")
 
 

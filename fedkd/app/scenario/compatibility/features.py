@@ -9,7 +9,7 @@ from fedkd.app.scenario.compatibility import finders
 from fedkd.app.scenario.compatibility.base import Feature, Settings, Use
 from fedkd.app.scenario.compatibility.finders import aggregation, keys, mechanisms, methods, tables
 from fedkd.app.scenario.tables import TopicTables
-from fedkd.data.config import SAMPLED_ORIGINS, DataConfig
+from fedkd.data.config import DEFAULT_TEST_SIZE, SAMPLED_ORIGINS
 from fedkd.federation.privacy.allow_list import is_allowed
 from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.federation.releases import ARRAY_RELEASES, CLASS_SUMS, TOPIC_STATISTICS
@@ -340,15 +340,15 @@ WEIGHT_AVERAGING = Feature(
     remedy="Remove that [[baseline]] table.",
 )
 NO_TEST_SET = Feature("a simulation without a test set", finders.missing_test_set)
+CROSS_VALIDATION = Feature("cross-validation", keys("data.cv"))
 UNLABELED = Feature(  # Topic models never need labels.
     "unlabeled data",
     keys("data.labeled", where=lambda labeled: not labeled, given=lambda s: bool(s.methods)),
 )
-_DEFAULT_TEST_SIZE = DataConfig(source="").test_size
 LABELED_DATA_OPTIONS = Feature(
     "options that split or relabel a dataset",
     lambda settings: (
-        *keys("data.test_size", where=lambda size: size not in (0, _DEFAULT_TEST_SIZE))(settings),
+        *keys("data.test_size", where=lambda size: size not in (0, DEFAULT_TEST_SIZE))(settings),
         *keys("data.transfer.source", "labels.rename", "labels.bins")(settings),
         *keys("data.transfer.from", where=lambda split: split != "train")(settings),
         *keys("clients.partition.by", where=lambda by: by != "iid")(settings),

@@ -179,7 +179,7 @@ def disclosing_seeds(settings: Settings) -> Iterator[Use]:
 def missing_test_set(settings: Settings) -> Iterator[Use]:
     """Find the key that leaves a simulation without a test set."""
     data = settings.scenario.data
-    if data.has_source and not (data.has_test_set or settings.deployed):
+    if data.has_source and not (data.has_test_scores or settings.deployed):
         yield Use("data.test_size", data.test_size) if data.labeled else Use("data.labeled", False)
 
 

@@ -9,15 +9,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import chain
 from statistics import fmean
-from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array
 from fedkd._utils.columns import Coded
-from fedkd._utils.files import read_arrays, read_json, read_json_or_none, write_arrays, write_json
+from fedkd._utils.files import read_arrays, read_json_or_none, write_arrays, write_json
 from fedkd.app.engines.tasks import Task, run_tasks
-from fedkd.app.report.results import read_result
+from fedkd.app.report.results import SeedResult, read_result
 from fedkd.app.report.summary import (
     CENTRALIZED_BASELINE,
     CLIENT_MODELS,
@@ -29,10 +27,11 @@ from fedkd.app.scenario.baselines import BaselineConfig
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.dp_fedavg import DP_FEDAVG, AveragingPrivacy, DPFedAvgTrainer
 from fedkd.app.tasks.classification.fedavg import FedAvgTrainer
+from fedkd.app.tasks.classification.scoring import Scorer
 from fedkd.app.tasks.classification.sites import (
     compare_sites,
+    mean_over_clients,
     predict_sites,
-    predictions_file,
     score_client_models,
 )
 from fedkd.app.tasks.classification.supervised import (
@@ -46,19 +45,8 @@ from fedkd.data.types.storage import load_dataset
 from fedkd.data.types.table import TableRows
 from fedkd.errors import ScenarioError, rescope_error_key
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.metrics.bootstrap import (
-    PAIRED_BOOTSTRAP_ERROR,
-    BayesianBootstrap,
-    compute_bootstrap_errors,
-    make_bootstrap,
-    paired_bootstrap_errors,
-)
 from fedkd.metrics.scores import (
     decision_scores,
-    get_baseline_method,
-    per_class_scores,
-    regression_scores,
-    score_by_client,
 )
 from fedkd.models import parse_model
 from fedkd.models.determinism import single_thread
@@ -91,78 +79,62 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     """
     if not scenario.data.has_test_set:
         return
-    with np.load(folder.test_labels, allow_pickle=False) as arrays:
-        y_true, owner = (arrays[name].astype(np.int64) for name in ("test", "client"))
     is_wanted = scenario.plan.trains_baselines
     shared, local = _train_baselines(scenario, seed, folder) if is_wanted else ([], [])
-    files = {key: folder.baselines / f"{key}.npz" for key in (*shared, *local)}
-    baselines = {key: read_arrays(files[key])["test"].astype(np.float64) for key in shared}
-    if shared and "by_site" in (pooled := read_arrays(files[CENTRALIZED_BASELINE])):
+    stored = {key: read_arrays(folder.baselines / f"{key}.npz") for key in shared}
+    baselines = {key: arrays["test"].astype(np.float64) for key, arrays in stored.items()}
+    if "by_site" in (pooled := stored.get(CENTRALIZED_BASELINE, {})):
         baselines[SITE_EFFECT_BASELINE] = pooled["by_site"].astype(np.float64)
     predictions = read_arrays(folder.predictions_file)
     for key, probs in baselines.items():
-        predictions[f"probs/{key}"] = probs.astype(np.float16)
+        predictions[f"probs/{key}"] = probs.astype(folder.predictions_dtype)
     write_arrays(folder.predictions_file, predictions)
     result = read_result(folder)
-    cost, coordinates = _read_ground_cost(folder)
-    annotations = folder.test_annotations()
-    target = annotations.get("target")
-    baseline = get_baseline_method(list(result.methods))
-    reference = predictions[f"probs/{baseline}"].astype(np.float64)
-    bootstrap = make_bootstrap(y_true, cost, coordinates, positive=result.positive, **annotations)
-    errors = compute_bootstrap_errors(
-        {baseline: reference, **baselines}, [*result.methods], bootstrap
-    )
+    scorer = Scorer(result, predictions)
+    test = scorer.bootstrap
     scores = dict(result.baselines)
-    scores |= _score_mean_baseline(folder, list(result.clients), bootstrap, reference)
     per_class = dict(result.per_class)
-    if local:  # the mean of the clients' scores, not the score of their ensemble
-        rows = [
-            score_by_client(
-                read_arrays(files[key])["test"].astype(np.float64),
-                y_true,
-                owner,
-                [f"local-{index}" for index in range(scenario.clients.count)],
-                cost=cost,
-                coordinates=coordinates,
-                target=target,
-                positive=result.positive,
-            )
-            for key in local
-        ]
-        names = [name for name in rows[0] if all(isinstance(row[name], float) for row in rows)]
-        means = {name: fmean(row[name] for row in rows) for name in names}
-        own = [row["clients"].get(key) for key, row in zip(local, rows, strict=True)]
-        if any(own):
-            means[OWN_ACCURACY] = fmean(part["accuracy"] for part in own if part)
-        scores[LOCAL_BASELINE] = means
-    for key, probs in baselines.items():
-        metrics = score_by_client(
-            probs,
-            y_true,
-            owner,
-            list(result.clients),
-            cost=cost,
-            coordinates=coordinates,
-            target=target,
-            positive=result.positive,
-        )
+    if "target_mean" in read_arrays(folder.test_labels) and test.target is not None:
+        scores[MEAN_BASELINE] = scorer.score_mean([folder])
+    if local:
+        scores[LOCAL_BASELINE] = _score_local_models(result, scorer, local)
+    for key, row in scorer.score_with_errors(baselines).items():
         details = read_json_or_none(folder.baselines / f"{key}.json") or {}
-        scores[key] = metrics | decision_scores(probs, y_true, cost) | errors[key] | details
-        per_class[key] = per_class_scores(y_true, probs.argmax(axis=1), result.class_names)
+        scores[key] = row | decision_scores(baselines[key], test.y_true, test.cost) | details
+        per_class[key] = scorer.per_class(baselines[key])
     sites = {}
     if scenario.plan.compares_sites:
-        predict_sites(scenario, result, predictions_file(folder))
-        sites = compare_sites(result, [predictions_file(folder)])
+        predict_sites(scenario, result)
+        sites = compare_sites(result)
         if sites and not folder.client_models():  # Else the algorithm has returned other models.
-            scores[CLIENT_MODELS] = score_client_models(folder)
+            scores[CLIENT_MODELS] = mean_over_clients(score_client_models(folder))
     replace(result, baselines=scores, per_class=per_class, sites=sites).write()
+    mark_finished(scenario, folder)
+
+
+def mark_finished(scenario: Scenario, folder: RunDirectory) -> None:
+    """Record which baselines the result has, for :func:`has_baselines`."""
     write_json(folder.baselines / _FINISHED_FILE, {"sites": scenario.plan.compares_sites})
+
+
+def _score_local_models(
+    result: SeedResult, scorer: Scorer, keys: Sequence[str]
+) -> dict[str, float]:
+    """Return the mean of the clients' scores, not the score of their ensemble."""
+    files = (result.folder.baselines / f"{key}.npz" for key in keys)
+    rows = [scorer.score(read_arrays(file)["test"].astype(np.float64)) for file in files]
+    metrics = [name for name in rows[0] if all(isinstance(row[name], float) for row in rows)]
+    means = {name: fmean(row[name] for row in rows) for name in metrics}
+    owners = {f"local-{index}": name for index, name in enumerate(result.clients)}
+    own = [row["clients"].get(owners[key]) for key, row in zip(keys, rows, strict=True)]
+    if any(own):
+        means[OWN_ACCURACY] = fmean(part["accuracy"] for part in own if part)
+    return means
 
 
 def has_baselines(scenario: Scenario, folder: RunDirectory) -> bool:
     """Return whether the result includes the plan's baselines. A rerun can ask for more."""
-    if not scenario.data.has_test_set:
+    if not scenario.data.has_test_scores:
         return True  # there is nothing to evaluate them on
     plan = scenario.plan
     finished = read_json_or_none(folder.baselines / _FINISHED_FILE)
@@ -215,46 +187,6 @@ def _train_baselines(
     )
     list(run_tasks(tasks))
     return list(datasets), list(local)
-
-
-def _read_ground_cost(folder: RunDirectory) -> tuple[Float64Array, Float64Array | None]:
-    """Return the cost, shape (num_classes, num_classes), and any coordinates of the classes."""
-    space = read_json(folder.root / "labels.json")
-    points = space["coordinates"]
-    return np.asarray(space["cost"]), None if points is None else np.asarray(points)
-
-
-def _score_mean_baseline(
-    folder: RunDirectory,
-    clients: Sequence[str],
-    bootstrap: BayesianBootstrap,
-    reference: Float64Array,
-) -> dict[str, dict[str, Any]]:
-    """Return the MAE and RMSE of predicting the training mean, or {} without a continuous target.
-
-    Args:
-        folder: Run directory of this seed.
-        clients: The clients' names.
-        bootstrap: The reweighted test set.
-        reference: Test probabilities of the method from which paired differences are taken, shape
-            (num_samples, num_classes).
-    """
-    truth = read_arrays(folder.test_labels)
-    if "target_mean" not in truth or bootstrap.target is None:
-        return {}
-    mean = np.array([truth["target_mean"]], np.float64)
-    target = bootstrap.target
-
-    def score(values: Float64Array) -> dict[str, Any]:
-        return regression_scores(np.ones((len(values), 1)), values, mean)
-
-    parts = {name: target[truth["client"] == index] for index, name in enumerate(clients)}
-    scores = score(target)
-    scores["clients"] = {name: score(part) for name, part in parts.items() if len(part)}
-    scores[PAIRED_BOOTSTRAP_ERROR] = paired_bootstrap_errors(
-        bootstrap.replicate_regression(mean - target), bootstrap.replicate(reference)
-    )
-    return {MEAN_BASELINE: scores}
 
 
 def pool_private_data(folder: RunDirectory, num_clients: int) -> Samples:

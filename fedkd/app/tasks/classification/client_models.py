@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from functools import cached_property
 
 from fedkd._utils.files import read_arrays
-from fedkd.app.tasks.classification.sites import Site
+from fedkd.app.tasks.classification.sites import Site, score_client_models
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.distillation.personalize import fit_personalized
 from fedkd.errors import Notice, rescope_error_key
@@ -69,7 +69,7 @@ class ClientModels(Mapping[str, TrainedClassifier]):
         folder = self._folder
         truth = read_arrays(folder.test_labels) if self and folder.test_labels.is_file() else {}
         if not len(truth.get("test", ())):
-            return {}
+            return {} if self._saved else score_client_models(folder)  # out of fold, with `data.cv`
         inputs = folder.public_inputs("test")
         scores = {}
         for name, index in self._indices.items():

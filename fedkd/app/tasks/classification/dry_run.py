@@ -101,7 +101,9 @@ def dry_run(scenario: Scenario) -> DryRun:
     if scenario.plan.is_custom:
         stand_in = f"the soft labels of {scenario.plan.algorithm.name!r}"
     evaluation = f"{num_test} test samples"
-    if not num_test and scenario.plan.has_student:
+    if scenario.data.cv:
+        evaluation = f"{scenario.data.cv} more runs cross-validate the federation, outside any ε"
+    elif not num_test and scenario.plan.has_student:
         num_queried = rounds.num_queries(num_original)
         num_held_out = num_queried - held_out_start(num_queried)
         metric = "teacher agreement" if has_teachers else f"agreement with {stand_in}"

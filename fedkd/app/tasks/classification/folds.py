@@ -1,83 +1,84 @@
-"""Decide whether a simulation cross-validates the federation, and split the data into folds.
-
-Fold 0 is the run's own test set, so only the other folds need a new run.
-"""
+"""Split a federation into the folds of ``data.cv``, and tell when cross-validation would help."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
 
 from fedkd._utils.arrays import Int64Array
+from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.federation import ClientDataset, Federation
-from fedkd.data.samples import concat_datasets
-from fedkd.metrics import sites
+from fedkd.data.samples import format_truncated
+from fedkd.errors import DataError
+from fedkd.metrics.sites import find_limitation
 from fedkd.models.personalization.blend import assign_folds
 
+SMALL_TEST_SET = 100  # With fewer samples, an accuracy's margin of error can exceed 0.1.
 
-def count_folds(scenario: Scenario, data: Federation) -> int:
-    """Return the number of folds, or 1 unless they would give another site an interval.
 
-    Folds are about as large as the test set, so that their models learn from as much data as the
-    run's own. A test set that the user supplied may be from another time or place, and stays apart.
+def assign_client_folds(data: Federation, num_folds: int, seed: int) -> list[Int64Array]:
+    """Return the folds of each client's samples, shape (num_samples,), stratified by class.
+
+    A person, or else the copies of a record, stay in one fold even if they are at several sites.
+
+    Raises:
+        DataError: If a fold would be empty, or have all samples of a client.
     """
-    if not scenario.plan.may_cross_validate or data.has_given_test_set:
-        return 1
-    if not any(map(_needs_folds, data.clients)):
-        return 1
-    num_train = sum(len(client.train) for client in data.clients)
-    num_test = sum(len(client.test) for client in data.clients)
-    return min(sites.MAX_FOLDS, 1 + round(num_train / num_test))
-
-
-def _needs_folds(client: ClientDataset) -> bool:
-    """Whether a site's test set is too small for an interval, but all of its samples are not."""
-    if not sites.find_limitation(client.test.label, client.test.group):
-        return False
-    labels = np.concatenate([client.train.label, client.test.label])
-    return not sites.find_limitation(labels, client.train.group + client.test.group)
+    parts = [client.train for client in data.clients]
+    strata = [index * len(data.class_names) + part.label for index, part in enumerate(parts)]
+    units = [unit for part in parts for unit in part.group or part.record_keys]
+    if (num_units := len(set(units))) < num_folds:
+        message = f"$key is $value, but there are only {num_units} distinct samples or groups."
+        raise DataError(message, key="data.cv", value=num_folds, hint="Use fewer folds.")
+    folds = assign_folds(np.concatenate(strata), units, seed, num_folds=num_folds)
+    assigned = np.split(folds, np.cumsum([len(part) for part in parts[:-1]], dtype=int))
+    for client, own in zip(data.clients, assigned, strict=True):
+        if len(np.unique(own)) == 1:
+            message = f"With $key = $value, one fold would have all samples of {client.name}."
+            hint = "Merge that client with another one, or leave it out."
+            raise DataError(message, key="data.cv", value=num_folds, hint=hint)
+    return assigned
 
 
 def split_fold(data: Federation, fold: int, num_folds: int, seed: int) -> Federation:
     """Return the federation that tests on one fold and trains on all the others.
 
     Args:
-        data: The run's datasets, whose test sets are fold 0.
-        fold: The fold to test on, from 1 to ``num_folds - 1``.
-        num_folds: The number of folds, including fold 0.
+        data: The run's datasets, without test sets.
+        fold: The fold to test on, from 0 to ``num_folds - 1``.
+        num_folds: The number of folds.
         seed: Seed of the run.
     """
-    assigned = _assign(data.clients, len(data.class_names), num_folds, seed)
-    tests = [
-        client.train.select(np.flatnonzero(folds == fold))
-        for client, folds in zip(data.clients, assigned, strict=True)
-    ]
-    tested = concat_datasets(tests)
     clients = []
-    for client, folds, test in zip(data.clients, assigned, tests, strict=True):
-        others = client.train.select(np.flatnonzero(folds != fold))
-        train = concat_datasets([others, client.test.without(tested)])
+    for client, folds in zip(data.clients, assign_client_folds(data, num_folds, seed), strict=True):
+        train = client.train.select(np.flatnonzero(folds != fold))
+        test = client.train.select(np.flatnonzero(folds == fold))
         clients.append(ClientDataset(client.name, train, test))
     return replace(data, clients=tuple(clients))
 
 
-def _assign(
-    clients: Sequence[ClientDataset], num_classes: int, num_folds: int, seed: int
-) -> list[Int64Array]:
-    """Return the folds of each client's training samples, stratified by client and class.
+def reason_to_cross_validate(scenario: Scenario, data: Federation) -> str:
+    """Say why ``data.cv`` would help a run, or return "" if it would not or cannot be used.
 
-    A person, or else the copies of a record, stay in one fold even if they are at several sites.
+    A test set that the user supplied may be from another time or place, so folds do not replace it.
     """
-    strata = [index * num_classes + client.train.label for index, client in enumerate(clients)]
-    units = [unit for client in clients for unit in client.train.group or client.train.record_keys]
-    folds = 1 + assign_folds(np.concatenate(strata), units, seed, num_folds=num_folds - 1)
-    return np.split(folds, np.cumsum([len(part) for part in strata[:-1]]))
+    is_split = scenario.data.has_test_set and not data.has_given_test_set
+    if not (is_split and scenario.plan.has_student):
+        return ""
+    if keys_ruling_out(features.CROSS_VALIDATION, scenario):
+        return ""
+    compared = data.clients if scenario.plan.compares_sites else ()
+    if names := [client.name for client in compared if _needs_folds(client)]:
+        return f"The test set is too small to judge {format_truncated(names)}."
+    num_test = sum(len(client.test) for client in data.clients)
+    return f"The test set has only {num_test} samples." if num_test < SMALL_TEST_SET else ""
 
 
-def fold_scenario(scenario: Scenario) -> Scenario:
-    """Drop the baselines, and the methods after the first."""
-    run = scenario.run.model_copy(update={"baselines": False})
-    return scenario.model_copy(update={"run": run, "baseline": (), "method": scenario.method[:1]})
+def _needs_folds(client: ClientDataset) -> bool:
+    """Whether a site's test set is too small for an interval, but all of its samples are not."""
+    if not find_limitation(client.test.label, client.test.group):
+        return False
+    labels = np.concatenate([client.train.label, client.test.label])
+    return not find_limitation(labels, client.train.group + client.test.group)

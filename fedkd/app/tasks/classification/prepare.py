@@ -16,6 +16,7 @@ from fedkd._utils.user_code import short_name
 from fedkd.app.scenario.algorithm import check_sent_student
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.coverage import check_federation
+from fedkd.app.tasks.classification.folds import assign_client_folds
 from fedkd.app.tasks.classification.label_sets import drop_unknown_classes, resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
 from fedkd.app.tasks.classification.policies import build_policies, forecast_signal
@@ -251,6 +252,8 @@ def _load_federation(scenario: Scenario, seed: int, split: Federation | None = N
         )
     else:
         federation = build_unlabeled_federation(scenario, seed)
+    if scenario.data.cv:  # Refuse impossible folds before any work.
+        assign_client_folds(federation, scenario.data.cv, seed)
     if scenario.plan.sampling:
         federation = draft_missing_domains(federation, scenario)
     notes = (*schema_warnings(scenario), *check_columns(federation, scenario))

@@ -66,7 +66,7 @@ def selection_metrics(scenario: Scenario) -> dict[str, Metric]:
     if student.max_steps is None and one_shot:
         metrics |= _TRANSFER_METRICS  # otherwise no transfer sample is held out from all training
     specs = METRIC_SPECS | RISK_SPECS | (REGRESSION_SPECS if scenario.labels.bins else {})
-    if not scenario.data.has_test_set:
+    if not scenario.data.has_test_scores:
         specs = AGREEMENT_SPECS
     specs = {name: metric for name, metric in specs.items() if metric.higher_is_better is not None}
     return metrics | {f"test/{name}": metric for name, metric in specs.items()}
@@ -105,7 +105,9 @@ def evaluate_students(
         if inputs:
             for key, values in metrics.items():
                 probs = _predict(folder, key, inputs)
-                if scenario.data.has_test_set:  # The targets are prior-corrected, as in training.
+                if (
+                    scenario.data.has_test_scores
+                ):  # The targets are prior-corrected, as in training.
                     probs = Calibration.load(folder.student(key)).inverse().apply(probs)
                 values.update(_compare(probs, teachers))
                 values["transfer/num_samples"] = len(inputs)
@@ -135,7 +137,7 @@ def _validation_targets(
     """Return the students' validation texts and the teacher ensemble's probabilities for them."""
     inputs = folder.public_inputs("transfer")
     predictions = _read_predictions(folder, len(inputs), sizes)
-    if scenario.data.has_test_set:  # otherwise, the run's own evaluation is uncorrected too
+    if scenario.data.has_test_scores:  # otherwise, the run's own evaluation is uncorrected too
         predictions = fit_ensemble(predictions, AggregationConfig())
     samples = student_samples(scenario.data, len(inputs), folder.read_manifest().num_augmented)
     covered, indices = samples.split(predictions)

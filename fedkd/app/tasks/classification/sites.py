@@ -7,7 +7,7 @@ directories, as it does for the baselines. In a deployment, each operator runs i
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from statistics import fmean
@@ -49,6 +49,7 @@ from fedkd.models.training.trainer import predict_proba
 
 MAX_QUERIES = 3000  # on which a site's own architecture learns from the student
 MAX_POOLED_PREDICTIONS = 40_000  # by all sites' models together, on the pooled test set
+_HITS = {"own_accuracy": "test_hits", "accuracy": "pooled_hits"}  # the outcome behind each metric
 
 Outcomes = dict[str, AnyArray]  # a site's predictions by model, and the truth, on one test set
 
@@ -195,40 +196,49 @@ def score_site(folds: Sequence[Outcomes], positive: int, bins: Bins | None) -> d
     return asdict(comparison) | {"weight": float(weights.mean()) if len(weights) else None}
 
 
-def compare_sites(result: SeedResult, files: Sequence[Path]) -> dict[str, Any]:
-    """Return ``SeedResult.sites``, given the file of :func:`predict_sites` for each fold."""
+def compare_sites(result: SeedResult) -> dict[str, Any]:
+    """Return ``SeedResult.sites``, after :func:`predict_sites`."""
     method = next(iter(result.methods))
     bins = Bins.load(result.folder.student(method))
-    outcomes: dict[int, dict[Path, Outcomes]] = {}
-    for file in files:
-        for key, values in read_arrays(file).items():
-            client, name = key.split("/")
-            outcomes.setdefault(int(client), {}).setdefault(file, {})[name] = values
-    names = list(result.folder.read_manifest().clients)
-    clients = {
-        names[index]: score_site(list(outcomes[index].values()), result.positive, bins)
-        for index in sorted(outcomes)
-    }
+    outcomes = _read_outcomes(result.folder)
+    clients = {name: score_site(folds, result.positive, bins) for name, folds in outcomes.items()}
     return {"method": method, "positive": result.positive, "clients": clients} if clients else {}
 
 
-def score_client_models(folder: RunDirectory) -> dict[str, float]:
-    """Return the clients' mean accuracy on their own and all test data, after `predict_sites`."""
-    arrays = read_arrays(predictions_file(folder))
-    scores = {}
-    for metric, name in {"own_accuracy": "test_hits", "accuracy": "pooled_hits"}.items():
-        parts = [hits for key, hits in arrays.items() if key.endswith(name) and len(hits)]
-        if parts:
-            scores[metric] = fmean(hits.mean() for hits in parts)
+def score_client_models(folder: RunDirectory) -> dict[str, dict[str, float]]:
+    """Return each client's accuracy on its own and all test data, after :func:`predict_sites`."""
+    scores: dict[str, dict[str, float]] = {}
+    for client, folds in _read_outcomes(folder).items():
+        for metric, name in _HITS.items():
+            hits = np.concatenate([fold[name] for fold in folds])
+            if len(hits):
+                scores.setdefault(client, {})[metric] = float(hits.mean())
     return scores
 
 
+def mean_over_clients(scores: Mapping[str, Mapping[str, float]]) -> dict[str, float]:
+    """Average both accuracies of the clients' models over the clients that have them."""
+    columns = {name: [row[name] for row in scores.values() if name in row] for name in _HITS}
+    return {name: fmean(values) for name, values in columns.items() if values}
+
+
+def _read_outcomes(folder: RunDirectory) -> dict[str, list[Outcomes]]:
+    """Return each client's outcomes on the test set, or on each fold."""
+    names = list(folder.read_manifest().clients)
+    outcomes: dict[int, dict[Path, Outcomes]] = {}
+    for file in sorted(folder.baselines.glob("sites-fold-*.npz")):
+        for key, values in read_arrays(file).items():
+            client, name = key.split("/")
+            outcomes.setdefault(int(client), {}).setdefault(file, {})[name] = values
+    return {names[index]: list(outcomes[index].values()) for index in sorted(outcomes)}
+
+
 def predictions_file(folder: RunDirectory, fold: int = 0) -> Path:
-    """Return the file with all sites' outcomes on one fold. Fold 0 is the run's test set."""
+    """Return the file with all sites' outcomes on the test set, or on one fold."""
     return folder.baselines / f"sites-fold-{fold}.npz"
 
 
-def predict_sites(scenario: Scenario, result: SeedResult, output: Path) -> None:
+def predict_sites(scenario: Scenario, result: SeedResult) -> None:
     """Train each site's own model, personalize the first student, and save their test outcomes.
 
     Clients with their own label sets are left out, since their models solve another task.
@@ -270,7 +280,7 @@ def predict_sites(scenario: Scenario, result: SeedResult, output: Path) -> None:
     arrays: dict[str, AnyArray] = {}
     for index, site in zip(sites, outcomes, strict=True):
         arrays |= {f"{index}/{name}": values for name, values in site.items()}
-    write_arrays(output, arrays)
+    write_arrays(predictions_file(folder), arrays)
 
 
 def _pooled_rows(num_samples: int, clients: Sequence[int]) -> dict[int, Int64Array]:

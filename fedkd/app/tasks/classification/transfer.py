@@ -23,7 +23,7 @@ _Data = TypeVar("_Data", Federation, PublicSets)
 def student_samples(data: DataConfig, num_transfer: int, num_augmented: int) -> StudentSamples:
     """Assign the roles of ``num_transfer`` samples, including ``num_augmented`` at the end."""
     stop = num_transfer - num_augmented
-    start = stop if data.has_test_set else held_out_start(stop)
+    start = stop if data.has_test_scores else held_out_start(stop)
     return StudentSamples.of(start, num_augmented, held_out=range(start, stop))
 
 

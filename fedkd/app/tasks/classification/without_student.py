@@ -18,6 +18,7 @@ from fedkd.app.report.summary import TEACHER_PREFIX, Summary, summarize_metrics,
 from fedkd.app.report.terminal.table import print_notes, print_table
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.client_models import ClientModels
+from fedkd.app.tasks.classification.sites import mean_over_clients
 from fedkd.app.tasks.classification.task import ClassificationTask
 from fedkd.federation.run_directory import RunDirectory
 
@@ -42,9 +43,7 @@ class TaskWithoutStudent(ClassificationTask):
         clients = (
             ClientModels(folder, has_student=False).score() if scenario.data.has_test_set else {}
         )
-        columns = {name: [c[name] for c in clients.values() if name in c] for name in METRICS}
-        means = {name: fmean(values) for name, values in columns.items() if values}
-        row = {**means, "clients": clients}
+        row = {**mean_over_clients(clients), "clients": clients}
         replace(result, methods=dict.fromkeys(result.methods, row)).write()
 
     @staticmethod
