@@ -44,7 +44,7 @@ def patients():
 
 
 def fit(frame, folder, **arguments):
-    small = {"data.transfer.max_samples": 60, "student.epochs": 2, "teacher.max_steps": 2}
+    small = {"data.transfer.max_samples": 60, "student.epochs": 2}
     overrides = small | {"run.output_dir": str(folder)}
     sites = {"north": frame[:60], "south": frame[60:]}
     return fedkd.fit(sites, "y", group="person", overrides=overrides, **arguments)

@@ -56,7 +56,7 @@ def shrink(arguments: list[str]) -> list[str]:
     changes = []
     if arguments[0] == "run":
         changes += ['method=[{name="cross-entropy"}]', "data.transfer.max_samples=1000"]
-        changes += ["run.baselines=false"]
+        changes += ["run.baselines=false", "data.cv=2"]
     return [*arguments, *(f"--set={change}" for change in changes)]
 
 

@@ -111,7 +111,8 @@ def _requested_sentence(summary: Summary, student: SummaryRow) -> str:
     def score(row: SummaryRow) -> str:
         return format_interval(row.metrics[summary.primary_metric].interval, metric.decimals)
 
-    text = f"The {student.name} student has {_kind_of_score(summary)} {metric.noun} of {score(student)}"
+    kind = _kind_of_score(summary)
+    text = f"The {student.name} student has {kind} {metric.noun} of {score(student)}"
     others = [f"{score(row)} for {row.name}" for row in summary.students[1:][:_MAX_COMPARED]]
     if control := summary.row(CONTROL_PREFIX + student.name):
         others.append(f"{score(control)} for an equally confident cross-entropy student")

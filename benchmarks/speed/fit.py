@@ -1,0 +1,65 @@
+"""Compare the CPU time of a default ``fedkd.fit`` with that of another checkout.
+
+Run ``python -m benchmarks.speed.fit OTHER_CHECKOUT`` on an idle machine. Each call has a new
+process and an empty cache, and its time includes the imports.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import subprocess
+import sys
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+
+from benchmarks.suite.cases import data_dir
+from fedkd._utils.files import write_json
+
+ROOT = Path(__file__).parents[2]
+RESULTS = ROOT / "benchmarks" / "results" / "fit.json"
+ARGUMENTS = {
+    "heart": "list(map(pd.read_csv, sorted(data.glob('heart_disease/*.csv')))), 'disease'",
+    "hpc_jobs": "pd.read_csv(data / 'sites/hpc_jobs/train.csv').groupby('site'), 'label'",
+}
+PROGRAM = """
+import os, sys
+from pathlib import Path
+import pandas as pd
+import fedkd
+
+checkout, data = map(Path, sys.argv[1:])
+assert Path(fedkd.__file__).parents[1] == checkout, fedkd.__file__
+fedkd.fit({arguments}).student
+print(sum(os.times()[:4]))
+"""
+
+
+def measure(checkout: Path, dataset: str) -> float:
+    """Return the CPU seconds of one call, including any child processes."""
+    program = PROGRAM.format(arguments=ARGUMENTS[dataset])
+    command = [sys.executable, "-c", program, str(checkout), str(data_dir().resolve())]
+    env = os.environ | {"PYTHONPATH": str(checkout), "OMP_NUM_THREADS": "1", "FEDKD_CACHE": ""}
+    with TemporaryDirectory() as folder:
+        return float(subprocess.check_output(command, cwd=folder, env=env).split()[-1])
+
+
+def main() -> None:
+    """Time both checkouts in turn, and save the medians and their ratio."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("other", type=Path, help="the checkout to compare with")
+    parser.add_argument("--repeats", type=int, default=1)
+    args = parser.parse_args()
+    checkouts = (ROOT.resolve(), args.other.resolve())
+    results = {}
+    for dataset in ARGUMENTS:
+        pairs = [[measure(path, dataset) for path in checkouts] for _ in range(args.repeats)]
+        own, other = (round(median(seconds), 1) for seconds in zip(*pairs, strict=True))
+        results[dataset] = {"cpu_seconds": own, "other_cpu_seconds": other, "ratio": own / other}
+        print(f"{dataset}: {own} s / {other} s = {own / other:.2f}")
+    write_json(RESULTS, results)
+
+
+if __name__ == "__main__":
+    main()

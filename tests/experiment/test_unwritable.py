@@ -1,0 +1,61 @@
+"""An output that cannot be written is named before any work."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+import fedkd
+from fedkd.app.cli.app import app
+from fedkd.errors import FedkdError
+from tests.cache.tiny import complete, tiny
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory):
+    return complete(tiny(tmp_path_factory.mktemp("unwritable"), {"run.baselines": False})).root
+
+
+@pytest.fixture
+def blocked(tmp_path, monkeypatch):
+    """Nothing can be created below this file, not even by root."""
+    monkeypatch.chdir(tmp_path)
+    Path("blocked").touch()
+
+
+def test_fit_names_the_directory_before_it_reads_the_sites(blocked):
+    with pytest.raises(FedkdError) as error:
+        fedkd.fit(["absent.csv", "other.csv"], overrides={"run.output_dir": "blocked/out"})
+    assert error.value.key == "run.output_dir"
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "check quickstart --set run.output_dir=. --set name=blocked",
+        "run quickstart --set run.output_dir=. --set name=blocked",
+        "sweep quickstart --set run.output_dir=blocked/out --set sweep.grid.clients.count=[2,3]",
+        "redistill {run} --set run.output_dir=blocked/out",
+        "export {run} blocked/model.onnx --onnx",
+        "export {run} blocked/job --job",
+        "predict {run} {data} --output blocked/out.csv",
+        "personalize {run} blocked/out --client client-0",
+        "init {data} blocked/out.toml",
+        "deploy invite blocked/out a b --server localhost",
+        "deploy join blocked/out absent.json --fingerprint 0",
+        "deploy demo blocked/out",
+    ],
+)
+def test_commands_name_the_output(command, run, blocked):
+    arguments = command.format(run=run, data=run.parents[3] / "data.csv").split()
+    error = CliRunner().invoke(app, arguments).exception
+    assert isinstance(error, FedkdError) and "blocked" in str(error)
+
+
+@pytest.mark.parametrize("command", ["audit", "report"])
+def test_commands_refuse_a_read_only_run(command, run, monkeypatch):
+    monkeypatch.setattr("fedkd._utils.files.can_write", lambda *_, **__: False)
+    error = CliRunner().invoke(app, [command, str(run)]).exception
+    assert error.code == "not_writable" and run.is_relative_to(error.value)
