@@ -24,6 +24,7 @@ from fedkd._utils.alignment import (
 )
 from fedkd._utils.array_checks import as_non_negative
 from fedkd._utils.arrays import AnyArray, Float32Array
+from fedkd._utils.files import check_writable
 from fedkd._utils.frames import has_categoricals
 from fedkd._utils.progress import disable_progress
 from fedkd.aggregation.ensemble import ArrayEnsemble
@@ -112,6 +113,7 @@ class DistillResult(TrainedClassifier):
             folder: The output directory.
         """
         folder = Path(folder)
+        check_writable(folder, is_dir=True)
         (folder / LAYOUT_FILE).unlink(missing_ok=True)  # of an earlier LELP student
         if self._takes_raw_inputs:
             ModuleClassifier(len(self.class_names), self.student).save(folder, self.class_names)

@@ -10,8 +10,8 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Int64Array
-from fedkd._utils.files import write_json
+from fedkd._utils.arrays import FloatArray, Int64Array
+from fedkd._utils.files import check_writable, write_json
 from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
 from fedkd.distillation.classifier import TrainedClassifier
@@ -52,6 +52,7 @@ class PersonalizedStudent(TrainedClassifier):
     def save(self, folder: str | Path) -> None:
         """Save it for ``fedkd.load_student`` and ``fedkd predict``."""
         folder = Path(folder)
+        check_writable(folder, is_dir=True)
         self.model.save(folder, self.class_names)
         for part in (self.spec, self.rule, self.labels, self.bins):
             if part is not None:
@@ -138,15 +139,40 @@ def fit_personalized(
     selected, out_of_fold = recipe.select(data) if recipe and len(data) else (recipe, None)
     blend = blend_with_own_model(student.model, data, out_of_fold)
     own = selected.fit(data) if selected and blend.weight else None
-    model: Classifier = PersonalizedClassifier(student.model, own, blend)
-    if recipe and queries and blend.intercept:
-        with single_thread():
-            own_probs = None if own is None else predict_proba(own, queries)
-            soft_labels = blend.soft_labels(predict_proba(student.model, queries), own_probs)
-        model = recipe.distill(data, queries, soft_labels)
+    with single_thread():
+        own_probs = predict_proba(own, queries) if own is not None and queries else None
+    model = distill_blend(student.model, blend, data, recipe, queries, own_probs=own_probs)
+    if model is None:
+        model = PersonalizedClassifier(student.model, own, blend)
     values = {part.name: getattr(student, part.name) for part in fields(TrainedClassifier)}
     values["model"] = model
     return PersonalizedStudent(**values, blend=blend), selected
+
+
+def distill_blend(
+    student: Classifier,
+    blend: Blend,
+    data: Samples,
+    recipe: OwnModel | None,
+    queries: Inputs | None,
+    *,
+    own_probs: FloatArray | None,
+) -> Classifier | None:
+    """Distill a blend into the site's architecture, or return None if the site keeps the blend.
+
+    Args:
+        student: The global student.
+        blend: The site's personalization.
+        data: Its labeled samples.
+        recipe: Its own architecture, if it trains one.
+        queries: Part of the transfer set, if that architecture is not the student's.
+        own_probs: Any predictions of its own model for them, shape (num_queries, num_classes).
+    """
+    if not (recipe and queries and blend.intercept):
+        return None
+    with single_thread():
+        soft_labels = blend.soft_labels(predict_proba(student, queries), own_probs)
+    return recipe.distill(data, queries, soft_labels)
 
 
 def _class_indices(student: TrainedClassifier, y: Any) -> Int64Array:

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import FloatArray
+from fedkd._utils.files import check_writable
 from fedkd._utils.imports import import_optional, require
 from fedkd._utils.runtime import RuntimeConfig, use_runtime
 from fedkd._utils.seeds import make_rng
@@ -89,6 +90,7 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
         ModelError: If the model cannot be exported, a package is missing, the predictions differ,
             or another model's tokenizer would be overwritten.
     """
+    check_writable(file)
     check_export_target(file)
     model = classifier.load_classifier(student)
     names = classifier.load_class_names(student)

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array
-from fedkd._utils.files import read_json, read_jsonl, write_json
+from fedkd._utils.files import check_writable, read_json, read_jsonl, write_json
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY
 from fedkd._utils.progress import LogFunction
 from fedkd.algorithms.anchored import AnchoredRounds
@@ -138,6 +138,7 @@ def audit_run(
     results = []
     folders = find_seeds(run)
     for folder in folders:
+        check_writable(folder.root, is_dir=True)
         folder.require_student()
         if name := read_result(folder).custom_algorithm:
             message = "The audit has no attack on the steps of the custom algorithm $value."

@@ -246,9 +246,11 @@ def report(run_folder: RunPath) -> None:
     """Regenerate summary.json and report.html, and print the results table."""
 
     with spinner("reading the results"):
+        from fedkd._utils.files import check_writable
         from fedkd.app.experiment.results import open_results
 
     with open_results(run_folder) as (task, folder):
+        check_writable(folder, is_dir=True)
         with spinner("writing the report"):
             page = task.write_report(folder)
         task.print_table(folder)

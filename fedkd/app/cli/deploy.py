@@ -47,6 +47,9 @@ def demo(
     ] = False,
 ) -> None:
     """Enroll a server and its clients on this machine, run one job and stop them."""
+    from fedkd._utils.files import check_writable
+
+    check_writable(folder, is_dir=True)
     report = deploy.demo.run_demo(folder, scenario, typer.echo, allow_without_dp=allow_without_dp)
     typer.echo(f"report   {report}")
 
@@ -176,11 +179,13 @@ def fetch(
 ) -> None:
     """Download a student as DIR/student, compare it with any parent, and write DIR/model."""
     os.environ.setdefault("HF_HUB_OFFLINE", "1")  # A job must not trigger downloads.
+    from fedkd._utils.files import check_writable
     from fedkd._utils.text import sanitize
     from fedkd.app.deploy.students.client_model import save_client_model
     from fedkd.app.deploy.students.comparison import compare_with_parent
     from fedkd.app.deploy.students.fetch import fetch_students
 
+    check_writable(folder, is_dir=True)
     students = fetch_students(folder, job)
     for student in students:
         typer.echo(student)

@@ -41,6 +41,9 @@ def invite(
     days: Annotated[float, typer.Option(min=0, max=365, help="Days until they expire.")] = 7,
 ) -> None:
     """Write the clients' invitations and print their fingerprints."""
+    from fedkd._utils.files import check_writable
+
+    check_writable(folder, is_dir=True)
     enrollment = deploy.enrollment
     for name in names:
         enrollment.check_name(name)
@@ -98,8 +101,10 @@ def join(
 ) -> None:
     """Create a client, check its data against the invitation's job and ask for consent."""
     os.environ.setdefault("HF_HUB_OFFLINE", "1")  # A job must not trigger downloads.
+    from fedkd._utils.files import check_writable
     from fedkd.app.deploy.joining import ClientChoices, set_up_client
 
+    check_writable(folder, is_dir=True)
     choices = ClientChoices(
         data=data,
         epsilon=epsilon,

@@ -98,7 +98,7 @@ def redistill_run(
     task = get_task(scenario)
     scenario = scenario.model_copy(update=changes)
     task.check(scenario, deployed=original.run.backend == "remote")
-    check_execution(scenario.run)
+    check_execution(scenario)
     base = scenario.folder()
     folders = [RunDirectory(scenario.folder(s)) for s in scenario.seeds]
     with ExitStack() as stack, lock_run_directory(base), use_runtime(scenario.run):

@@ -61,7 +61,7 @@ def run_scenario(
     task = get_task(scenario)
     task.check(scenario)
     check_settings_are_used(scenario)
-    check_execution(scenario.run)
+    check_execution(scenario)
     plan_placement(scenario)
     base = scenario.folder()
     with use_runtime(scenario.run), _remove_if_unused(base), lock_run_directory(base):

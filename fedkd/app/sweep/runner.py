@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from fedkd._utils.files import write_json
+from fedkd._utils.files import check_writable, write_json
 from fedkd._utils.progress import LogFunction, announce
 from fedkd.app.engines.tasks import coordinate
 from fedkd.app.experiment.reuse import describe_reuse
@@ -47,6 +47,7 @@ def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> Sweep
         FedkdError: If no trial produces a value for the objective.
     """
     settings = plan.settings
+    check_writable(plan.folder, is_dir=True)
     with lock_run_directory(plan.folder):
         log(f"sweep    {plan.size}")
         done = sum(all(folder.done for folder in trial.folders) for trial in plan.trials)

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from fedkd._utils.arrays import AnyArray
-from fedkd._utils.files import read_json
+from fedkd._utils.files import check_writable, read_json
 from fedkd._utils.runtime import default_device, use_runtime
 from fedkd.app.report.metrics import Metric
 from fedkd.app.report.results import SeedResult
@@ -20,7 +20,7 @@ from fedkd.app.report.summary import Summary
 from fedkd.app.report.terminal.dry_run import DryRun
 from fedkd.app.scenario.bound import check_bound_choice
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
-from fedkd.app.scenario.execution import ExecutionConfig, check_output_dir
+from fedkd.app.scenario.execution import check_output_dir
 from fedkd.app.scenario.experiments import renumber_methods
 from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.app.tasks.deployment import ClientSetup, ScenarioT, ServerSetup
@@ -138,7 +138,7 @@ def make_plan(scenario: AnyScenario) -> DryRun:
     task = get_task(scenario)
     task.check(scenario, deployed=scenario.run.backend == "remote")
     check_settings_are_used(scenario)
-    check_execution(scenario.run)
+    check_execution(scenario)
     check_resumable(scenario)
     plans = []
     for experiment in scenario.experiments:
@@ -152,10 +152,12 @@ def make_plan(scenario: AnyScenario) -> DryRun:
     return plan
 
 
-def check_execution(run: ExecutionConfig) -> None:
-    """Raise :class:`ScenarioError` if the output location or the device is unusable."""
-    check_output_dir(run.output_dir)
-    with use_runtime(run):
+def check_execution(scenario: AnyScenario) -> None:
+    """Raise :class:`FedkdError` if the output location or the device is unusable."""
+    check_output_dir(scenario.run.output_dir)
+    for folder in (scenario.folder().parent, scenario.folder()):  # They may be someone else's.
+        check_writable(folder, is_dir=True)
+    with use_runtime(scenario.run):
         default_device()
 
 

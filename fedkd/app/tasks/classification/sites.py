@@ -26,6 +26,7 @@ from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import load_dataset
+from fedkd.distillation.personalize import distill_blend
 from fedkd.errors import rescope_error_key
 from fedkd.federation.protocol.client_config import ClientConfig, read_client_config
 from fedkd.federation.protocol.sampling import Template
@@ -345,10 +346,10 @@ def _personalize(
     blend = blend_with_own_model(student, site.train, own.get("out_of_fold"))
     tests = {"test": site.test, "pooled": pooled}
     shared = {"test": site.predict(student, site.test.inputs), "pooled": pooled_probs}
-    recipe = site.own_model
-    if recipe and site.queries and blend.intercept:
-        soft_labels = blend.soft_labels(site.predict(student, site.queries), own["queries"])
-        model = recipe.distill(site.train, site.queries, soft_labels)
+    model = distill_blend(
+        student, blend, site.train, site.own_model, site.queries, own_probs=own.get("queries")
+    )
+    if model is not None:
         probs = {name: site.predict(model, test.inputs) for name, test in tests.items()}
     else:
         probs = {name: blend.apply(shared[name], own.get(name)) for name in tests}
