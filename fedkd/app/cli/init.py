@@ -84,8 +84,8 @@ def init(
     """Generate a scenario for your dataset. Missing options are inferred or asked for."""
     from fedkd._utils.files import slugify, truncate_name
     from fedkd.app.experiment import interview
-    from fedkd.app.experiment.profile import ColumnRoles, profile_sources, read_columns
-    from fedkd.app.experiment.questions import NO_COLUMN, target_schema
+    from fedkd.app.experiment.profile import ColumnRoles, read_columns
+    from fedkd.app.experiment.questions import NO_COLUMN
     from fedkd.app.experiment.scaffold import (
         TransferChoice,
         scaffold_scenario,
@@ -126,14 +126,12 @@ def init(
     binning, bin_guesses = interview.choose_bins(
         tables, roles, 0 if order and not bins else bins, can_ask=can_ask
     )
-    label_schema = target_schema(tables.values(), roles) if binning else None
     with rescope_error_key("data.label_column", "--label"):
-        profile = profile_sources(resolved, columns, roles, binning, label_schema)
+        profile, left_out = interview.profile_tables(resolved, tables, roles, binning, left_out)
     positions, order_guesses = (
         ({}, []) if binning else interview.choose_order(profile, order, can_ask=can_ask)
     )
     transfer = interview.choose_transfer(profile, transfer, target.parent, can_ask=can_ask)
-    left_out |= interview.explain_unused(tables, profile, skip=left_out)
     parts = list(tables.values())
     for index, source in enumerate(resolved):
         test = read_columns(source, "test") if "test" in source.files else None

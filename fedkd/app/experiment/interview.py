@@ -7,7 +7,7 @@ that changes it. Only what cannot be guessed, such as the label, is an error.
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from decimal import Decimal
 from itertools import islice
@@ -29,6 +29,7 @@ from fedkd.app.experiment.profile import (
     is_identifier,
     matches,
     merge_columns,
+    profile_sources,
 )
 from fedkd.app.experiment.questions import NO_COLUMN, Question
 from fedkd.app.experiment.scaffold import TransferChoice, default_num_bins, suggest_num_public
@@ -37,6 +38,7 @@ from fedkd.app.scenario.paths import relative_path
 from fedkd.data.bins import Bins, quantile_bins
 from fedkd.data.readers.cleaning import all_numeric, sort_class_names
 from fedkd.data.readers.conforming import similar_columns
+from fedkd.data.readers.sources import ResolvedSource
 from fedkd.data.samples import format_truncated, unknown_name_error
 from fedkd.data.schema.cells import is_missing
 from fedkd.data.schema.draft import infer_type
@@ -195,12 +197,32 @@ def _identifies_files(name: str, tables: Tables) -> bool:
     return is_constant and 1 < len(values) == len(set().union(*values))
 
 
-def explain_unused(tables: Tables, profile: DataProfile, skip: Collection[str]) -> dict[str, str]:
-    """Return the reason for excluding each column that has no role and is not in ``skip``."""
-    names = [name for name in profile.unused if name not in skip]
+def profile_tables(
+    sources: Sequence[ResolvedSource],
+    tables: Tables,
+    roles: ColumnRoles,
+    bins: Bins | None,
+    left_out: Mapping[str, str],
+) -> tuple[DataProfile, dict[str, str]]:
+    """Summarize the data in its chosen roles, and say why each unused column is left out.
+
+    Args:
+        sources: The datasets, such as one file per site.
+        tables: Their columns.
+        roles: The columns to read.
+        bins: The bins of the label, if it is continuous.
+        left_out: The reasons that are already known, by column.
+    """
+    columns = merge_columns(list(tables.values()))
+    label_schema = questions.target_schema(tables.values(), roles) if bins else None
+    profile = profile_sources(sources, list(columns), roles, bins, label_schema)
+    names = [name for name in profile.unused if name not in left_out]
+    return profile, {**left_out, **_explain_unused(names, columns, profile)}
+
+
+def _explain_unused(names: Sequence[str], columns: Columns, profile: DataProfile) -> dict[str, str]:
     if profile.inputs.name != "table":
         return dict.fromkeys(names, f"not part of the {profile.inputs.name} inputs")
-    columns = merge_columns(list(tables.values()))
     counts = count_values({name: columns[name] for name in names if name in columns})
     reasons = {}
     for name in names:

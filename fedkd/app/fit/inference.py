@@ -13,10 +13,8 @@ from fedkd.app.experiment.profile import (
     ColumnRoles,
     infer_label_order,
     merge_columns,
-    profile_sources,
     read_columns,
 )
-from fedkd.app.experiment.questions import target_schema
 from fedkd.app.experiment.scaffold import TransferChoice, draft_data_schema, scaffold_scenario
 from fedkd.app.fit.classes import check_classes
 from fedkd.app.fit.declarations import declared_order, label_dtypes
@@ -93,9 +91,7 @@ def infer_scenario(
         unused = (name for name in columns if name not in (*roles.features, label, roles.group))
         left_out = dict.fromkeys(unused, "not declared as an input")
     _check_features(sites, tables, roles.features)
-    label_schema = target_schema(tables.values(), roles) if bins else None
-    profile = profile_sources(sources, columns, roles, bins, label_schema)
-    left_out |= interview.explain_unused(tables, profile, skip=left_out)
+    profile, left_out = interview.profile_tables(sources, tables, roles, bins, left_out)
     class_names = sort_class_names(profile.class_counts)
     positions, conflicts = declared_order([] if bins else dtypes, class_names)
     notices += conflicts
