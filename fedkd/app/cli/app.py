@@ -34,7 +34,7 @@ from fedkd.app.cli.init import init
 from fedkd.app.cli.listing import list_results, show
 from fedkd.app.cli.personalize import personalize
 from fedkd.app.cli.sweep import sweep
-from fedkd.errors import FedkdError, Notice
+from fedkd.errors import ArgumentError, FedkdError, Notice
 
 logger = logging.getLogger(__name__)
 
@@ -357,7 +357,7 @@ def main() -> None:
             stream.reconfigure(errors="backslashreplace")
     try:
         app()
-    except FedkdError as error:
+    except (FedkdError, ArgumentError) as error:
         logger.debug("The command failed.", exc_info=True)
         typer.secho(f"fedkd: {error}", err=True, fg=typer.colors.RED)
         sys.exit(2)

@@ -60,7 +60,7 @@ def site_headline(sites: SiteSummary) -> tuple[str, ...]:
     return (notice, *doubts)
 
 
-def describe_folds(results: Sequence[SeedResult]) -> tuple[Notice, ...]:
+def describe_folds(results: Sequence[SeedResult]) -> tuple[str, ...]:
     """Say that the scores are out-of-fold, or else why cross-validation would help, if it would."""
     if num_folds := results[0].num_folds:
         text = (
