@@ -26,8 +26,8 @@ from fedkd.app.experiment.runner import open_engine, run_seed
 from fedkd.app.report.results import read_result
 from fedkd.app.scenario.compatibility import find_conflicts
 from fedkd.app.scenario.config import AnyScenario, Scenario
-from fedkd.app.tasks.classification.limits import Usage
 from fedkd.app.tasks.classification.prepare import build_federation
+from fedkd.app.tasks.classification.schedule import Usage
 from fedkd.app.tasks.limits import Limits
 from fedkd.app.tasks.task_type import get_task
 from fedkd.app.tasks.topics.limits import client_limits

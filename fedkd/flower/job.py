@@ -31,10 +31,10 @@ from fedkd.app.experiment.python_inputs import (
     subtable,
 )
 from fedkd.app.experiment.python_models import bind_modules
-from fedkd.app.experiment.settings import flatten_keys
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.scenario.load import parse_scenario, set_value
 from fedkd.app.scenario.paths import path_kind
+from fedkd.app.scenario.settings import flatten_keys
 from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.app.tasks.deployment import ServerSetup
 from fedkd.app.tasks.task_type import get_task

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from fedkd._utils.files import hash_files, list_files
-from fedkd.app.cli.export import ExportFormat, export
+from fedkd.app.cli.export import export
 from fedkd.app.tasks.task_type import task_from_results
 from fedkd.errors import DataError, FedkdError
 from fedkd.federation.run_directory import lock_run_directory
@@ -31,7 +31,7 @@ def test_table_formats_are_refused(run, to):
         export(run, to=to)
 
 
-@pytest.mark.parametrize("to", [ExportFormat.SVG, ExportFormat.PDF])
+@pytest.mark.parametrize("to", ["svg", "pdf"])
 @pytest.mark.slow
 def test_plot_export_is_deterministic(run, tmp_path, to):
     for name in ("one", "two"):
@@ -42,10 +42,10 @@ def test_plot_export_is_deterministic(run, tmp_path, to):
 
 def test_export_rejects_a_run_in_progress(run, tmp_path):
     with lock_run_directory(run), raises(DataError, key="run", value=str(run)):
-        export(run, tmp_path / "metrics.svg", to=ExportFormat.SVG)
+        export(run, tmp_path / "metrics.svg", to="svg")
 
 
-@pytest.mark.parametrize("to", [ExportFormat.SVG, ExportFormat.PDF])
+@pytest.mark.parametrize("to", ["svg", "pdf"])
 def test_export_rejects_unwritable_paths(run, tmp_path, to):
     (tmp_path / "taken").touch()
     for file in (tmp_path, tmp_path / "taken" / "below"):
@@ -56,11 +56,11 @@ def test_export_rejects_unwritable_paths(run, tmp_path, to):
 def test_metrics_export_requires_a_run_and_exactly_one_format(run, tmp_path):
     (tmp_path / "fedkd.json").write_text("{}")
     with raises(DataError, key="folder", value=str(tmp_path)):
-        export(tmp_path, to=ExportFormat.SVG)
+        export(tmp_path, to="svg")
     with raises(FedkdError, key="--to", value=None):
         export(run)
     with raises(FedkdError, key="--to", value="svg"):
-        export(run, to=ExportFormat.SVG, onnx=True)
+        export(run, to="svg", onnx=True)
 
 
 def test_onnx_export_does_not_modify_the_student_directory(tmp_path, monkeypatch):
@@ -76,7 +76,7 @@ def test_onnx_export_does_not_modify_the_student_directory(tmp_path, monkeypatch
 
 
 def test_svg_export_has_method_and_metric_names_as_text(run, tmp_path):
-    export(run, tmp_path / "figure.svg", to=ExportFormat.SVG)
+    export(run, tmp_path / "figure.svg", to="svg")
     texts = re.findall(r"<text[^>]*>([^<]+)</text>", (tmp_path / "figure.svg").read_text())
     summary = json.loads((run / "summary.json").read_text())
     methods = [name for name in summary["methods"] if "entropy-matched" not in name]

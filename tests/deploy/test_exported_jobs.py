@@ -21,7 +21,7 @@ from fedkd.app.deploy.scheduler import prepare_job
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.experiment.job_export import export_job
 from fedkd.app.report.page import write_report
-from fedkd.app.report.shortfall import describe_shortfall
+from fedkd.app.report.seed_warnings import describe_shortfall
 from fedkd.app.scenario.load import dump_scenario, read_scenario
 from fedkd.errors import (
     ArgumentError,

@@ -10,8 +10,8 @@ import tomli_w
 
 import fedkd
 from fedkd.app.experiment.python_inputs import open_scenario
-from fedkd.app.experiment.settings import flatten_keys
 from fedkd.app.scenario.load import load_scenario, set_value
+from fedkd.app.scenario.settings import flatten_keys
 from fedkd.app.sweep.plan import plan_sweep
 from fedkd.errors import DataError, ScenarioError
 from tests.errors import raises, run_cli

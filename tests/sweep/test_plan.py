@@ -164,3 +164,10 @@ def test_removed_search_keys_name_their_replacements(file: Path, setting: str) -
         ScenarioError, key=key, code="removed", mentions=["sweep.grid", "optuna_search.py"]
     ):
         load_scenario(file, [f"sweep.{setting}"])
+
+
+def test_first_method_cannot_affect_another_in_rounds() -> None:
+    settings = ['method=[{name="cross-entropy"}, {name="kd"}]', "data.max_samples=300"]
+    grid = ["method.1.temperature=[2]", 'method.0.weights=["uniform"]']
+    with raises(ScenarioError, key="sweep.grid", value="method.0.weights"):
+        plan_sweep("quickstart", settings, grid=grid)

@@ -24,7 +24,6 @@ from fedkd._utils.logs import configure_logging
 from fedkd._utils.progress import LogFunction, disable_progress, spinner
 from fedkd.app.cli.arguments import MethodName, Overrides, Quiet, RunPath, ScenarioFile, StudentPath
 from fedkd.app.cli.cache import cache
-from fedkd.app.cli.calibrate import calibrate
 from fedkd.app.cli.catalog import datasets, scenarios
 from fedkd.app.cli.deploy import app as deploy_app
 from fedkd.app.cli.deploy import check_directory
@@ -32,7 +31,7 @@ from fedkd.app.cli.export import export
 from fedkd.app.cli.groups import MainCommands
 from fedkd.app.cli.init import init
 from fedkd.app.cli.listing import list_results, show
-from fedkd.app.cli.personalize import personalize
+from fedkd.app.cli.students import calibrate, personalize
 from fedkd.app.cli.sweep import sweep
 from fedkd.errors import ArgumentError, FedkdError, Notice
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from enum import StrEnum
 from pathlib import Path
 from typing import Annotated
 
@@ -11,12 +10,7 @@ import typer
 from fedkd.app.cli.arguments import MethodName, Overrides, StudentPath, ask
 from fedkd.errors import ArgumentError, DataError, ScenarioError
 
-
-class ExportFormat(StrEnum):
-    """Output formats for the plot of a run."""
-
-    SVG = "svg"
-    PDF = "pdf"
+_FORMATS = ("svg", "pdf")
 
 
 def export(
@@ -45,27 +39,14 @@ def export(
     if onnx and to is not None:
         raise ScenarioError("$key cannot be combined with --onnx.", key="--to", value=str(to))
     if to is not None:
-        typer.echo(_export_metrics(folder, file, _parse_format(to)))
+        typer.echo(_export_metrics(folder, file, to))
     elif job:
         _export_job(folder, file or Path("job"), bounded, overrides or [])
     elif onnx:
         typer.echo(_export_student(folder, file, method))
     else:
-        hint = f"Available formats: {', '.join(ExportFormat)}."
+        hint = f"Available formats: {', '.join(_FORMATS)}."
         raise ScenarioError("Pass $key FORMAT, --onnx or --job.", key="--to", hint=hint)
-
-
-def _parse_format(name: str) -> ExportFormat:
-    try:
-        return ExportFormat(name)
-    except ValueError:
-        raise ScenarioError(
-            f"$key must be {' or '.join(ExportFormat)}, but it is $value.",
-            key="--to",
-            value=name,
-            hint="For a table, read the run's summary.json, or call "
-            "`fedkd.run(SCENARIO).seed_metrics.to_csv(FILE)`, which reuses a finished run.",
-        ) from None
 
 
 def _export_job(folder: Path, target: Path, bounded: bool | None, overrides: list[str]) -> None:
@@ -104,12 +85,20 @@ def _export_student(folder: Path, file: Path | None, method: str | None) -> str:
         return task_from_student(student).export_student(student, target)
 
 
-def _export_metrics(run_folder: Path, file: Path | None, to: ExportFormat) -> str:
+def _export_metrics(run_folder: Path, file: Path | None, to: str) -> str:
     from fedkd._utils.files import check_writable
     from fedkd.app.experiment.listing import is_running
     from fedkd.app.experiment.results import open_results
     from fedkd.app.report.export.figures import write_figure
 
+    if to not in _FORMATS:
+        raise ScenarioError(
+            f"$key must be {' or '.join(_FORMATS)}, but it is $value.",
+            key="--to",
+            value=to,
+            hint="For a table, read the run's summary.json, or call "
+            "`fedkd.run(SCENARIO).seed_metrics.to_csv(FILE)`, which reuses a finished run.",
+        )
     if (run_folder / "fedkd.json").is_file():
         message = "$value is a student directory, which has no metrics to export."
         hint = "Pass the run directory, or use --onnx to export the student."

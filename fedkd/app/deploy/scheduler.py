@@ -30,7 +30,7 @@ from fedkd.app.deploy.settings import (
 from fedkd.app.deploy.status import JobState, JobStatus
 from fedkd.app.deploy.worker import ForkedCall
 from fedkd.app.engines.apps import server_app
-from fedkd.app.report.shortfall import describe_shortfall
+from fedkd.app.report.seed_warnings import describe_shortfall
 from fedkd.app.scenario.load import parse_scenario, resolve_plugins
 from fedkd.app.scenario.paths import resolve_paths
 from fedkd.errors import BudgetError, DeployError, FedkdError, PolicyError, QuorumError, closest

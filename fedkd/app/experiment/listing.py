@@ -10,8 +10,8 @@ from typing import Literal
 
 from fedkd._utils.files import file_lock, suggest_path
 from fedkd._utils.format_version import FORMAT_VERSION, read_marker
-from fedkd.app.experiment.settings import diff_settings, flatten_settings, read_scenario_values
 from fedkd.app.report.formatting import format_epsilon, format_interval, join_words
+from fedkd.app.scenario.settings import diff_settings, flatten_settings, read_scenario_values
 from fedkd.app.tasks.task_type import task_from_results
 from fedkd.errors import DataError
 from fedkd.federation.progress import read_rounds

@@ -26,11 +26,11 @@ from fedkd.app.experiment.python_models import (
     expand_models,
     model_tables,
 )
-from fedkd.app.experiment.settings import flatten_keys
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.scenario.execution import ExecutionConfig, check_output_dir
 from fedkd.app.scenario.load import parse_scenario, read_values, resolve_plugins, set_value
 from fedkd.app.scenario.paths import resolve_paths, unresolve_paths
+from fedkd.app.scenario.settings import flatten_keys
 from fedkd.data.config import DataConfig
 from fedkd.data.frames import FrameWriter, client_frames, is_frame
 from fedkd.data.partition import apply_partitioner

@@ -19,11 +19,11 @@ from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.experiment.prepare import write_scenario
 from fedkd.app.experiment.results import RunResults
 from fedkd.app.experiment.runner import start_workers
-from fedkd.app.experiment.settings import flatten_keys
 from fedkd.app.report.results import kept_round, read_result
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.load import load_scenario
 from fedkd.app.scenario.rounds import RoundsTable
+from fedkd.app.scenario.settings import flatten_keys
 from fedkd.app.tasks.task_type import check_execution, get_task
 from fedkd.config import unknown_client_error
 from fedkd.errors import Notice, ScenarioError

@@ -17,13 +17,13 @@ from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_arrays, read_json, read_json_or_none
 from fedkd.app.experiment.integrity import report_corruption
 from fedkd.app.experiment.job_export import SETTINGS_FILE, export_job
-from fedkd.app.experiment.settings import read_scenario_values
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import check_positive_class, read_result
 from fedkd.app.report.sections.leakage import describe_leakage, describe_scope
 from fedkd.app.report.seed_warnings import merge_warnings, with_codes
 from fedkd.app.report.sites import sites_frame, summarize_sites
 from fedkd.app.report.sites_text import describe_folds, site_findings, site_headline, site_warnings
+from fedkd.app.scenario.settings import read_scenario_values
 from fedkd.app.tasks.task_type import TaskType, task_from_results, task_from_student
 from fedkd.errors import ModelError, Notice, closest
 from fedkd.federation.run_directory import RunDirectory, completed_seeds, started_seeds

@@ -25,9 +25,9 @@ from fedkd.app.engines.workers import worker_pool
 from fedkd.app.experiment.cross_validation import run_folds, score_out_of_fold
 from fedkd.app.experiment.prepare import experiment_folders, prepare_run
 from fedkd.app.experiment.results import RunResults
-from fedkd.app.experiment.settings import read_scenario_values
 from fedkd.app.report.results import read_result
 from fedkd.app.scenario.config import AnyScenario, Scenario
+from fedkd.app.scenario.settings import read_scenario_values
 from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.app.tasks.task_type import TaskType, check_execution, check_resumable, get_task
 from fedkd.callbacks import Callback, CallbackList

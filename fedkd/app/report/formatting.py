@@ -13,7 +13,6 @@ MINUS = "\N{MINUS SIGN}"
 DASH = "\N{EN DASH}"
 ELLIPSIS = "\N{HORIZONTAL ELLIPSIS}"
 NOT_ESTIMABLE = "not estimable"
-# Control characters, line breaks and bidirectional overrides could spoof terminal output.
 
 
 def format_number(value: float, decimals: int = 3, *, signed: bool = False) -> str:

@@ -21,8 +21,7 @@ from fedkd.app.report.formatting import join_words
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import SeedResult, check_positive_class
 from fedkd.app.report.sections.leakage import describe_scope
-from fedkd.app.report.seed_warnings import merge_warnings, with_codes
-from fedkd.app.report.shortfall import describe_shortfall
+from fedkd.app.report.seed_warnings import describe_shortfall, merge_warnings, with_codes
 from fedkd.app.report.sites_text import site_warnings
 from fedkd.app.scenario.sharing import PathMask
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import tomllib
 import zipfile
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -16,8 +15,9 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd._utils.files import read_json_or_none, read_jsonl, read_text_or_none, write_json
+from fedkd._utils.files import read_json_or_none, read_jsonl, write_json
 from fedkd._utils.format_version import FORMAT_VERSION
+from fedkd.app.scenario.settings import read_scenario_values
 from fedkd.data.types.storage import serialized_size
 from fedkd.errors import DataError, Notice
 from fedkd.federation.ancestors import inherited_guarantees
@@ -219,11 +219,7 @@ class SeedResult:
     @cached_property
     def table_metrics(self) -> tuple[str, ...]:
         """The ``metrics`` that the scenario asks to show, if any."""
-        with suppress(tomllib.TOMLDecodeError):
-            return tuple(
-                tomllib.loads(read_text_or_none(self.folder.scenario) or "").get("metrics", ())
-            )
-        return ()
+        return tuple(read_scenario_values(self.folder.scenario).get("metrics", ()))
 
     @cached_property
     def audit(self) -> Mapping[str, Any]:

@@ -1,4 +1,4 @@
-"""Combine the warnings of a run's seeds, so that each appears once."""
+"""Combine the warnings of a run's seeds, and select those about missing clients or rounds."""
 
 from __future__ import annotations
 
@@ -7,6 +7,23 @@ from collections.abc import Iterable, Mapping, Sequence
 from fedkd.app.report.formatting import join_words
 from fedkd.errors import Notice
 from fedkd.federation.plan import Choice
+
+# Rounds that stop because the validation loss no longer falls are part of the plan.
+SHORTFALL_CODES = (
+    "missing_clients",
+    "declined_steps",
+    "step_declined",
+    "rounds_declined",
+    "consensus_refused",
+    "no_validation",
+    "too_little_validation",
+    "rounds_interrupted",
+    "rounds_out_of_budget",
+    "round_failed",
+    "missing_statistics",
+    "missing_replies",
+    "secagg_dropout",
+)
 
 
 def warning_code(text: str) -> str:
@@ -54,3 +71,12 @@ def revise_choices(choices: Sequence[Choice], warnings: Sequence[str]) -> tuple[
     about_rounds = ("rounds.", "anchored teachers", "some teachers")
     one_shot = Choice("rounds.protocol", "one-shot", "the clients have too few samples to validate")
     return (one_shot, *(choice for choice in choices if not choice.key.startswith(about_rounds)))
+
+
+def describe_shortfall(by_seed: Mapping[str, Iterable[str]]) -> list[str]:
+    """Select those of each seed's warnings that say how it fell short, the gravest first."""
+    selected = {}
+    for seed, warnings in by_seed.items():
+        found = (text for text in warnings if warning_code(text) in SHORTFALL_CODES)
+        selected[seed] = sorted(found, key=lambda text: SHORTFALL_CODES.index(warning_code(text)))
+    return merge_warnings(selected)

@@ -246,12 +246,16 @@ def apply_override(values: dict[str, Any], override: str) -> None:
     key, separator, text = override.partition("=")
     if not separator or not key.strip():
         raise ScenarioError("$key expects KEY=VALUE, got $value.", key="--set", value=override)
-    try:
-        value = tomllib.loads(f"v = {text}")["v"]
-    except tomllib.TOMLDecodeError:
-        value = text.strip()
     parent, last = _find_parent(values, key.strip(), override)
-    parent[last] = value
+    parent[last] = parse_value(text)
+
+
+def parse_value(text: str) -> Any:
+    """Parse the value of a ``--set`` as TOML, or else as a string without quotes."""
+    try:
+        return tomllib.loads(f"v = {text}")["v"]
+    except tomllib.TOMLDecodeError:
+        return text.strip()
 
 
 def set_value(values: dict[str, Any], key: str, value: Any) -> None:

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import os
 import re
-import tomllib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from fedkd._utils.files import read_text_or_none
 from fedkd.app.scenario.paths import is_dataset_name, path_kind
+from fedkd.app.scenario.settings import read_scenario_values
 
 # For keys that are not known to be paths, such as a plugin's: a path, a URL or a Python file.
 _LOCATION = re.compile(r"^([/~]|\.\.?/|[A-Za-z]:\\|\\\\|\w+://)|^\S+\.py(:|$)")
@@ -37,10 +36,7 @@ class PathMask:
 
     def read(self, file: Path) -> dict[str, Any]:
         """Return the masked tables of a run's ``scenario.toml``; empty if it is unreadable."""
-        try:
-            values = tomllib.loads(read_text_or_none(file) or "")
-        except tomllib.TOMLDecodeError:
-            return {}
+        values = read_scenario_values(file)
         run = values.get("run", {})
         self.input_dir = file.parent / run.get("input_dir", "")
         for key in _DIRECTORY_KEYS:

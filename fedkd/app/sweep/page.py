@@ -5,11 +5,21 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+import numpy as np
 from markupsafe import Markup
+from matplotlib.figure import Figure
+from matplotlib.ticker import EngFormatter
 
 from fedkd.app.report.charts.html import Mark, StripChart, StripRow
-from fedkd.app.report.charts.scatter import Point, draw_scatter
-from fedkd.app.report.charts.svg import BLUE, GREY
+from fedkd.app.report.charts.svg import (
+    BACKGROUND_COLOR,
+    BLUE,
+    GREY,
+    PANEL_SIZE,
+    annotate_points,
+    draw_svg,
+    tooltip_id,
+)
 from fedkd.app.report.formatting import format_interval, join_words, shorten
 from fedkd.app.report.layout import SvgFigure, render_page, write_page
 from fedkd.app.report.results import load_results
@@ -18,17 +28,14 @@ from fedkd.app.sweep.points import SweepFile, short_keys, to_toml
 from fedkd.app.sweep.results import SweepResults
 from fedkd.app.sweep.summary import describe_sweep, shareable_command
 
-MAX_VALUES = 12  # Numeric parameters with more distinct values get a scatter plot.
+_MIN_SI_PREFIX_VALUE = 10_000
 _MAX_VALUE_LENGTH = 70
-LOG_SCALE_RATIO = 20  # Parameters that span a larger ratio get a logarithmic axis.
 
 
 def write_sweep_page(results: SweepResults, source: SweepFile) -> Path:
     """Write ``report.html`` to the sweep directory and its parent, and return the first path."""
     best = load_results(results.trials[results.ranking[0]].trial.scenario.folder())
     titles = short_keys(results.keys)
-    scatter_keys = [key for key in results.keys if _needs_scatter(results, key)]
-    strips = [key for key in results.keys if key not in scatter_keys]
     metrics = [metric.heading for metric in results.shown_metrics.values()]
     unranked = [index for index in range(len(results.trials)) if index not in results.ranking]
     page = render_page(
@@ -40,8 +47,7 @@ def write_sweep_page(results: SweepResults, source: SweepFile) -> Path:
         leakage=describe_leakage(best),
         facts=_facts(results),
         command=shareable_command(results, source),
-        strips=[(titles[key], _compare_values(results, key)) for key in strips],
-        scatter=_draw_parameters(results, scatter_keys) if scatter_keys else None,
+        strips=[(titles[key], _compare_values(results, key)) for key in results.keys],
         pareto_front=_draw_pareto_front(results),
         header=["Trial", *titles.values(), *metrics, "Seeds"],
         rows=[_row(results, index) for index in (*results.ranking, *unranked)],
@@ -72,20 +78,11 @@ def _row(results: SweepResults, index: int) -> list[str]:
     return [name, *results.cells(index), f"{len(result.seeds)} of {len(results.seeds)}"]
 
 
-def _needs_scatter(results: SweepResults, key: str) -> bool:
-    values = [evaluated.trial.params[key] for evaluated in results.trials]
-    return _are_numbers(values) and len(set(values)) > MAX_VALUES
-
-
-def _are_numbers(values: Sequence[object]) -> bool:
-    return all(isinstance(value, int | float) for value in values)
-
-
 def _compare_values(results: SweepResults, key: str) -> StripChart:
     """Chart the objective of the trials, grouped by the value of one parameter."""
     objective = results.metrics[results.objective]
     values = [evaluated.trial.params[key] for evaluated in results.trials]
-    if _are_numbers(values):
+    if all(isinstance(value, int | float) for value in values):
         values.sort()
     by_value: dict[str, list[int]] = {to_toml(value): [] for value in values}
     for index in results.ranking:
@@ -118,23 +115,6 @@ def _marks(results: SweepResults, indices: Sequence[int]) -> tuple[Mark, ...]:
     return (Mark(interval.mean, color, text, bounds, means if len(means) > 1 else ()),)
 
 
-def _draw_parameters(results: SweepResults, keys: Sequence[str]) -> SvgFigure:
-    """Plot the objective against each of the given numeric parameters."""
-    titles = short_keys(results.keys)
-    objective = results.metrics[results.objective]
-    panels = []
-    for key in keys:
-        xs = {n: float(results.trials[n].trial.params[key]) for n in results.ranking}
-        points = [_point(results, index, x, index == results.ranking[0]) for index, x in xs.items()]
-        log_x = min(xs.values()) > 0 and max(xs.values()) > LOG_SCALE_RATIO * min(xs.values())
-        name = f"axis-{results.keys.index(key)}"
-        panels.append(draw_scatter(name, points, titles[key], objective.heading, log_x=log_x))
-    return SvgFigure(
-        "Trials that completed all seeds, labeled by number. The best trial is filled.",
-        "".join(panels),
-    )
-
-
 def _draw_pareto_front(results: SweepResults) -> SvgFigure:
     """Plot the objective against the trade-off metric, highlighting Pareto-optimal trials."""
     score, cost = results.compared_metrics.values()
@@ -142,25 +122,27 @@ def _draw_pareto_front(results: SweepResults) -> SvgFigure:
         _, *costs = results.metrics.values()
         names = join_words(metric.noun or metric.title for metric in costs)
         return SvgFigure(f"There is no trade-off to show: the trials do not differ in {names}.")
-    points = []
-    for index in results.ranking:
-        x = results.mean(index, results.cost_metric)
-        if x is not None:
-            points.append(_point(results, index, x, index in results.pareto_front))
+    trials = [i for i in results.ranking if results.mean(i, results.cost_metric) is not None]
+    means = [
+        [results.mean(i, name) for name in (results.cost_metric, results.objective)] for i in trials
+    ]
+    positions = np.array(means, np.float64)
+
+    def draw(figure: Figure) -> None:
+        ax = figure.subplots()
+        ax.set(xlabel=cost.heading, ylabel=score.heading)
+        ax.grid()
+        if positions[:, 0].max() >= _MIN_SI_PREFIX_VALUE:
+            ax.xaxis.set_major_formatter(EngFormatter(sep=""))  # 40k, 2M
+        for index, (x, y) in zip(trials, positions, strict=True):
+            interval = results.get_stats(index, results.objective).interval
+            tooltip = tooltip_id(f"{results.trials[index].trial.name}: {format_interval(interval)}")
+            fill, edge = (BLUE, BLUE) if index in results.pareto_front else (BACKGROUND_COLOR, GREY)
+            ax.scatter(x, y, s=38, lw=1.4, zorder=3, color=fill, edgecolor=edge, gid=tooltip)
+        ax.margins(0.09)
+        annotate_points(ax, positions, [str(index + 1) for index in trials])
+
     return SvgFigure(
         "Trials are numbered as in the table below. Filled points are Pareto-optimal.",
-        draw_scatter("frontier", points, cost.heading, score.heading),
-    )
-
-
-def _point(results: SweepResults, index: int, x: float, filled: bool) -> Point:
-    score = results.get_stats(index, results.objective).interval
-    assert score is not None  # Ranked trials always have the objective.
-    return Point(
-        str(index + 1),
-        x,
-        score.mean,
-        tooltip=f"{results.trials[index].trial.name}: {format_interval(score)}",
-        color=BLUE if filled else GREY,
-        filled=filled,
+        draw_svg("frontier", f"{score.heading} against {cost.heading}", (PANEL_SIZE, 3.2), draw),
     )

@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.app.report.metrics import Metric
 from fedkd.app.scenario.config import AnyScenario, TopicScenario
 from fedkd.app.scenario.load import load_scenario
@@ -26,7 +25,6 @@ from fedkd.app.sweep.results import TEST_ACCURACY
 from fedkd.app.tasks.classification.selection import HELD_OUT_LOSS
 from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import ScenarioError, closest
-from fedkd.federation.plan import Plan
 
 MAX_RUNS = 500  # Larger sweeps require --yes.
 
@@ -142,7 +140,7 @@ def check_sweep(
     if max_runs is None or count_trials(settings.grid) <= max_runs:
         trials = source.check(iter_grid(settings.grid))
         check_unique(trials)
-    _check_scored_method([trial.scenario for trial in trials], settings)
+    _check_scored_method(settings)
     scenarios = [trial.scenario for trial in trials]
     if not _draws_curves(scenarios, settings):
         return SweepPlan(source, scenario, settings, trials, _select_metrics(scenarios, settings))
@@ -160,17 +158,11 @@ def _draws_curves(scenarios: Sequence[AnyScenario], settings: SweepConfig) -> bo
     return len(epsilons) > 1 and is_tested and not is_tuning
 
 
-def _check_scored_method(scenarios: Sequence[AnyScenario], settings: SweepConfig) -> None:
+def _check_scored_method(settings: SweepConfig) -> None:
     """Refuse swept keys that cannot affect the student that ranks the trials."""
     scored = settings.scored_method
-    # Between rounds, all teachers learn from the first method's consensus or student.
-    plans = [scenario.plan for scenario in scenarios]
-    has_rounds = any(
-        p.rounds.count > 1 or (isinstance(p, Plan) and isinstance(p.algorithm, AnchoredRounds))
-        for p in plans
-    )
     for key, index in settings.swept_methods.items():
-        if index != scored and not (index == 0 and has_rounds):
+        if index != scored:
             raise ScenarioError(
                 f"$key varies $value, which cannot affect the scored student of method {scored}.",
                 key="sweep.grid",

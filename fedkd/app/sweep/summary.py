@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import shlex
-import tomllib
 
 from scipy.stats import binomtest
 
 from fedkd.app.report.formatting import format_interval
 from fedkd.app.report.terminal.table import print_notes, print_table, print_text
+from fedkd.app.scenario.load import parse_value
 from fedkd.app.scenario.sharing import PathMask
 from fedkd.app.sweep.points import SweepFile, short_keys, to_toml
 from fedkd.app.sweep.results import TEST_ACCURACY, SweepResults, size_metric
@@ -99,16 +99,9 @@ def shareable_command(results: SweepResults, source: SweepFile) -> str:
     best = results.trials[results.ranking[0]].trial
     mask = PathMask(best.scenario.run.input_dir)
     given = (text.partition("=") for text in source.overrides if not text.startswith("sweep.grid."))
-    values = mask.apply({key.strip(): _parse_value(text) for key, _, text in given})
+    values = mask.apply({key.strip(): parse_value(text) for key, _, text in given})
     changes = (f"{key}={to_toml(value)}" for key, value in (values | dict(best.params)).items())
     return "fedkd run SCENARIO" + "".join(f" --set {shlex.quote(text)}" for text in changes)
-
-
-def _parse_value(text: str) -> object:
-    try:
-        return tomllib.loads(f"value = {text}")["value"]
-    except tomllib.TOMLDecodeError:  # `--set` accepts a string without quotes
-        return text
 
 
 def print_sweep_table(results: SweepResults, source: SweepFile) -> None:

@@ -12,8 +12,8 @@ from fedkd.algorithms import client_admission, client_schedule, full_job_schedul
 from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.app.deploy.approval.privacy_unit import describe_unit
 from fedkd.app.deploy.approval.schema import job_schema, schema_terms
-from fedkd.app.experiment.settings import flatten_keys
 from fedkd.app.scenario.config import Scenario, TopicScenario
+from fedkd.app.scenario.settings import flatten_keys
 from fedkd.data.samples import format_truncated
 from fedkd.errors import FedkdError, Notice
 from fedkd.federation.privacy.budget import describe_budget, open_budget

@@ -12,8 +12,13 @@ from matplotlib.figure import Figure
 
 from fedkd._utils.arrays import Float64Array
 from fedkd.app.report.charts.html import BarChart, LegendEntry, Segment
-from fedkd.app.report.charts.scatter import annotate_points
-from fedkd.app.report.charts.svg import GRID_COLOR, PANEL_SIZE, draw_svg, tooltip_id
+from fedkd.app.report.charts.svg import (
+    GRID_COLOR,
+    PANEL_SIZE,
+    annotate_points,
+    draw_svg,
+    tooltip_id,
+)
 from fedkd.app.report.formatting import shorten
 from fedkd.app.report.layout import SvgFigure
 from fedkd.app.report.results import SeedResult

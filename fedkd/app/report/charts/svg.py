@@ -7,13 +7,33 @@ from __future__ import annotations
 
 import re
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from io import StringIO
+from itertools import product
 from typing import Any
 
 import matplotlib as mpl
+import numpy as np
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
+from matplotlib.transforms import Bbox
 
+from fedkd._utils.arrays import Float64Array
+
+_FONT_SIZE = 8.25  # In points; equals 11 pixels.
+# Candidate label positions: offset in points, horizontal alignment, vertical alignment.
+_LABEL_POSITIONS = (
+    ((0, 7), "center", "bottom"),
+    ((0, -7), "center", "top"),
+    ((7, 0), "left", "center"),
+    ((-7, 0), "right", "center"),
+    ((7, 7), "left", "bottom"),
+    ((-7, 7), "right", "bottom"),
+    ((7, -7), "left", "top"),
+    ((-7, -7), "right", "top"),
+    ((0, 19), "center", "bottom"),
+    ((0, -19), "center", "top"),
+)
 TEXT_COLOR = "#1d2530"
 MUTED_COLOR = "#67707d"
 GRID_COLOR = "#d5dae1"
@@ -109,3 +129,38 @@ def _inline(svg: str, name: str, title: str, width: float) -> str:
         f'<svg {view.group() if view else ""} role="img" aria-label="{label}" '
         f'style="width:{width * 96:.0f}px">{rest}'
     )
+
+
+def annotate_points(ax: Axes, positions: Float64Array, names: Sequence[str]) -> None:
+    """Label the points at ``positions``, shape (num_points, 2), skipping labels that do not fit.
+
+    Labels never overlap points or other labels, and overlap lines only as a last resort.
+    """
+    figure = ax.get_figure()
+    assert isinstance(figure, Figure)
+    figure.draw_without_rendering()  # Pixel positions are only valid after layout.
+    dots = ax.transData.transform(positions) if len(positions) else positions
+    occupied = [Bbox.from_extents(*(dot - 5), *(dot + 5)) for dot in dots]
+    lines = [line.get_window_extent().padded(1) for line in ax.lines]
+    frame = ax.get_window_extent()
+    for index in np.argsort(positions[:, 0], kind="stable"):
+        for avoided, (offset, ha, va) in product((lines, []), _LABEL_POSITIONS):
+            text = ax.annotate(
+                names[index],
+                positions[index],
+                xytext=offset,
+                textcoords="offset points",
+                ha=ha,
+                va=va,
+                size=_FONT_SIZE,
+            )
+            box = text.get_window_extent().padded(3)
+            if (
+                not box.count_overlaps([*occupied, *avoided])
+                and frame.x0 <= box.x0
+                and box.x1 <= frame.x1
+                and box.y1 <= frame.y1
+            ):
+                occupied.append(box)
+                break
+            text.remove()

@@ -11,7 +11,7 @@ from typing import Any
 
 import tomli_w
 
-from fedkd.app.report.export.private_values import find_private_values
+from fedkd._utils.files import read_json_or_none
 from fedkd.app.report.metrics import MetricStats
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import SeedResult, read_result
@@ -20,7 +20,7 @@ from fedkd.app.report.sites_text import describe_folds
 from fedkd.app.report.summary import AGREEMENT_CAVEAT, Summary
 from fedkd.app.scenario.sharing import PathMask
 from fedkd.data.types.spec import InputSpec
-from fedkd.errors import LedgerError
+from fedkd.errors import LedgerError, ReleaseError
 from fedkd.federation.ancestors import Ancestor, inherited_guarantees, read_ancestors
 from fedkd.federation.privacy.description import (
     DRAFTED_SCHEMA,
@@ -36,8 +36,16 @@ from fedkd.federation.privacy.guarantee import (
 )
 from fedkd.federation.privacy.ledger import LedgerEntry
 from fedkd.federation.privacy.ledger_comparison import ClientTotals, compare_ledgers
-from fedkd.models.serialization import README_FILE, update_readme
+from fedkd.generators import load_generator
+from fedkd.models.serialization import METADATA_FILE, README_FILE, update_readme
 
+_DESCRIPTIONS = {
+    "schema": "Its JSON files list ranges, categories and words from private tables.",
+    "words": "It was trained on words from private texts, including rare ones. A tokenizer may "
+    "list them, and a bag of words has their hashes, against which any word can be tested.",
+    "vocabulary": "Its vocabulary lists words from the clients' documents.",
+    "path": f"{METADATA_FILE} has the local path of its pretrained encoder.",
+}
 HUB_PREFIX = "hub:"
 HUB_METRIC_TYPES = {"Accuracy": "accuracy", "Macro-F1": "f1"}  # Hugging Face Hub metric IDs.
 PRIVACY_KEY = "differential_privacy"  # In the card's front matter.
@@ -247,3 +255,30 @@ def _students(result: SeedResult, scenario: dict[str, Any]) -> Iterator[tuple[st
         is_own = result.experiment(key) is result
         if is_own and (result.folder.student(key) / README_FILE).is_file():
             yield key, {"method": [method], **model}
+
+
+def find_private_values(result: SeedResult, student: Path) -> dict[str, str]:
+    """Return a sentence for each kind of private value in the directory ``student``."""
+    spec = InputSpec.load(student)
+    metadata = read_json_or_none(student / METADATA_FILE) or {}
+    encoder = metadata.get("encoder") or metadata.get("settings", {}).get("name")
+    is_table = spec.input_type == "table"
+    reads_words = metadata.get("kind") == "bow" or (student / "tokenizer.json").is_file()
+    # The preprocessing is fitted on the transfer set.
+    has_private_queries = result.num_disclosed > 0
+    is_present = {
+        "schema": is_table and (spec.schema_origin == "drafted" or has_private_queries),
+        "words": reads_words and (has_private_queries or _has_private_generator(result)),
+        "vocabulary": result.vocab_size is not None,
+        "path": PathMask().apply(encoder) != encoder,
+    }
+    return {kind: text for kind, text in _DESCRIPTIONS.items() if is_present[kind]}
+
+
+def _has_private_generator(result: SeedResult) -> bool:
+    try:
+        return bool(load_generator(result.folder.generator.read_bytes()).kind.file_warning)
+    except FileNotFoundError:
+        return False
+    except ReleaseError:  # such as a plugin's, if `fedkd report` runs without the plugin
+        return True

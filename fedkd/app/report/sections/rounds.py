@@ -1,8 +1,8 @@
-"""Report section on multi-round runs: learning curves and gains over local-only training."""
+"""Report section on rounds: each one's scores, and the kept round or each client's gain."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
 from statistics import fmean
 from typing import Any
@@ -14,13 +14,18 @@ from fedkd.app.report.charts.svg import PANEL_SIZE, TEXT_COLOR, draw_svg
 from fedkd.app.report.formatting import DASH, format_bytes, format_interval
 from fedkd.app.report.layout import SvgFigure
 from fedkd.app.report.parts import render_template
-from fedkd.app.report.results import SeedResult
-from fedkd.app.report.sections.anchored_rounds import anchored_section
+from fedkd.app.report.results import SeedResult, kept_round
 from fedkd.metrics.intervals import paired_difference
 
+Record = Mapping[str, Any]
+Columns = Mapping[str, Callable[[Record], float | None]]
+_SOURCES = {
+    "none": "statistics",
+    "independent": "independent teachers",
+    "anchored": "anchored teachers",
+}
 MAX_STUDENTS = 6
 CLIENT_MODELS_LABEL = "client models"
-Record = Mapping[str, Any]
 
 
 def rounds_section(results: Sequence[SeedResult], metrics: Sequence[str] = ("accuracy",)) -> str:
@@ -30,7 +35,7 @@ def rounds_section(results: Sequence[SeedResult], metrics: Sequence[str] = ("acc
     if not rounds:
         return ""
     if any(result.has_anchored_rounds for result in results):
-        return anchored_section(results, metrics[0])
+        return _anchored_section(results, metrics[0])
     rows = list(_client_rows(results))
     histories = {metric: _histories(rounds, metric) for metric in metrics}
     return render_template(
@@ -107,3 +112,46 @@ def _client_rows(results: Sequence[SeedResult]) -> Iterator[tuple[Any, ...]]:
             start, end = fmean(before), fmean(after)
             shared = f"{fmean(distilled):.3f}" if distilled else DASH
             yield name, f"{start:.3f}", f"{end:.3f}", gain, shared, start, end
+
+
+def _anchored_section(results: Sequence[SeedResult], metric: str) -> str:
+    """Show each seed's rounds, since validation stops them at different points."""
+    runs = {result.seed: result.rounds for result in results if result.has_anchored_rounds}
+
+    def test_score(record: Record) -> float | None:
+        scores: Record = next(iter(record["students"].values()), {})
+        return scores.get(metric)
+
+    is_private = any(result.has_private_rounds for result in results)
+    columns: Columns = {} if is_private else {"held-out loss": lambda r: r["held_out_loss"]}
+    if any(record["students"] for records in runs.values() for record in records):
+        columns = {**columns, f"test {metric}": test_score}
+    rows = [
+        (
+            str(seed),
+            str(record["round"]),
+            _SOURCES[record["teachers"]],
+            _verdict(record, records),
+            *(_format_score(value(record)) for value in columns.values()),
+            format_bytes(record.get("bytes", 0)),
+        )
+        for seed, records in runs.items()
+        for record in records
+    ]
+    scores = map(str.capitalize, columns)
+    return render_template(
+        "sections/anchored_rounds.html",
+        is_private=is_private,
+        header=["Seed", "Round", "Learned from", "Student", *scores, "Sent and received"],
+        rows=rows,
+    )
+
+
+def _verdict(record: Record, records: Sequence[Record]) -> str:
+    if record["kept"]:
+        return "kept"
+    return "trained further" if record["round"] < kept_round(records) else "discarded"
+
+
+def _format_score(score: float | None) -> str:
+    return DASH if score is None else f"{score:.3f}"

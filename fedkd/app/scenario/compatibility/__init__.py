@@ -62,6 +62,7 @@ def keys_ruling_out(
         deployed: Whether the clients are deployed.
     """
     settings = Settings(scenario, deployed)
-    rivals = [rule.other for rule in RULES if rule.feature is feature]
-    rivals += [rule.feature for rule in RULES if rule.other is feature]
+    rules = [rule for rule in RULES if rule.steers_defaults]
+    rivals = [rule.other for rule in rules if rule.feature is feature]
+    rivals += [rule.feature for rule in rules if rule.other is feature]
     return [use.key for rival in rivals for use in settings.uses(rival)]

@@ -70,12 +70,14 @@ class Rule:
         other: The feature that rules it out.
         reason: A clause that says why.
         remedy: A sentence that replaces the feature's own. "$method" is the method concerned.
+        steers_defaults: Whether the plan avoids the conflict by choosing another default.
     """
 
     feature: Feature
     other: Feature
     reason: str
     remedy: str = ""
+    steers_defaults: bool = True
 
     @property
     def hint(self) -> str:

@@ -120,7 +120,12 @@ _ANCHORED = (
     Rule(f.ANCHORED, f.LABEL_SETS, "teachers start from the student, with its classes"),
     Rule(f.ANCHORED, f.SERVER_DATA, "the rounds would unlearn it"),
     Rule(f.ANCHORED, f.CONSENSUS_OPTIONS, "they have their own schedule and validation"),
-    Rule(f.MASKED_CONFIDENCE_WEIGHTS, f.ANCHORED, "no client knows the total of these weights"),
+    Rule(
+        f.MASKED_CONFIDENCE_WEIGHTS,
+        f.ANCHORED,
+        "no client knows the total of these weights",
+        steers_defaults=False,  # A choice of weights does not ask for another protocol.
+    ),
     Rule(f.UNMET_TEACHERS, f.NO_TEACHERS, "the clients then train no teachers"),
     Rule(f.PRIVATE_ROUNDS, f.NO_SHARED_BUDGET, "they need 'gaussian' noise and synthetic queries"),
     Rule(f.PRIVATE_ROUNDS, f.SERVER_DATA, "the rounds would unlearn it"),

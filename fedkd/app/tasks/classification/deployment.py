@@ -25,11 +25,10 @@ from fedkd.app.tasks.classification.prepare import (
     check_student_module,
     follow_up_error,
 )
-from fedkd.app.tasks.classification.rounds import check_samples_per_round
+from fedkd.app.tasks.classification.pretrained import check_server_model
 from fedkd.app.tasks.classification.schema import check_word_splitting, schema_warnings
-from fedkd.app.tasks.classification.server_model import check_server_model
 from fedkd.app.tasks.classification.synthetic import build_empty_federation, job_statistic_bytes
-from fedkd.app.tasks.classification.transfer import augment_transfer_set
+from fedkd.app.tasks.classification.transfer import augment_transfer_set, check_samples_per_round
 from fedkd.app.tasks.classification.unlabeled import (
     check_classes,
     check_held_out,

@@ -20,16 +20,16 @@ from fedkd.app.report.terminal.dry_run import (
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.published import describe_deviations
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces, describe_labels
-from fedkd.app.tasks.classification.limits import Usage
 from fedkd.app.tasks.classification.policies import (
     ClientPolicies,
     build_policies,
     check_client_sizes,
     describe_privacy_cost,
     forecast_signal,
-    seeds_per_budget,
 )
 from fedkd.app.tasks.classification.prepare import build_federation
+from fedkd.app.tasks.classification.privacy_units import seeds_per_budget
+from fedkd.app.tasks.classification.schedule import Usage
 from fedkd.app.tasks.classification.synthetic import (
     describe_samples,
     describe_sampling,

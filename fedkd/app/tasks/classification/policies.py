@@ -11,9 +11,13 @@ from pathlib import Path
 
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.consent import check_scenario_entries
-from fedkd.app.tasks.classification.limits import Usage
-from fedkd.app.tasks.classification.privacy_units import client_policy, count_people, public_sizes
-from fedkd.app.tasks.classification.schedule import simulated_admission
+from fedkd.app.tasks.classification.privacy_units import (
+    client_policy,
+    count_people,
+    public_sizes,
+    seeds_per_budget,
+)
+from fedkd.app.tasks.classification.schedule import Usage, simulated_admission
 from fedkd.app.tasks.classification.synthetic import forecast_split
 from fedkd.data.federation import Federation
 from fedkd.errors import Notice, PolicyError
@@ -192,11 +196,6 @@ def count_queries(scenario: Scenario, schedule: Schedule) -> int:
         return scenario.plan.num_budget_parts
     predictions = (step for step in schedule if isinstance(step.release, TeacherProbabilities))
     return sum(step.num_queries for step in predictions if step.required)
-
-
-def seeds_per_budget(scenario: Scenario) -> int:
-    """Count the seeds that share a privacy budget: all in a deployment, one in a simulation."""
-    return len(scenario.seeds) if scenario.run.backend == "remote" else 1
 
 
 def describe_privacy_cost(

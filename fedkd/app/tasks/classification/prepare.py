@@ -20,9 +20,8 @@ from fedkd.app.tasks.classification.folds import assign_client_folds
 from fedkd.app.tasks.classification.label_sets import drop_unknown_classes, resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
 from fedkd.app.tasks.classification.policies import build_policies, forecast_signal
-from fedkd.app.tasks.classification.pretrained import check_pretrained_clients
+from fedkd.app.tasks.classification.pretrained import check_pretrained_clients, check_server_model
 from fedkd.app.tasks.classification.privacy_units import group_privacy_warnings
-from fedkd.app.tasks.classification.rounds import check_samples_per_round
 from fedkd.app.tasks.classification.schedule import simulated_schedule
 from fedkd.app.tasks.classification.schema import (
     check_columns,
@@ -30,13 +29,12 @@ from fedkd.app.tasks.classification.schema import (
     draft_missing_domains,
     schema_warnings,
 )
-from fedkd.app.tasks.classification.server_model import check_server_model
 from fedkd.app.tasks.classification.synthetic import (
     add_placeholders,
     build_empty_federation,
     forecast_generator,
 )
-from fedkd.app.tasks.classification.transfer import augment_transfer_set
+from fedkd.app.tasks.classification.transfer import augment_transfer_set, check_samples_per_round
 from fedkd.app.tasks.classification.unlabeled import build_unlabeled_federation, check_held_out
 from fedkd.app.tasks.data_size import check_data_size
 from fedkd.config import client_key_path

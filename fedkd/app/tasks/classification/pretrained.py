@@ -1,8 +1,10 @@
-"""Checks of simulated clients that have both a pretrained teacher and labeled data."""
+"""Check the models that exist before a run: pretrained teachers and the server's model."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import partial
+from pathlib import Path
 from statistics import median
 
 from fedkd.app.scenario.config import Scenario
@@ -10,9 +12,11 @@ from fedkd.app.tasks.classification.privacy_units import count_people
 from fedkd.data.federation import Federation
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.samples import format_truncated
-from fedkd.errors import ModelError, Notice
+from fedkd.data.server_config import SERVER, ServerConfig
+from fedkd.errors import ModelError, Notice, ScenarioError, rescope_error_key
 from fedkd.federation.releases import EVALUATION
-from fedkd.models import ModelConfig
+from fedkd.models import ModelConfig, TrainableModel, classifier
+from fedkd.models.serialization import read_metadata
 from fedkd.models.teachers.base import LabelMappedTeacher, PretrainedTeacher
 
 MAX_SIZE_RATIO = 2  # between the size that a client reports and that of its data
@@ -85,3 +89,62 @@ def _check_test_leakage(
             "and comparisons with them are wrong. In that case, provide a separate test split."
         )
         yield Notice(text, code="teacher_may_know_test_set", shareable=True, clients=names)
+
+
+def check_server_model(
+    server: ServerConfig,
+    student: TrainableModel,
+    class_names: Sequence[str],
+    clients: Sequence[str],
+    *,
+    client_evaluation: bool,
+) -> None:
+    """Check that the server's own classifier can be a teacher or warm start, as configured.
+
+    Args:
+        server: The scenario's ``[server]`` table.
+        student: The student's configuration.
+        class_names: Names of the federation's classes, in order.
+        clients: Names of the clients.
+        client_evaluation: Whether the clients rebuild the student from its configuration to
+            evaluate it.
+
+    Raises:
+        ScenarioError: If a client has the name reserved for the server teacher.
+        ModelError: If the model at ``server.model_path`` does not match the student's classes,
+            model type or, with ``client_evaluation``, architecture settings.
+    """
+    if server.use_as_teacher and SERVER in clients:
+        message = f"$key reserves the name {SERVER!r}, which a client uses. Rename that client."
+        raise ScenarioError(message, key="server.use_as_teacher", value=True)
+    if server.model_path is None:
+        return
+    with rescope_error_key("folder", "server.model_path"):
+        saved = read_metadata(Path(server.model_path))
+        names = classifier.load_class_names(Path(server.model_path))
+    mismatch = partial(ModelError, key="server.model_path", value=server.model_path)
+    if names != tuple(class_names):
+        raise mismatch(
+            f"The model at $key has classes {list(names)}, but the data has {list(class_names)}.",
+            code="class_mismatch",
+            hint="Select and order the classes with `labels.keep`, or use another model.",
+        )
+    if not server.warm_start:
+        return
+    if saved.kind != student.model:
+        raise mismatch(
+            f"The {saved.kind!r} model at $key cannot initialize a {student.model!r} student.",
+            code="model_type_mismatch",
+            hint="Set `server.warm_start = false`.",
+        )
+    if not client_evaluation:
+        return
+    settings = student.model_dump(mode="json")
+    for key, value in saved.values.items():
+        if settings.get(key, value) != value:
+            raise mismatch(
+                f"The model at $key has {key} = {value}, but clients would build the student for "
+                f"evaluation with {key} = {settings[key]}.",
+                code="architecture_mismatch",
+                hint=f"Set `student.{key}` to {value!r}.",
+            )

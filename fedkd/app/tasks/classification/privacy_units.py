@@ -57,3 +57,8 @@ def group_privacy_warnings(scenario: Scenario, federation: Federation) -> list[N
         and client_policy(scenario, index, client.name).protected_unit == "record"
     ]
     return [describe_group_privacy(max(sizes))] if max(sizes, default=1) > 1 else []
+
+
+def seeds_per_budget(scenario: Scenario) -> int:
+    """Count the seeds that share a privacy budget: all in a deployment, one in a simulation."""
+    return len(scenario.seeds) if scenario.run.backend == "remote" else 1

@@ -13,7 +13,7 @@ from fedkd.app.report.formatting import format_bytes
 from fedkd.app.report.terminal.dry_run import PlanItem
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.communication import release_bytes
-from fedkd.app.tasks.classification.privacy_units import public_sizes
+from fedkd.app.tasks.classification.privacy_units import public_sizes, seeds_per_budget
 from fedkd.app.tasks.classification.unlabeled import check_classes, load_server_data
 from fedkd.data.bins import bin_names
 from fedkd.data.federation import ClientDataset, Federation
@@ -118,7 +118,7 @@ def _forecast_clients(scenario: Scenario, data: Federation) -> tuple[Sequence[in
 
 def _forecast_noise(scenario: Scenario, num_queries: int, num_classes: int) -> float:
     plan = scenario.plan
-    num_seeds = len(scenario.seeds) if scenario.run.backend == "remote" else 1
+    num_seeds = seeds_per_budget(scenario)
     count = num_queries if plan.privacy.shared_mechanism else plan.num_budget_parts
     policy = calibrate_policy(plan.privacy, num_seeds * count, num_classes, num_seeds)
     mechanism = get_mechanism(policy.for_statistics())
@@ -163,30 +163,39 @@ def forecast_generator(
     plan = scenario.plan
     assert plan.generator is not None
     num_classes = len(data.class_names)
-    has_data = plan.data.has_source
     sizes, noise = _forecast_clients(scenario, data)
     share = forecast_split(scenario, data).statistics_share
     census = take_census(plan.privacy, sizes, share_noise(noise, share))
 
     is_built_in = plan.generator.name in GENERATORS.builtin_paths
     base = _plain_query(plan, data)
-    queries = {}
-    vocabulary: Sequence[str] = ()
-    if plan.generator.needs_vocabulary:
-        sketch = WordSketch.plan(sum(sizes), len(sizes))
-        queries[WORDS] = replace(base, parameters=Words().parameters(sketch))
-        vocabulary = [f"word{index}" for index in range(sketch.capacity)]
-        if has_data:
-            complete = exact_size or not is_built_in
-            vocabulary = _forecast_vocabulary(scenario, data, queries[WORDS], complete=complete)
+    queries, vocabulary = _word_query(plan.generator, base, sizes)
+    if queries and plan.data.has_source:
+        complete = exact_size or not is_built_in
+        vocabulary = _forecast_vocabulary(scenario, data, queries[WORDS], complete=complete)
     facts = public_facts(
         plan, data.transfer.inputs, num_classes, census, vocabulary=vocabulary, is_forecast=True
     )
     kind = plan.generator.from_facts(facts) if is_built_in else _try_plugin(plan, data, facts)
+    return kind, queries | _generator_query(plan, kind, base)
+
+
+def _word_query(
+    generator: type[GeneratorKind], base: Query, sizes: Sequence[int]
+) -> tuple[dict[str, Query], list[str]]:
+    """Return the query for any vocabulary by name, and as many made-up words as it can collect."""
+    if not generator.needs_vocabulary:
+        return {}, []
+    sketch = WordSketch.plan(sum(sizes), len(sizes))
+    words = [f"word{index}" for index in range(sketch.capacity)]
+    return {WORDS: replace(base, parameters=Words().parameters(sketch))}, words
+
+
+def _generator_query(plan: Plan, kind: GeneratorKind, base: Query) -> dict[str, Query]:
+    """Return the query for a planned generator's statistic, by its name."""
     statistic = plan.privacy.released_statistics[kind.statistic]
     assert isinstance(statistic, GeneratorStatistic)
-    queries[kind.statistic] = replace(base, parameters=statistic.parameters(kind))
-    return kind, queries
+    return {kind.statistic: replace(base, parameters=statistic.parameters(kind))}
 
 
 def _try_plugin(plan: Plan, data: Federation, facts: PublicFacts) -> GeneratorKind:
@@ -237,20 +246,12 @@ def job_statistic_bytes(
         return _query_bytes(plan, {}, base)
     sizes = [max(1, total_samples // plan.clients.count)] * plan.clients.count
     census = take_census(plan.privacy, sizes, _forecast_noise(scenario, len(transfer), num_classes))
-    queries = {}
-    words = []
-    if plan.generator.needs_vocabulary:
-        sketch = WordSketch.plan(sum(sizes), len(sizes))
-        queries[WORDS] = replace(base, parameters=Words().parameters(sketch))
-        words = [f"word{index}" for index in range(sketch.capacity)]
+    queries, words = _word_query(plan.generator, base, sizes)
     features = np.ones((1, feature_dim), np.float32) if plan.generator.reads_features else None
     noise = census.noise_multiplier
     facts = PublicFacts(num_classes, total_samples, noise, template.schema, words, features)
     kind = plan.generator.from_facts(facts)
-    statistic = plan.privacy.released_statistics[kind.statistic]
-    assert isinstance(statistic, GeneratorStatistic)
-    queries[kind.statistic] = replace(base, parameters=statistic.parameters(kind))
-    return _query_bytes(plan, queries, base)
+    return _query_bytes(plan, queries | _generator_query(plan, kind, base), base)
 
 
 def _query_bytes(plan: Plan, queries: Mapping[str, Query], default: Query) -> dict[str, int]:

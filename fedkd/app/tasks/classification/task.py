@@ -10,6 +10,7 @@ from rich.cells import cell_len
 
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.text import sanitize
+from fedkd.algorithms import ALGORITHMS
 from fedkd.app.report.formatting import pad
 from fedkd.app.report.opening import opening_html
 from fedkd.app.report.results import SeedResult, load_results
@@ -32,13 +33,20 @@ from fedkd.app.tasks.classification.baselines import (
 )
 from fedkd.app.tasks.classification.deployment import ClassifierClientSetup, server_setup
 from fedkd.app.tasks.classification.dry_run import dry_run
-from fedkd.app.tasks.classification.plugins import check_plugins
 from fedkd.app.tasks.classification.prepare import input_hashes, prepare
 from fedkd.app.tasks.classification.selection import evaluate_students, selection_metrics
 from fedkd.app.tasks.classification.unlabeled import check_classes
 from fedkd.data.types.base import Inputs
 from fedkd.distillation.classifier import TrainedClassifier
-from fedkd.models import check_model_specs
+from fedkd.errors import ScenarioError
+from fedkd.federation.privacy.mechanisms import MECHANISMS
+from fedkd.federation.releases import EVALUATION, STATISTICS
+from fedkd.generators import GENERATORS
+from fedkd.methods import METHODS, parse_methods
+from fedkd.methods.validation import check_custom_method
+from fedkd.models import MODELS, check_model_specs
+
+_REGISTRIES = (ALGORITHMS, METHODS, MODELS, MECHANISMS, STATISTICS, GENERATORS)
 
 
 class ClassificationTask:
@@ -65,7 +73,7 @@ class ClassificationTask:
         for experiment in scenario.experiments:
             with renumber_methods(scenario, experiment):
                 check_conflicts(experiment, deployed=deployed)
-                check_plugins(experiment)
+                _check_plugins(experiment)
         check_baselines(scenario)
         scenario.check_metrics(METRIC_SPECS | RISK_SPECS | DECISION_SPECS | REGRESSION_SPECS)
         if deployed and not scenario.data.labeled:
@@ -135,3 +143,26 @@ class ClassificationTask:
         export = export_onnx(student, file)
         write_onnx_readme(export)
         return str(export)
+
+
+def _check_plugins(scenario: Scenario) -> None:
+    """Raise :class:`ScenarioError` if a class is shadowed, or a method lacks what it needs."""
+    for registry in _REGISTRIES:
+        registry.check_plugins(scenario.plugins)
+    listed = {spec.name for spec in scenario.plan.privacy.statistics}
+    available = listed - {EVALUATION}  # Its total comes after the students.
+    for index, method in enumerate(parse_methods(scenario.method)):
+        missing = [name for name in method.requirements.statistics if name not in available]
+        if missing:
+            raise ScenarioError(
+                f"The method {method.key!r} needs the statistics $value, which $key must release.",
+                key="privacy.statistics",
+                value=missing,
+                hint=f"Add `{{ name = {missing[0]!r} }}`. Methods cannot read {EVALUATION!r}.",
+            )
+        check_custom_method(
+            method,
+            f"method.{index}.name",
+            robust=scenario.plan.aggregation.for_method(method.aggregation).robust,
+            is_summed=scenario.plan.secure_sum is not None,
+        )

@@ -1,0 +1,1 @@
+"""The automatic choices from which :mod:`fedkd.app.scenario.plan` builds a plan."""

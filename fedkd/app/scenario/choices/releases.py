@@ -1,0 +1,181 @@
+"""Choose the transfer set, the statistics behind it and the privacy mechanism."""
+
+from __future__ import annotations
+
+from fedkd.app.scenario.choices.draft import Draft
+from fedkd.app.scenario.compatibility import features, keys_ruling_out
+from fedkd.app.scenario.generators import choose_generator, input_type
+from fedkd.app.scenario.tables import ClassificationTables, TopicTables
+from fedkd.data.config import SAMPLED_ORIGINS
+from fedkd.errors import ScenarioError
+from fedkd.federation.privacy.config import MechanismSpec, sends_only_statistics
+from fedkd.federation.privacy.mechanisms.base import SharesBudget
+from fedkd.federation.releases import CLASS_SUMS, TOPIC_STATISTICS, WORD_ANSWERS, WORDS
+from fedkd.generators import GENERATORS
+
+
+def choose_transfer_set(draft: Draft[ClassificationTables]) -> None:
+    """Without public data, generate the transfer set from the clients' statistics."""
+    tables = draft.tables
+    data = tables.data
+    transfer = data.transfer
+    if transfer.from_ is None and (transfer.source or not data.labeled):
+        draft.set("data.transfer.from_", "train")  # the only split of those samples
+    if draft.tables.data.transfer.from_ not in (None, "synthetic"):
+        return
+    kind = choose_generator(data, tables.teacher, tables.student, draft.privacy)
+    if transfer.from_ is None:
+        reason = (
+            "statistics select from the pool" if transfer.pool else "no public samples are given"
+        )
+        draft.choose("data.transfer.from_", "synthetic", reason)
+    if kind is not None:
+        draft.release(*([WORDS] if kind.needs_vocabulary else []), kind.statistic)
+        if transfer.generator is None:
+            reason = f"it is the first that suits {input_type(data, tables.student)!r} inputs"
+            draft.choose("data.transfer.generator", kind.name, f"{reason} and these models")
+    elif transfer.from_ is None and data.has_source:
+        raise ScenarioError(
+            "These inputs have no generator, so $key must say where the transfer set is from.",
+            key="data.transfer.from",
+            code="missing_key",
+            hint="Provide public samples in `data.transfer.source`, or set it to 'train' to treat "
+            "`data.transfer.max_samples` training samples as public. Text pairs need real samples, "
+            "as do images without a frozen backbone and fine-tuning under DP.",
+        )
+
+
+def check_listed_statistics(draft: Draft[ClassificationTables]) -> None:
+    """Refuse the statistics of another generator, which would describe the same data again."""
+    transfer = draft.tables.data.transfer
+    kind = GENERATORS.find(transfer.generator or "") if transfer.from_ == "synthetic" else None
+    for spec in draft.privacy.statistics:
+        owner = spec.resolve().generator
+        is_foreign = owner is not None and owner.has_sampler and owner is not kind
+        if is_foreign or (spec.name == WORDS and not (kind and kind.needs_vocabulary)):
+            raise ScenarioError(
+                "$key lists $value, but the transfer set is not generated from it.",
+                key="privacy.statistics",
+                value=spec.name,
+                code="conflict",
+                hint="Remove it. A generator adds its own statistics.",
+            )
+
+
+def choose_mechanism(draft: Draft[ClassificationTables]) -> None:
+    """Select the mechanism for a budget."""
+    privacy = draft.privacy
+    if not privacy.needs_selection:
+        return
+    teacher = draft.tables.teacher.settings
+    is_head = teacher["model"] in ("bow", "encoder", "backbone") and not teacher.get("fine_tune")
+    own = {
+        "privacy.override": any(override.mechanism for override in privacy.override),
+        "privacy.allow": not privacy.allows("noisy_statistics", deployed=False),
+        "privacy.allowed_mechanisms": "gaussian" not in privacy.allowed_mechanisms,
+        "privacy.statistics_only": privacy.statistics_only is False,
+    }
+    ruling_out = [*keys_ruling_out(features.NO_TEACHERS, draft.tables), *filter(own.get, own)]
+    name = "gaussian"
+    if privacy.unit == "client":
+        reason = "no other mechanism gives client-level DP"
+    elif privacy.generator_statistic:
+        reason = "there is no public data, so the queries come from noisy statistics"
+    elif privacy.statistics or privacy.statistics_only:
+        reason = "no other mechanism protects statistics"
+    elif ruling_out:
+        name = "dp-sgd"
+        reason = f"`{ruling_out[0]}` rules out class prototypes"
+    elif teacher["model"] == "sklearn":
+        reason = "DP-SGD cannot train an estimator, and noisy class sums beat 'pate'"
+    elif privacy.secure_aggregation and (is_head or teacher["model"] == "mlp"):
+        reason = "secure aggregation lets the clients share its noise"
+    elif is_head and not teacher.get("hidden_size"):
+        reason = "noisy class sums suit a linear model on frozen features"
+    else:
+        name = "dp-sgd"
+        reason = "the teacher is not a linear model on frozen features"
+    draft.set("privacy.mechanism", MechanismSpec(name=name))
+    draft.explain("privacy.mechanism", name, reason, "privacy.epsilon")
+
+
+def choose_statistics_cost(draft: Draft[ClassificationTables]) -> None:
+    """Let one round of DP teachers share their budget with the statistics behind their queries."""
+    privacy = draft.privacy
+    mechanism = privacy.mechanism.resolve()
+    if not isinstance(mechanism, SharesBudget):
+        return
+    key = "privacy.mechanism.statistics_cost"
+    rounds = draft.tables.rounds
+    is_one_shot = not privacy.statistics_only and (rounds is None or rounds.count == 1)
+    if not (privacy.generator_statistic and is_one_shot):
+        if mechanism.statistics_cost:
+            message = "$key needs synthetic queries and one round of teachers."
+            raise ScenarioError(message, key=key, code="conflict", hint="Remove it.")
+    elif "statistics_cost" not in mechanism.model_fields_set:
+        cost = mechanism.with_noise(1).teacher_event(draft.tables.data.transfer.num_sampled).count
+        shared = mechanism.model_copy(update={"statistics_cost": cost})
+        draft.set("privacy.mechanism", MechanismSpec.from_mechanism(shared))
+        reason = "the statistics behind the queries get half of the budget"
+        draft.explain(key, cost, reason)
+
+
+def choose_teachers(draft: Draft[ClassificationTables]) -> None:
+    """Decide whether the generator's classifier replaces the teachers."""
+    transfer = draft.tables.data.transfer
+    lacks_statistic = sends_only_statistics(draft.privacy) and draft.privacy.generator is None
+    if (draft.privacy.statistics_only or lacks_statistic) and transfer.from_ not in SAMPLED_ORIGINS:
+        draft.release(CLASS_SUMS)
+    kind = draft.privacy.generator
+    if kind is not None and sends_only_statistics(draft.privacy) and not draft.is_private:
+        reason = f"students learn from the classifier of the {kind.statistic!r} alone"
+        draft.explain("teachers", "are not trained", reason)
+
+
+def choose_instance_weights(draft: Draft[ClassificationTables]) -> None:
+    """Sites choose rows from the schema to send no statistics, so also omit class counts."""
+    tables = draft.tables
+    is_default = "instance_weights" not in tables.aggregation.model_fields_set
+    if tables.data.transfer.from_ == "schema" and is_default:
+        reason = "they include class counts, and rows from the schema need no statistics"
+        draft.choose("aggregation.instance_weights", "none", reason, "data.transfer.from")
+
+
+def explain_defenses(draft: Draft[ClassificationTables]) -> None:
+    """Say what secure aggregation and limits on clients change beyond what they were asked for."""
+    privacy = draft.privacy
+    aggregation = draft.tables.aggregation
+    if privacy.secure_aggregation:
+        reason = "they need each client's own replies, which secure aggregation hides"
+        draft.explain("defenses against dishonest clients", "are off", reason)
+    is_limited = aggregation.robust != "none" or aggregation.max_client_weight < 1
+    if is_limited and privacy.generator and not sends_only_statistics(privacy):
+        condition = " if the cap binds" if aggregation.robust == "none" else ""
+        effect = f"ignores the statistics{condition}"
+        draft.explain("calibration", effect, "they count every client in full")
+
+
+def choose_cell_repair(draft: Draft[ClassificationTables]) -> None:
+    """Under DP, simulated clients repair invalid table cells, like deployed ones."""
+    data = draft.tables.data
+    has_cells = data.schema_ or input_type(data, draft.tables.student) == "table"
+    if has_cells and data.on_bad_cells is None and draft.privacy.uses_dp:
+        reason = "under DP, an error must not depend on one record"
+        draft.choose("data.on_bad_cells", "repair", reason, "privacy.epsilon")
+
+
+def choose_documents(draft: Draft[TopicTables]) -> None:
+    """Declare the statistics of word queries, and treat no document as public by default."""
+    topics = draft.tables.topics
+    data = draft.tables.data
+    if topics.queries_words:
+        masks_words = draft.privacy.secure_aggregation and topics.vocabulary.strategy != "public"
+        draft.release(*(TOPIC_STATISTICS if masks_words else (WORD_ANSWERS,)))
+    if data.transfer.from_ is not None:
+        return
+    # Only a deployment can lack a test set. Its source then serves no other purpose.
+    takes_documents = (topics.public_fraction or not data.has_test_set) and data.has_source
+    if takes_documents or not topics.queries_words:
+        draft.choose("data.transfer.from_", "train", "these settings need public documents")
+    else:
+        draft.choose("data.transfer.from_", "synthetic", "word queries need no public document")
