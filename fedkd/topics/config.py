@@ -30,16 +30,21 @@ NUM_POSTERIOR_SAMPLES = 10  # averaged for each document's word distribution
 DEFAULT_NUM_QUERIED_WORDS = 2000
 MAX_QUERIED_WORDS = 4096
 MAX_VOCAB_SIZE = 65_535  # Words are sent as 16-bit indices.
-_NEURAL_KEYS = ("inputs", "hidden_sizes", "arch", "encoder", "batch_size", "learning_rate")
+_NEURAL_KEYS = (
+    "inputs",
+    "hidden_sizes",
+    "arch",
+    "encoder",
+    "dropout",
+    "batch_size",
+    "learning_rate",
+)
 
 
 class TopicModelConfig(BaseConfig):
     """Topic model hyperparameters. Defaults differ between teachers and the student."""
 
-    removed: ClassVar[Mapping[str, str]] = {
-        "dropout": "Delete the key. The rate is 0.2, as in the published models.",
-        "patience": "Set `epochs` instead.",
-    }
+    removed: ClassVar[Mapping[str, str]] = {"patience": "Set `epochs` instead."}
 
     model: Literal["lda", "neural"] | None = Field(
         None,
@@ -66,6 +71,9 @@ class TopicModelConfig(BaseConfig):
         "(collapsed), or keep the published architecture.",
     )
     encoder: str | None = Field(None, description="Text encoder, overriding `topics.encoder`.")
+    dropout: Annotated[float, Field(ge=0, lt=1)] | None = Field(
+        None, description="Dropout rate. Defaults to 0.2."
+    )
     epochs: PositiveInt | None = Field(
         None,
         description="Number of training epochs. Defaults to 100 or, on small corpora, enough for "

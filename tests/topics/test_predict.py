@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +20,7 @@ from fedkd.models.determinism import single_thread
 from fedkd.topics.config import PreprocessingConfig, TopicModelConfig
 from fedkd.topics.data.corpus import build_vectorizer, load_corpus
 from fedkd.topics.data.vocabulary import Vocabulary
+from fedkd.topics.model.factory import train_model
 from fedkd.topics.model.files import save_topic_model
 from fedkd.topics.model.inference import topic_word_scores
 from fedkd.topics.model.inputs import DocumentInputs
@@ -33,7 +33,6 @@ from fedkd.topics.model.text_encoder import (
     load_lsa,
     load_text_encoder,
 )
-from fedkd.topics.model.training import train_network
 from tests.errors import raises
 from tests.tiny_bert import write_tiny_bert
 from tests.topics.synthetic import VOCAB_SIZE, make_architecture
@@ -46,14 +45,13 @@ def student(tmp_path_factory) -> Path:
     """Train and save a model without teachers. Dropout is off to keep the topics distinct."""
     corpus = load_corpus("generated:topics", seed=0)
     texts, vocabulary = corpus.texts[:1400], Vocabulary(tuple(sorted(corpus.vocabulary)))
-    config = TopicModelConfig(num_topics=NUM_TOPICS, hidden_sizes=(50,), epochs=30)
+    config = TopicModelConfig(num_topics=NUM_TOPICS, hidden_sizes=(50,), epochs=30, dropout=0.0)
     settings = student_settings(config, "lsa:64")
     encoder = fit_text_encoder(settings.encoder, texts)
-    documents = DocumentInputs(vocabulary.to_bow(texts), encoder.embed(texts))
-    architecture = replace(settings.architecture(len(vocabulary.words), 64), dropout=0.0)
     with single_thread():
-        network = build_network(architecture, 0)
-        train_network(network, documents, settings.training, seed=0)
+        network, _ = train_model(
+            settings, DocumentInputs(vocabulary.to_bow(texts), encoder.embed(texts)), seed=0
+        )
     folder = tmp_path_factory.mktemp("student")
     save_topic_model(network, folder, vocabulary.words, encoder)
     return folder

@@ -80,6 +80,7 @@ class TopicModelSettings:
     num_topics: int
     hidden_sizes: tuple[int, ...] | None
     published: bool
+    dropout: float
     encoder: str
     training: TrainingSettings
     is_lda: bool = False
@@ -98,6 +99,7 @@ class TopicModelSettings:
             embedding_dim=embedding_dim,
             hidden_sizes=(vocab_size,) if self.hidden_sizes is None else self.hidden_sizes,
             project_embeddings=self.published and self.inputs == "combined",
+            dropout=self.dropout,
         )
 
 
@@ -134,6 +136,7 @@ def _resolve(
         num_topics=model.num_topics or DEFAULT_NUM_TOPICS,
         hidden_sizes=hidden,
         published=model.arch == "published",
+        dropout=0.2 if model.dropout is None else model.dropout,
         encoder=model.encoder or encoder,
         training=TrainingSettings(
             epochs=model.epochs or (LDA_SWEEPS if is_lda else 100),
