@@ -1,7 +1,7 @@
 """Compare the CPU time of a default ``fedkd.fit`` with that of another checkout.
 
 Run ``python -m benchmarks.speed.fit OTHER_CHECKOUT`` on an idle machine. Each call has a new
-process and an empty cache, and its time includes the imports.
+process and an empty cache. It is timed with and without the imports that precede it.
 """
 
 from __future__ import annotations
@@ -31,18 +31,22 @@ import fedkd
 
 checkout, data = map(Path, sys.argv[1:])
 assert Path(fedkd.__file__).parents[1] == checkout, fedkd.__file__
-fedkd.fit({arguments}).student
-print(sum(os.times()[:4]))
+fit = fedkd.fit
+start = sum(os.times()[:4])
+fit({arguments}).student
+print(start, sum(os.times()[:4]))
 """
 
 
-def measure(checkout: Path, dataset: str) -> float:
-    """Return the CPU seconds of one call, including any child processes."""
+def measure(checkout: Path, dataset: str) -> dict[str, float]:
+    """Return the CPU seconds of the whole process and of the call, with any child processes."""
     program = PROGRAM.format(arguments=ARGUMENTS[dataset])
     command = [sys.executable, "-c", program, str(checkout), str(data_dir().resolve())]
     env = os.environ | {"PYTHONPATH": str(checkout), "OMP_NUM_THREADS": "1", "FEDKD_CACHE": ""}
     with TemporaryDirectory() as folder:
-        return float(subprocess.check_output(command, cwd=folder, env=env).split()[-1])
+        output = subprocess.check_output(command, cwd=folder, env=env)
+    start, end = map(float, output.split()[-2:])
+    return {"process": end, "call": end - start}
 
 
 def main() -> None:
@@ -55,9 +59,11 @@ def main() -> None:
     results = {}
     for dataset in ARGUMENTS:
         pairs = [[measure(path, dataset) for path in checkouts] for _ in range(args.repeats)]
-        own, other = (round(median(seconds), 1) for seconds in zip(*pairs, strict=True))
-        results[dataset] = {"cpu_seconds": own, "other_cpu_seconds": other, "ratio": own / other}
-        print(f"{dataset}: {own} s / {other} s = {own / other:.2f}")
+        for part in ("process", "call"):
+            own, other = (median(run[part] for run in runs) for runs in zip(*pairs, strict=True))
+            name = f"{dataset}, {part}"
+            results[name] = {"cpu_seconds": own, "other_cpu_seconds": other, "ratio": own / other}
+            print(f"{name}: {own:.1f} s / {other:.1f} s = {own / other:.2f}")
     write_json(RESULTS, results)
 
 
