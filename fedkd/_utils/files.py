@@ -236,7 +236,7 @@ def write_arrays(path: Path, arrays: Mapping[str, AnyArray], *, compress: bool =
         ValueError: If an array holds Python objects, which NumPy would pickle.
     """
     if any(np.asarray(array).dtype.hasobject for array in arrays.values()):
-        raise ValueError("object arrays cannot be saved")  # `allow_pickle` needs NumPy 2.2
+        raise ValueError("object arrays would be pickled")  # `allow_pickle` needs NumPy 2.2
     save: Callable[..., None] = np.savez_compressed if compress else np.savez
     with atomic_open(path) as file:
         save(file, **arrays)
