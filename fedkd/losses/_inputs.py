@@ -38,7 +38,7 @@ def eager(function: Function) -> Function:
 def as_tensor(key: str, value: TensorLike) -> Tensor:
     """Convert to a tensor. Arrays are copied, since they may be read-only or reversed views."""
     # Converting a list of per-teacher batches would silently swap samples and teachers.
-    if isinstance(value, list | tuple) and any(getattr(item, "ndim", 0) for item in value):
+    if isinstance(value, (list, tuple)) and any(getattr(item, "ndim", 0) for item in value):
         raise ArgumentTypeError("$key must be one array. Stack teachers along axis 1.", key=key)
     if isinstance(value, Tensor):
         return value
