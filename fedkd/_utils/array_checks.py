@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, get_args
+from typing import Any
 
 import numpy as np
 
@@ -67,7 +67,7 @@ def check_distributions(name: str, probs: AnyArray) -> None:
 
 def check_literal(name: str, value: object, literal: Any) -> None:
     """Raise ``ArgumentError`` unless ``value`` is one of the strings of a ``Literal`` type."""
-    choices = get_args(literal)
+    choices = literal.__args__  # PyTorch 2.6 cannot compile `get_args`.
     if not isinstance(value, str) or value not in choices:
         message = f"$key must be one of {choices}, got $value."
         raise ArgumentError(message, key=name, value=value, suggestion=closest(str(value), choices))

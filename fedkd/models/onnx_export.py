@@ -40,7 +40,6 @@ from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.models.training import trainer
 
-MAX_AXIS_SIZE = 2**31 - 1  # PyTorch 2.6 cannot export a slice of an unbounded axis.
 OPSET = 20
 NUM_PROBE_SAMPLES = 60
 SAMPLE_TEXTS = (
@@ -168,7 +167,8 @@ def build_graph(spec: ExportSpec, layout: OutputLayout, metadata: dict[str, str]
     """
     axes = ("rows", "tokens")[: spec.num_dynamic_axes]
     logging.getLogger("torch.onnx").setLevel(logging.ERROR)  # warns if torchvision is missing
-    dims = {index: torch.export.Dim(axis, max=MAX_AXIS_SIZE) for index, axis in enumerate(axes)}
+    # A named `Dim` must suit every size, which older PyTorch cannot prove. They are named below.
+    dims = dict.fromkeys(range(len(axes)), torch.export.Dim.DYNAMIC)
     try:
         with warnings.catch_warnings(), quiet_transformers():
             warnings.simplefilter("ignore")
@@ -191,6 +191,10 @@ def build_graph(spec: ExportSpec, layout: OutputLayout, metadata: dict[str, str]
         message = f"PyTorch cannot export the student ({reason}). Try another architecture."
         raise ModelError(message, key="student", value=type(spec.module).__name__) from error
     onnx = import_optional("onnx")
+    for value in graph.graph.input:
+        for dim, axis in zip(value.type.tensor_type.shape.dim, axes, strict=False):
+            dim.dim_param = axis
+    graph.graph.output[0].type.tensor_type.shape.dim[0].dim_param = axes[0]
     if spec.preprocessor is not None:
         names = [(name, name) for name in spec.example_inputs]
         graph = onnx.compose.merge_models(spec.preprocessor(), graph, names)

@@ -51,9 +51,7 @@ def test_many_classes_have_a_brier_score_but_no_auroc() -> None:
     probs = RNG.dirichlet(np.ones(4), 100)
     y_true = np.arange(100) % 4
     scores = compute_risk_scores(probs, y_true)
-    assert scores.brier == pytest.approx(
-        sum(metrics.brier_score_loss(y_true == k, probs[:, k]) for k in range(4))
-    )
+    assert scores.brier == pytest.approx(metrics.brier_score_loss(y_true, probs))
     assert scores.auroc is None
 
 

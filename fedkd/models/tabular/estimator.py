@@ -101,7 +101,17 @@ class SklearnModel(EstimatorModel):
         if self.is_registered:  # It may need more rows or columns.
             self._own_estimator().check_saving()
         else:
-            self.fit_estimator(np.eye(20), np.arange(20) % 2, seed=0)
+            self.fit_toy_dataset(is_student=False)
+
+    def fit_toy_dataset(self, *, is_student: bool) -> None:
+        """Raise :class:`ModelError` if scikit-learn rejects the hyperparameters."""
+        rows = np.arange(20)
+        params = dict(self.params)
+        if isinstance(params.get("max_samples"), int):  # Older forests cannot oversample.
+            params["max_samples"] = min(params["max_samples"], len(rows))
+        soft = (np.ones(len(rows)), rows) if is_student else None
+        toy = self.model_copy(update={"params": params})
+        toy.fit_estimator(np.eye(len(rows)), rows % 2, 0, soft)
 
     @property
     def is_registered(self) -> bool:
@@ -265,8 +275,7 @@ class SklearnStudent(TrainableModel):
 
     def check_files(self) -> None:
         """Fit a toy dataset, since scikit-learn only validates its arguments in ``fit``."""
-        soft = np.ones(20), np.arange(20)
-        self.estimator.fit_estimator(np.eye(20), np.arange(20) % 2, 0, soft)
+        self.estimator.fit_toy_dataset(is_student=True)
 
     def build(self, num_classes: int, *, public_inputs: Any, **_: Any) -> EstimatorStudent:
         """Build an unfitted student, with preprocessing from the transfer set or its schema."""
