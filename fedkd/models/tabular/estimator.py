@@ -107,8 +107,9 @@ class SklearnModel(EstimatorModel):
         """Raise :class:`ModelError` if scikit-learn rejects the hyperparameters."""
         rows = np.arange(20)
         params = dict(self.params)
-        if isinstance(params.get("max_samples"), int):  # Older forests cannot oversample.
-            params["max_samples"] = min(params["max_samples"], len(rows))
+        max_samples = params.get("max_samples")
+        if isinstance(max_samples, int):  # Older forests cannot oversample.
+            params["max_samples"] = min(max_samples, len(rows))
         soft = (np.ones(len(rows)), rows) if is_student else None
         toy = self.model_copy(update={"params": params})
         toy.fit_estimator(np.eye(len(rows)), rows % 2, 0, soft)
