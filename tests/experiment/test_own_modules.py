@@ -209,6 +209,36 @@ def test_only_an_edited_notebook_cell_starts_a_new_run(edit):
     assert first != folder(student=define(CELL.replace(*edit)))
 
 
+def test_layers_with_hooks_do_not_start_a_new_run():
+    def spectral():
+        return nn.Sequential(nn.Flatten(), nn.utils.spectral_norm(nn.Linear(10, 2)))
+
+    assert folder(student=normalized) == folder(student=normalized)  # Lazy layers have hooks.
+    assert folder(student=spectral) == folder(student=spectral)
+
+
+def test_only_changed_weights_of_a_parametrized_layer_start_a_new_run():
+    layer = nn.utils.parametrizations.weight_norm(nn.Linear(10, 2))
+
+    def build():
+        return nn.Sequential(nn.Flatten(), layer)
+
+    first = folder(student=build)
+    assert folder(student=build) == first
+    layer.weight = 2 * layer.weight.detach()
+    assert folder(student=build) != first
+
+
+def test_only_a_changed_hook_starts_a_new_run():
+    module = linear()
+
+    def scaled(factor):
+        with module.register_forward_hook(lambda _layer, _inputs, logits: factor * logits):
+            return folder(student=lambda: module)
+
+    assert scaled(2) == scaled(2) != scaled(3)
+
+
 def test_weights_that_a_factory_reads_start_a_new_run():
     def pretrained():
         module = linear()

@@ -19,6 +19,8 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 import torch
+from torch.nn.utils.parametrize import is_parametrized
+from torch.utils.hooks import RemovableHandle
 
 from fedkd._utils.files import hash_file
 
@@ -26,6 +28,7 @@ _SCALARS = (type(None), bool, int, float, complex, str, type(...))
 # Python's own entries in a class, some of which appear only after it was pickled or inspected.
 _BOOKKEEPING = {"__dict__", "__weakref__", "__slotnames__", "__firstlineno__", "_abc_impl"}
 _BOOKKEEPING |= {"__annotations__", "__dataclass_fields__", "__dataclass_params__"}
+_HOOK_TABLES = {name for name in vars(torch.nn.Module()) if "_hooks" in name}
 
 
 def fingerprint(value: object) -> str:
@@ -79,10 +82,31 @@ def _parts(value: Any) -> list[Any]:  # noqa: PLR0911  # one return per type
         return [value.__func__]
     if isinstance(value, property | cached_property):
         return [value.fget, value.fset] if isinstance(value, property) else [value.func]
+    return _pickled_parts(value)
+
+
+def _pickled_parts(value: Any) -> list[Any]:
+    if isinstance(value, RemovableHandle):  # Its hook is hashed with the module.
+        return []
+    if isinstance(value, torch.nn.Module) and is_parametrized(value):
+        # PyTorch gives it a generated subclass, which refuses pickling.
+        return [type(value).__bases__, _renumber_hooks(vars(value))]
     reduced = value.__reduce_ex__(4)
     if isinstance(reduced, str):  # the name of a global, such as a cached function
         return [reduced, getattr(value, "__wrapped__", None)]
+    if isinstance(value, torch.nn.Module):
+        reduced = [_renumber_hooks(part) if isinstance(part, dict) else part for part in reduced]
     return [list(part) if isinstance(part, Iterator) else part for part in reduced]
+
+
+def _renumber_hooks(state: dict[str, Any]) -> dict[str, Any]:
+    """Number a layer's hooks from 0, since PyTorch counts all that the process has registered."""
+    tables = {name: state[name] for name in _HOOK_TABLES if state.get(name)}
+    ids = sorted({key for table in tables.values() for key in table})
+    return state | {
+        name: {ids.index(key): hook for key, hook in table.items()}
+        for name, table in tables.items()
+    }
 
 
 def _code_parts(value: CodeType | FunctionType | ModuleType | type) -> list[Any]:

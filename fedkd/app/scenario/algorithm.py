@@ -21,7 +21,7 @@ _STUDENT_KEYS = (
     *("labels.geometry", "labels.matrix", "labels.encoder", "labels.pos_label"),
 )
 _BUILT_IN_KEYS = (
-    *("rounds", "aggregation", "server", "adversary", "sweep", "labels.override"),
+    *("rounds", "aggregation", "server", "adversary", "labels.override"),
     *("method.*.weights", "method.*.normalize_weights", "method.*.aggregation"),
     *("privacy.statistics", "privacy.statistics_only"),
     *("release.bias_estimator", "release.num_bias_inputs"),
@@ -105,6 +105,10 @@ def _unusable_settings(
     if not scenario.data.labeled:
         reasons["data.labeled"] = "needs labeled clients"
     written = scenario.model_dump(by_alias=True, exclude_unset=True)
+    if written.get("sweep"):
+        message = f"$key does not support custom algorithms, such as {algorithm.name!r}."
+        hint = "Run each setting with `fedkd run --set KEY=VALUE`, or call `fedkd.run` in a loop."
+        yield ScenarioError(message, key="sweep", code="unused_key", hint=hint)
     for pattern, reason in reasons.items():
         for use in match_keys(written, pattern.split("."), ()):
             if use.value not in ((), {}):  # The Python API leaves empty tables.
