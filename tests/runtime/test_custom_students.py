@@ -158,6 +158,9 @@ def test_result_has_both_kinds_of_model_and_says_what_the_student_learned_from(t
     (run,) = result.seeds
     assert len(result.student.predict(["so glad"])) == 1
     assert len(result.client_models) == len(result.sites) == 4
+    kept = result.client_metrics
+    assert dict(result.sites["personalized"]) == pytest.approx(dict(kept["own_accuracy"]))
+    assert result.metrics["accuracy"]["client-models"] == pytest.approx(kept["accuracy"].mean())
     assert not [name for name in result.metrics.index if "teacher" in name]
     pages = [file.read_text("utf-8") for file in (result.report, run.root / "student/README.md")]
     for text in (*pages, str(result), str(fedkd.plan(with_student(tmp_path), changes))):

@@ -106,7 +106,7 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     if scenario.plan.compares_sites:
         predict_sites(scenario, result)
         sites = compare_sites(result)
-        if sites and not folder.client_models():  # Else the algorithm has returned other models.
+        if sites:
             scores[CLIENT_MODELS] = mean_over_clients(score_client_models(folder))
     replace(result, baselines=scores, per_class=per_class, sites=sites).write()
     mark_finished(scenario, folder)

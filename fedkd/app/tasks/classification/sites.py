@@ -270,12 +270,13 @@ def predict_sites(scenario: Scenario, result: SeedResult) -> None:
     files = [folder.root / _own_file(index) for index in sites]
     targets = read_test_targets(folder)
     scored = [site.with_test_target(targets.get(index)) for index, site in sites.items()]
+    saved = folder.client_models()
     task = Task(
         _personalize_all,
-        (list(zip(scored, rows.values(), files, strict=True)), pooled, folder, student),
+        (list(zip(scored, rows.values(), files, strict=True)), pooled, folder, student, saved),
         name=f"seed {result.seed}, personalization",
         model=scenario.student.settings,
-        reads=[student, *files],
+        reads=[student, *files, *saved.values()],
     )
     (outcomes,) = run_tasks([task])
     arrays: dict[str, AnyArray] = {}
@@ -326,29 +327,46 @@ def _personalize_all(
     pooled: Samples,
     folder: RunDirectory,
     student_dir: Path,
+    saved: Mapping[str, Path],
 ) -> list[Outcomes]:
-    """Personalize each site, given its rows of ``pooled`` and its own model's predictions."""
+    """Personalize each site, given its rows of ``pooled`` and its own model's predictions.
+
+    ``saved`` has the models that a custom algorithm left at clients, which they keep instead.
+    """
     student = load_classifier(student_dir, folder.cache.root)
     probs = Site.predict(student, pooled.inputs)
     outcomes = []
     for site, rows, file in sites:
         local = replace(site, cache_dir=folder.cache.root)
         own = read_arrays(file)
-        outcomes.append(_personalize(local, student, own, pooled.select(rows), probs[rows]))
+        kept = saved.get(site.config.name)
+        outcomes.append(
+            _personalize(local, student, own, pooled.select(rows), probs[rows], kept=kept)
+        )
     return outcomes
 
 
 @rescope_error_key("model", "teacher")
 def _personalize(
-    site: Site, student: Classifier, own: Outcomes, pooled: Samples, pooled_probs: Float64Array
+    site: Site,
+    student: Classifier,
+    own: Outcomes,
+    pooled: Samples,
+    pooled_probs: Float64Array,
+    *,
+    kept: Path | None,
 ) -> Outcomes:
-    """Test the model of ``fit_personalized``, given the cached predictions of the site's own."""
-    blend = blend_with_own_model(student, site.train, own.get("out_of_fold"))
+    """Test any ``kept`` model, or that of ``fit_personalized`` given the ``own`` predictions."""
     tests = {"test": site.test, "pooled": pooled}
     shared = {"test": site.predict(student, site.test.inputs), "pooled": pooled_probs}
-    model = distill_blend(
-        student, blend, site.train, site.own_model, site.queries, own_probs=own.get("queries")
-    )
+    if kept is None:
+        blend = blend_with_own_model(student, site.train, own.get("out_of_fold"))
+        model = distill_blend(
+            student, blend, site.train, site.own_model, site.queries, own_probs=own.get("queries")
+        )
+    else:
+        blend = Blend((0.0,) * student.num_classes, weight=1.0)  # The student has no part in it.
+        model = load_classifier(kept, site.cache_dir)
     if model is not None:
         probs = {name: site.predict(model, test.inputs) for name, test in tests.items()}
     else:
