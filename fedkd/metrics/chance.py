@@ -40,9 +40,9 @@ def check_against_constant(
     separates = _separates_classes(metrics[key], bootstrap.y_true)
     if separates and gain >= -error:
         text = (
-            f"The {key} student tells the classes apart, but the test set has too few samples "
-            "of some class to show that its probabilities beat a constant prediction. Check "
-            "them on more labeled data."
+            f"The {key} student tells the classes apart, but its probabilities do not clearly "
+            "beat a constant prediction. They may be miscalibrated, or the test samples too few. "
+            "Check them on more labeled data."
         )
         return [Notice(text, code="inconclusive_test_set", method=key)]
     others = {**baselines, **students}

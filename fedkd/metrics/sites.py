@@ -223,9 +223,9 @@ def find_limitation(y_true: Int64Array, groups: Sequence[str] = ()) -> str:
     num_events = len(y_true) - np.bincount(y_true).max()
     if not num_events:
         return "one class"
-    if num_events < MIN_EVENTS:
-        return "a class is rare"
-    return "too few samples" if num_units < MIN_TEST_SAMPLES else ""
+    if num_units < MIN_TEST_SAMPLES:
+        return "too few samples"
+    return "a class is rare" if num_events < MIN_EVENTS else ""
 
 
 def _effective_size(num_samples: int, groups: Sequence[str]) -> float:

@@ -7,7 +7,7 @@ from collections import Counter
 import numpy as np
 import pandas as pd
 import pytest
-from sklearn.metrics import log_loss, roc_auc_score
+from sklearn.metrics import f1_score, log_loss, roc_auc_score
 
 import fedkd
 from fedkd._utils.files import read_arrays, read_json
@@ -109,6 +109,7 @@ def test_supplied_test_set_is_not_mixed_into_folds(tmp_path):
 def test_scores_are_those_of_the_students_that_did_not_see_the_rows(tmp_path, monkeypatch, capsys):
     frame = patients().assign(y=lambda rows: (rows.y > 0).astype(int))
     risks = pd.Series(np.nan, frame.index)
+    balanced = risks.copy()
     simulate = runner._simulate
 
     def predict_unseen_rows(grid_for, folder, seed):
@@ -119,6 +120,7 @@ def test_scores_are_those_of_the_students_that_did_not_see_the_rows(tmp_path, mo
         if len(unseen):
             student = fedkd.load_student(folder.root / "student")
             risks[unseen.index] = student.predict_proba(unseen)[:, 1]
+            balanced[unseen.index] = student.with_rule("balanced").predict(unseen)
 
     monkeypatch.setattr(runner, "_simulate", predict_unseen_rows)
     result = fit(frame, tmp_path, cv=2)
@@ -126,6 +128,7 @@ def test_scores_are_those_of_the_students_that_did_not_see_the_rows(tmp_path, mo
     scores = result.metrics.iloc[0]
     assert scores.nll == pytest.approx(log_loss(frame.y, risks), abs=1e-5)
     assert scores.auroc == pytest.approx(roc_auc_score(frame.y, risks), abs=1e-3)
+    assert scores.balanced_macro_f1 == pytest.approx(f1_score(frame.y, balanced, average="macro"))
     briers = np.square(risks - frame.y).to_numpy().reshape(2, 60).mean(axis=1)
     np.testing.assert_allclose(result.sites.student, briers, atol=1e-5)
     (run,) = result.seeds
@@ -141,6 +144,14 @@ def test_scores_are_those_of_the_students_that_did_not_see_the_rows(tmp_path, mo
         assert "out-of-fold" in str(shown)
     assert "agreement" not in card + str(result)
     assert "cv" not in result.export_job(tmp_path / "job", bounded=False).read_text()
+
+
+def test_card_says_that_the_folds_ran_another_protocol(tmp_path):
+    write_data(tmp_path / "data.csv", size=240)  # Only the whole run has enough for validation.
+    changes = {"rounds.count": 2, "run.baselines": False}
+    result = run_scenario(tiny(tmp_path, TWO_FOLDS, changes))
+    (warning,) = (text for text in result.warnings if "of the folds" in text)
+    assert warning in (result.seeds[0].root / "student" / "README.md").read_text()
 
 
 def test_mean_baseline_predicts_the_mean_of_the_other_folds(tmp_path):

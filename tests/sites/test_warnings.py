@@ -11,7 +11,7 @@ from fedkd.app.report.results import SeedResult
 from fedkd.app.report.sites import significant_errors, summarize_sites
 from fedkd.app.report.sites_text import site_headline, site_warnings
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.metrics.sites import compare_on_site, find_count_error
+from fedkd.metrics.sites import compare_on_site, find_count_error, find_limitation
 
 
 def test_class_without_events_gets_the_binomial_p_value():
@@ -70,3 +70,22 @@ def test_fit_without_baselines_names_the_site_without_events(tmp_path):
     assert [name for name in sites if name in warning] == ["spa", "hospice"]
     for view in (str(result), result._repr_html_(), result.report.read_text("utf-8")):
         assert warning in view
+
+
+def test_personalized_model_is_not_recommended_where_it_loses_too(tmp_path):
+    labels = np.arange(200) % 2
+    truth = np.eye(2)[labels]
+    student = np.tile([0.9, 0.1], (200, 1))
+    clients = {}
+    for name, personalized in {"north": student, "south": truth}.items():
+        models = {"own": 0.8 * truth + 0.1, "student": student, "personalized": personalized}
+        clients[name] = vars(compare_on_site(models, labels)) | {"weight": 0.5}
+    sites = {"positive": 1, "clients": clients}
+    result = SeedResult(RunDirectory(tmp_path), 0, {}, class_names=["no", "yes"], sites=sites)
+    advice = [notice.split(". ")[-1] for notice in site_warnings([result])]
+    assert [("north" in text, "south" in text) for text in advice] == [(False, True)] * 2
+
+
+def test_small_balanced_test_set_is_not_blamed_on_a_rare_class():
+    assert "rare" not in find_limitation(np.repeat([0, 1], [4, 4]))
+    assert "rare" in find_limitation(np.repeat([0, 1], [40, 4]))

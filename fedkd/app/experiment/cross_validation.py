@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray
+from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd._utils.files import read_arrays, write_arrays
 from fedkd._utils.progress import Progress, disable_progress
 from fedkd._utils.seeds import derive_seed
@@ -27,12 +27,14 @@ from fedkd.app.tasks.classification.folds import split_fold
 from fedkd.app.tasks.classification.prepare import prepare
 from fedkd.app.tasks.classification.scoring import Scorer
 from fedkd.app.tasks.classification.sites import compare_sites, predictions_file
+from fedkd.calibration.decisions import DecisionRule
 from fedkd.data.clients_config import NATURAL_PARTITIONS
 from fedkd.data.federation import Federation, split_federation
 from fedkd.errors import FedkdError, Notice
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR, PAIRED_BOOTSTRAP_ERROR
 from fedkd.metrics.chance import check_against_constant
+from fedkd.metrics.scores import macro_f1
 from fedkd.metrics.sites import count_errors_by_site
 
 Simulate = Callable[[RunDirectory, int], None]  # runs a prepared directory with a seed
@@ -87,6 +89,13 @@ def score_out_of_fold(
     probs = {key: scorer.probs(key) for key in rows if f"probs/{key}" in arrays}
     for key, scores in scorer.score_with_errors(probs).items():
         rows[key].update(scores)
+        if "balanced_macro_f1" in rows[key]:  # A fold without a rare class would inflate the mean.
+            decisions = [
+                _decide_balanced(fold.folder, key, probs[key][arrays["fold"] == index])
+                for index, fold in enumerate(folds)
+            ]
+            y_true = scorer.bootstrap.y_true
+            rows[key]["balanced_macro_f1"] = macro_f1(y_true, np.concatenate(decisions))
     if MEAN_BASELINE in baselines:
         baselines[MEAN_BASELINE] = scorer.score_mean([fold.folder for fold in folds])
     students = {key: probs[key] for key in result.methods}
@@ -122,6 +131,13 @@ def score_out_of_fold(
     if scenario.run.has_baselines:
         mark_finished(scenario, folder)
     shutil.rmtree(folder.folds)
+
+
+def _decide_balanced(fold: RunDirectory, key: str, probs: Float64Array) -> Int64Array:
+    """Apply a student's saved balanced rule, or fit one to a baseline's probabilities."""
+    student = fold.student(key)
+    rule = DecisionRule.load(student) if student.is_dir() else DecisionRule.fit(probs)
+    return rule.select("balanced").decide(probs)
 
 
 def _concatenate(folds: Sequence[Mapping[str, AnyArray]]) -> dict[str, AnyArray]:

@@ -208,6 +208,8 @@ def _describe_pooled(results: Sequence[SeedResult], summary: Summary) -> list[st
         return [f"{text}, and uses {names[False]}."]
     if len(counts) == 1:
         (is_linear,) = counts
-        return [f"{text}. Validation chose {names[is_linear]} for it, over {names[not is_linear]}."]
+        choice = f"{names[is_linear]} for it, over {names[not is_linear]}"
+        folds = ", in at least half of the folds" if summary.num_folds else ""
+        return [f"{text}. Validation chose {choice}{folds}."]
     chosen = join_words(f"{names[key]} in {count}" for key, count in counts.most_common())
     return [f"{text}. Validation chose {chosen} of the seeds."]

@@ -86,15 +86,27 @@ def site_warnings(results: Sequence[SeedResult]) -> list[Notice]:
     class_names = results[0].class_names
     sites = summarize_sites([result.sites for result in results], class_names)
     errors = sites.miscalibrated(STUDENT) if sites else significant_errors(results[0].count_errors)
-    notices = list(_describe_counts(errors, class_names, STUDENT))
+    also_losing = sites.names(PERSONALIZED, "loses") if sites else []
+    notices = list(_describe_counts(errors, class_names, STUDENT, also_losing))
     losing = sites.names(STUDENT, "loses") if sites else []
     if losing:
         text = (
             f"The student is clearly worse than the site’s own model at {join_words(losing)}. "
-            "There, use the client’s personalized model."
+            f"{_recommend_model(losing, also_losing)}"
         )
         notices.append(Notice(text, code="sites_need_personalization", sites=losing))
     return notices
+
+
+def _recommend_model(names: Sequence[str], also_losing: Sequence[str]) -> str:
+    """Say what some sites should use instead of the student, given where personalizing loses."""
+    alone = [name for name in names if name in also_losing]
+    if not alone:
+        return "There, use the client’s personalized model."
+    text = f"At {join_words(alone)}, training alone beats even the personalized model."
+    if others := [name for name in names if name not in alone]:
+        text += f" At {join_words(others)}, use the client’s personalized model."
+    return text
 
 
 def site_findings(sites: SiteSummary) -> tuple[str, ...]:
@@ -106,7 +118,7 @@ def site_findings(sites: SiteSummary) -> tuple[str, ...]:
         notices.append(Notice(text, code="personalized_gain"))
     names = [row.name for row in sites.rows if row.weight is None]
     if names:
-        text = f"With too few samples, {_list(names)} keep the global student."
+        text = f"With too few samples, the student is not personalized at {_list(names)}."
         notices.append(Notice(text, code="not_personalized", sites=names))
     errors = sites.miscalibrated(PERSONALIZED)
     return (*notices, *_describe_counts(errors, sites.class_names, PERSONALIZED))
@@ -125,7 +137,10 @@ def _count_verdicts(sites: SiteSummary, model: str) -> str:
 
 
 def _describe_counts(
-    errors: Mapping[str, CountError], class_names: Sequence[str], model: str
+    errors: Mapping[str, CountError],
+    class_names: Sequence[str],
+    model: str,
+    also_losing: Sequence[str] = (),
 ) -> Iterator[Notice]:
     """Name all sites at which a model is miscalibrated, with the figures of the first."""
     if not errors:
@@ -133,7 +148,7 @@ def _describe_counts(
     site, error = next(iter(errors.items()))
     remedy = "Do not rely on its probabilities there."
     if model == STUDENT:
-        remedy = "There, use the client’s personalized model."
+        remedy = _recommend_model(list(errors), also_losing)
     text = (
         f"The {_NOUNS[model]} is miscalibrated at {join_words(errors)}. At {site}, it predicts "
         f"{error['expected']:.1%} for class “{class_names[error['label']]}”, where "
