@@ -98,6 +98,7 @@ class Ensemble(ABC):
             its declared arrays, and the standard deviation of their DP noise as "_stddev".
         soft_labels: The result of anchored rounds, shape (num_samples, num_classes), if any. Every
             teacher is then read as predicting these, so that any method can distill them.
+        is_calibrated: Whether a student should match those, instead of the class frequencies.
     """
 
     num_samples: int
@@ -120,6 +121,7 @@ class Ensemble(ABC):
     class_prior_variance: float = 0.0
     statistics: dict[str, dict[str, Float64Array]] = field(default_factory=dict)
     soft_labels: Float32Array | None = None
+    is_calibrated: bool = True
 
     @property
     def num_teachers(self) -> int:

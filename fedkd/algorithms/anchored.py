@@ -10,17 +10,17 @@ needed, predict in round 1. All other teachers are anchored to the previous stud
 starts from student r − 1, so the last student is validated in a further round without teachers.
 
 The method combines the teachers of each round, and distills the final student from the soft labels
-that result.
+that result. After cross-validation, clients hold nothing out, and the folds say when to stop.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import cached_property, partial
 from itertools import chain
-from typing import Literal, Self
+from typing import Literal
 
 import numpy as np
 from pydantic import Field
@@ -31,7 +31,7 @@ from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE, STEP_SIZE, anchored_t
 from fedkd.aggregation.chunks import iter_chunks, read_teacher
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import Ensemble
-from fedkd.aggregation.priors import cap_client_sizes
+from fedkd.algorithms._roster import Roster, explain_roster
 from fedkd.algorithms._rounds import MultiRound
 from fedkd.algorithms._rule import Change, Rule, Validation
 from fedkd.algorithms.one_shot import OneShot
@@ -39,11 +39,10 @@ from fedkd.calibration.validation import (
     MAX_LOSS,
     SCALES,
     UNITS,
-    VALIDATION_FRACTION,
     ValidationSums,
+    blend,
 )
 from fedkd.callbacks import RoundMetrics
-from fedkd.data.samples import format_truncated
 from fedkd.errors import ModelError, Notice
 from fedkd.federation.algorithm import Federation, Member, Opening, ReceivedStudent, Site
 from fedkd.federation.protocol.client_config import Facts
@@ -53,11 +52,11 @@ from fedkd.generators.perturbation import COUNT_NOISE
 from fedkd.models import can_anchor
 from fedkd.models.base import EstimatorModel, TrainableModel
 from fedkd.pipeline.rounds import (
-    MIN_HELD_OUT_SAMPLES,
     UNANSWERED,
     Round,
     RoundsResult,
     RoundStudent,
+    Selection,
     Teachers,
     can_validate,
 )
@@ -66,7 +65,7 @@ from fedkd.pipeline.settings import query_range
 VALIDATION = "validation"
 TEACHING = "anchored_teacher"
 _VALIDATION_REVEALS = (
-    "the summed loss of each round's student on a held-out tenth of the samples, and the class "
+    "the summed loss of each round's student on any held-out tenth of the samples, and the class "
     f"sizes (with noise of {COUNT_NOISE:g} people) and summed predictions of the rest, from which "
     "a student built for the purpose can reveal single samples, including their rare words and "
     "categories"
@@ -140,6 +139,9 @@ class AnchoredRounds(OneShot, MultiRound):
     equal_share: float | None = Field(
         None, description="Each teacher's weight, if it is not the client's share of the samples."
     )
+    num_folds: int | None = Field(
+        None, description="The number of folds, if their validation replaces that of this run."
+    )
 
     def schedule(self, facts: Facts) -> Iterator[Step]:
         """Validate each student and, if there are several rounds, teach from all but the last."""
@@ -160,7 +162,7 @@ class AnchoredRounds(OneShot, MultiRound):
                 reveals=_VALIDATION_REVEALS,
                 inputs={"student": student, "first": Input("student", 1)},
                 required=False,
-                holds_out=True,
+                holds_out=not self.num_folds,
                 consent=("validation",),
             )
             if self.rounds.count > 1 and index <= self.rounds.count:
@@ -192,9 +194,9 @@ class AnchoredRounds(OneShot, MultiRound):
             aggregation: How independent teachers are combined.
             has_generator: Whether the clients' statistics give a classifier.
         """
-        roster = Roster.of(members)
+        roster = self._roster(members)
         cap = aggregation.max_client_weight
-        notices = tuple(_explain_roster(roster, cap, has_rounds=self.rounds.count > 1))
+        notices = tuple(explain_roster(roster, cap, has_rounds=self.rounds.count > 1))
         if not roster.can_judge or roster.is_capped(cap):
             return Opening(asks_teachers=True, runs=False, notices=notices)
         all_continue = self.rounds.count > 1 and not (roster.others or roster.has_corrections)
@@ -215,7 +217,8 @@ class AnchoredRounds(OneShot, MultiRound):
             teachers = self.independent_teachers(federation) if opening.asks_teachers else None
             students.distill(teachers, partial(self.improve, federation))
             return
-        if num_split := sum(Roster.of(federation.members).validators.values()):
+        num_split = sum(self._roster(federation.members).validators.values())
+        if num_split and not self.num_folds:
             text = (
                 f"Clients held out a tenth of {num_split} samples in vain. "
                 "Set `rounds.protocol = 'one-shot'` to train on all."
@@ -225,7 +228,8 @@ class AnchoredRounds(OneShot, MultiRound):
 
     def improve(self, federation: Federation) -> RoundsResult:
         """Distill the first students, and improve the last while the held-out loss falls."""
-        rounds = _Rounds(self, federation, Roster.of(federation.members))
+        state = _Refit if self.num_folds else _Rounds
+        rounds = state(self, federation, self._roster(federation.members))
         may_continue = rounds.begin()
         if len(federation.distiller.starts) > 1:
             may_continue = rounds.learn_from_independent_teachers()
@@ -238,89 +242,18 @@ class AnchoredRounds(OneShot, MultiRound):
             may_continue = rounds.judge(student, "anchored", asked=teachers)
         return rounds.result()
 
-
-@dataclass(frozen=True)
-class Roster:
-    """The clients, grouped by the steps that they accept.
-
-    Attributes:
-        sizes: The number of samples of each client that trains anchored teachers, and validates.
-        others: The clients that only predict once, such as those with pretrained teachers.
-        has_corrections: Whether any teacher has another architecture than the student.
-        other_validators: The number of samples of those ``others`` that validate students.
-        is_small: Whether even all clients together have too few samples to validate.
-    """
-
-    sizes: Mapping[str, int]
-    others: Collection[str] = ()
-    has_corrections: bool = False
-    other_validators: Mapping[str, int] = field(default_factory=dict)
-    is_small: bool = False
-
-    @classmethod
-    def of(cls, members: Mapping[str, Member]) -> Self:
+    def _roster(self, members: Mapping[str, Member]) -> Roster:
         """Sort the clients by the steps that they take."""
         teachers = {n: m for n, m in members.items() if {VALIDATION, TEACHING} <= set(m.steps)}
         others = {name: member for name, member in members.items() if name not in teachers}
-        return cls(
+        return Roster(
             {name: member.num_samples for name, member in teachers.items()},
             list(others),
             has_corrections=not all(m.has_student_architecture for m in teachers.values()),
             other_validators={n: m.num_samples for n, m in others.items() if VALIDATION in m.steps},
-            is_small=not can_validate(sum(member.num_samples for member in members.values())),
+            is_small=not can_validate(sum(m.num_samples for m in members.values()), self.num_folds),
+            num_folds=self.num_folds,
         )
-
-    @property
-    def validators(self) -> dict[str, int]:
-        """The number of samples of each client that validates students."""
-        return {**self.sizes, **self.other_validators}
-
-    @property
-    def can_judge(self) -> bool:
-        """Whether the clients hold out enough samples to tell if a round helps."""
-        return can_validate(sum(self.validators.values()))
-
-    def is_capped(self, max_client_weight: float) -> bool:
-        """Return whether a limit on a client's share of the samples binds."""
-        sizes = np.array(list(self.validators.values()), np.float64)
-        return bool(sizes.size) and bool((cap_client_sizes(sizes, max_client_weight) < sizes).any())
-
-
-def _explain_roster(
-    roster: Roster, max_client_weight: float, *, has_rounds: bool
-) -> Iterator[Notice]:
-    """Say why the clients' policies allow less than the scenario asks for."""
-    minimum = round(MIN_HELD_OUT_SAMPLES / VALIDATION_FRACTION)
-    if roster.is_small or (roster.validators and not roster.can_judge):
-        text = (
-            "The run is one-shot distillation: independent teachers predict once. Validation "
-            f"and anchored rounds need {minimum} training samples among the consenting clients."
-        )
-        yield Notice(text, code="too_little_validation")
-    elif not roster.validators:
-        text = (
-            "No client validates students, so the teachers predict once and the student keeps "
-            "their confidence. Validation needs labeled data and 'validation' in `allow`, on "
-            "every client if there is secure aggregation. A deployment's roster must also list "
-            f"{minimum} samples in total."
-        )
-        yield Notice(text, code="no_validation")
-    elif roster.is_capped(max_client_weight):
-        text = (
-            "`aggregation.max_client_weight` limits a client that the statistics and the held-out "
-            "loss count in full, so the teachers predict once, without validation."
-        )
-        yield Notice(text, code="no_validation")
-    elif has_rounds and roster.others:
-        text = (
-            f"These clients predict only once: {format_truncated(list(roster.others))}. "
-            "Anchored rounds need a trainable teacher and both 'anchored_rounds' and 'validation' "
-            "in `allow`, on "
-            "every client if there is secure aggregation."
-        )
-        if set(roster.others) - set(roster.validators):
-            text += " Without 'validation' in `allow`, their data has no say in when rounds stop."
-        yield Notice(text, code="rounds_declined", clients=list(roster.others))
 
 
 @dataclass
@@ -408,11 +341,7 @@ class _Rounds:
         now = self._loss(sums, among=self.validations[self.best])
         before = self._loss(self.validations[self.best], among=sums)
         if now is None or before is None:
-            if teachers == "independent":  # They need no validation.
-                self.best = index
-            self._report("too few replies" if self.best == index else UNANSWERED)
-            if self.first_sums:
-                self._interrupt(self.best)
+            self._end_unanswered(teachers)
             return False
         num_teachers = len(self._rule.trusted(self.roster.sizes))
         others_could_help = len(asked) < num_teachers and index < self.last
@@ -432,13 +361,13 @@ class _Rounds:
         best = self.history[self.best].student.logits
         first = self.history[0].student.logits
         probs = softmax(best)
-        if self.validations[self.best]:
+        if scales := self.history[self.best].scales:
             total = self._rule.total(self.validations[self.best])
-            logits = total.blend(best, first)
+            logits = blend(best, first, scales)
             # A client could claim any class sizes, and a biased one has the wrong ones.
             if not (self.settings.rounds.bounded or self._rule.follows_majority):
                 noise = COUNT_NOISE * len(self.roster.validators) ** 0.5
-                logits = logits + total.intercepts(best, first, noise)
+                logits = logits + total.intercepts(best, first, scales, noise)
             probs = self._with_unheard_clients(softmax(logits))
         return RoundsResult(tuple(self.history), self.best, probs.astype(np.float32))
 
@@ -491,8 +420,14 @@ class _Rounds:
                 for group, part in sums.items()
             }
         self.validations.append(sums)
-        self.history.append(Round(student, self._loss(sums, among=sums), teachers))
+        loss, scales = self._score(sums) if sums else (None, None)
+        self.history.append(Round(student, loss, teachers, scales))
         return sums
+
+    def _score(self, sums: Validation) -> tuple[float | None, Sequence[float]]:
+        """Return the next student's held-out loss, and the weights of its blend with student 0."""
+        total = self._rule.total(sums)
+        return total.loss, total.scales
 
     def _move(self, rows: range, change: Float64Array) -> Ensemble:
         """Return the student's own soft labels, with a change to those of some rows."""
@@ -582,9 +517,46 @@ class _Rounds:
             RoundMetrics(index, self.last, loss, kept=index == self.best, note=note)
         )
 
+    def _end_unanswered(self, teachers: Teachers) -> None:
+        """End the rounds at a student that too few clients validated."""
+        if teachers == "independent":  # They need no validation.
+            self.best = self.index - 1
+        self._report("too few replies" if teachers == "independent" else UNANSWERED)
+        if self.first_sums:
+            self._interrupt(self.best)
+
     def _interrupt(self, kept: int) -> None:
         text = (
             f"The rounds ended early because clients did not reply, so student {kept} is kept. "
             "The log lists their failures."
         )
         self.federation.report(Notice(text, code="rounds_interrupted", num_rounds=kept))
+
+
+class _Refit(_Rounds):
+    """Rounds on all samples, with the folds' selection. The clients' sums only give intercepts."""
+
+    @property
+    def last(self) -> int:
+        """The number of the selected round, unless independent teachers have a later one."""
+        return min(
+            super().last, max(self._selection.best, len(self.federation.distiller.starts) - 1)
+        )
+
+    def judge(self, student: RoundStudent, teachers: Teachers, *, asked: Collection[str]) -> bool:
+        """Keep each student up to the selected one, and return whether to go on."""
+        index = self.index
+        if not self._validate(student, teachers):
+            self._end_unanswered(teachers)
+            return False
+        self.best = min(index, self._selection.best)
+        self._report(f"the folds selected round {self._selection.best}")
+        return True
+
+    @property
+    def _selection(self) -> Selection:
+        return self.federation.distiller.selection
+
+    def _score(self, sums: Validation) -> tuple[float | None, Sequence[float]]:
+        selection = self._selection
+        return selection.loss if self.index == selection.best else None, selection.scales

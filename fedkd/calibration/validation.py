@@ -35,6 +35,12 @@ _LOG_PRIOR = -np.square((_CURRENT + _FIRST - 1) / TOTAL_SCALE_STD) / 2
 _LOG_PRIOR[0, 0] = -np.inf  # or a lying client could select a model that predicts nothing
 
 
+def blend(current: FloatArray, first: FloatArray, scales: Sequence[float]) -> Float64Array:
+    """Return a · current + b · first, for logits of shape (num_samples, num_classes)."""
+    a, b = scales
+    return np.asarray(a * current + b * first, np.float64)
+
+
 def held_out_losses(current: FloatArray, first: FloatArray, labels: Int64Array) -> Float64Array:
     """Return the summed cross-entropy of each blend, in nats.
 
@@ -190,12 +196,9 @@ class ValidationSums:
         shares = class_sizes.min() / class_sizes.sum(), min(client_sizes) / sum(client_sizes)
         return NEGLIGIBLE_GAIN * float(min(SUBGROUP_SHARE, *shares))
 
-    def blend(self, current: FloatArray, first: FloatArray) -> Float64Array:
-        """Return the selected logits from both students', each (num_samples, num_classes)."""
-        a, b = self.scales
-        return np.asarray(a * current + b * first, np.float64)
-
-    def intercepts(self, current: FloatArray, first: FloatArray, noise: float) -> Float64Array:
+    def intercepts(
+        self, current: FloatArray, first: FloatArray, scales: Sequence[float], noise: float
+    ) -> Float64Array:
         """Fit intercepts with which the blend predicts the class sizes of the clients' samples.
 
         Queries only resemble these samples. ``expected`` shows by how much each student's mean
@@ -204,16 +207,17 @@ class ValidationSums:
         Args:
             current: The current student's logits on queries, shape (num_samples, num_classes).
             first: Student 0's, of the same shape.
+            scales: The weights a and b of the blend.
             noise: Standard deviation of the noise in each of ``observed``.
 
         Returns:
-            Offsets for the result of :meth:`blend`, shape (num_classes,).
+            Offsets for the result of :func:`blend`, shape (num_classes,).
         """
         size = self.expected[0].sum()
         on_queries = np.stack([softmax(logits).mean(axis=0) for logits in (current, first)])
         # Half a sample keeps the ratio near 1 for a class that neither student predicts.
         ratios = (size * on_queries + 0.5) / (self.expected + 0.5)
-        correction = np.exp(np.average(np.log(ratios), axis=0, weights=self.scales))
+        correction = np.exp(np.average(np.log(ratios), axis=0, weights=scales))
         prior = np.maximum(self.observed, 0.5) * correction
-        probs = softmax(self.blend(current, first))
+        probs = softmax(blend(current, first, scales))
         return match_prior(probs, prior, prior_variance=(noise / max(size, 1)) ** 2)

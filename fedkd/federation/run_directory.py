@@ -238,6 +238,11 @@ class RunDirectory:
         """Directory of the runs that cross-validate this one, until they have finished."""
         return self.root / FOLDS_DIR
 
+    @property
+    def selection(self) -> Path:
+        """File with the round and the blend that the folds' validation selected, if any."""
+        return self.root / "selection.json"
+
     def fold(self, number: int) -> RunDirectory:
         """Return the run directory of one of those folds."""
         return RunDirectory(self.folds / f"fold-{number}")

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
@@ -20,9 +20,10 @@ UNANSWERED = "discarded: too few replies"
 Teachers = Literal["none", "independent", "anchored"]
 
 
-def can_validate(num_samples: int) -> bool:
-    """Return whether clients with this total would hold out enough to tell if a round helps."""
-    return VALIDATION_FRACTION * num_samples >= MIN_HELD_OUT_SAMPLES
+def can_validate(num_samples: int, num_folds: int | None = None) -> bool:
+    """Return whether clients with this total, or any folds of it, hold out enough to judge."""
+    num_train = num_samples - num_samples / num_folds if num_folds else num_samples
+    return VALIDATION_FRACTION * num_train >= MIN_HELD_OUT_SAMPLES
 
 
 @dataclass(frozen=True)
@@ -46,11 +47,30 @@ class Round:
         student: The student after this round.
         loss: :attr:`ValidationSums.loss`, or None if no client validated it.
         teachers: The kind of teachers that predicted, or "none" for the statistics alone.
+        scales: The weights of its blend with student 0, or None if no client validated it.
     """
 
     student: RoundStudent
     loss: float | None
     teachers: Teachers
+    scales: Sequence[float] | None = None
+
+
+@dataclass(frozen=True)
+class Selection:
+    """The hyperparameters that validation selected in the folds, for a refit on all samples.
+
+    The defaults apply if no fold could validate: one round, and the prior mean of the scales.
+
+    Attributes:
+        best: Index of the student to keep.
+        scales: The weights of its logits and of student 0's.
+        loss: The mean held-out loss of the students that the folds kept, in nats.
+    """
+
+    best: int = 1
+    scales: Sequence[float] = (0.5, 0.5)
+    loss: float | None = None
 
 
 @dataclass(frozen=True)
@@ -84,6 +104,7 @@ class Distiller:
         queries: The samples that students learn on.
         method: The method, which also combines the teachers of each round.
         space: Its classes and ground cost.
+        selection: What cross-validation selected, if the run has folds.
     """
 
     starts: Mapping[Teachers, Ensemble]
@@ -91,3 +112,4 @@ class Distiller:
     queries: Inputs
     method: Method
     space: LabelSpace
+    selection: Selection = field(default_factory=Selection)

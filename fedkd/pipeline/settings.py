@@ -40,6 +40,8 @@ class PipelineSettings:
         soft_labels: The result of an earlier run's rounds, which then takes their place, shape
             (num_samples, num_classes).
         kept_student: The directory of those rounds' student, if the main method trained it.
+        may_shrink: Whether the teachers of a small federation are blended with the generator.
+        num_folds: The number of folds that cross-validate the run, if any.
     """
 
     methods: Sequence[Method]
@@ -49,3 +51,5 @@ class PipelineSettings:
     positive: int | None = None
     soft_labels: Float32Array | None = None
     kept_student: Path | None = None
+    may_shrink: bool = False
+    num_folds: int | None = None

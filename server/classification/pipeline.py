@@ -9,7 +9,7 @@ from functools import partial
 import numpy as np
 
 from fedkd._utils.arrays import Float32Array, Float64Array
-from fedkd._utils.files import write_array
+from fedkd._utils.files import read_json, write_array
 from fedkd.aggregation.ensemble import Ensemble, smooth_probs
 from fedkd.aggregation.open_set import apply_class_scales
 from fedkd.aggregation.robust import AgreementScores
@@ -20,6 +20,7 @@ from fedkd.pipeline.queries import Queries
 from fedkd.pipeline.rounds import (
     Distiller,
     RoundsResult,
+    Selection,
     Teachers,
 )
 from fedkd.pipeline.settings import PipelineSettings
@@ -27,7 +28,7 @@ from fedkd.pipeline.student import (
     default_positive,
     start_from_prototypes,
 )
-from fedkd.pipeline.targets import add_server_teacher, aggregate, check_views
+from fedkd.pipeline.targets import add_server_teacher, aggregate, check_views, shrink_small_teachers
 from fedkd.transport.ground_cost import LabelSpace
 
 from .collector import RoundCollector
@@ -110,12 +111,16 @@ def run_pipeline(
             probs = smooth_probs(parent.predict(queries.samples)).astype(np.float32)
             starts.pop("none", None)
             starts = {"none": views[main.key].with_soft_labels(probs), **starts}
-        rounds = run_rounds(Distiller(starts, refit, queries.samples, main, spaces[main.key]))
+        distiller = Distiller(starts, refit, queries.samples, main, spaces[main.key])
+        if (file := collector.folder.selection).is_file():
+            distiller = replace(distiller, selection=Selection(**read_json(file)))
+        rounds = run_rounds(distiller)
         soft_labels = rounds.soft_labels
         kept = rounds.history[rounds.best].student.folder if rounds.history else None
 
-    targets = views
-    if soft_labels is not None:
+    if soft_labels is None:
+        targets = shrink_small_teachers(views, replies, queries, settings)
+    else:
         targets = {key: view.with_soft_labels(soft_labels) for key, view in views.items()}
     inherited = None
     if parent is not None and kept is None:  # No validation has weighed it against the new data.

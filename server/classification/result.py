@@ -260,6 +260,7 @@ def describe_student_rounds(
                 "clients": {},
                 "teachers": entry.teachers,
                 "held_out_loss": entry.loss,
+                "scales": entry.scales,
                 "kept": index == outcome.rounds.best,
             }
         )

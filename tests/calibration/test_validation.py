@@ -77,7 +77,7 @@ def test_total_over_clients_equals_the_sums_of_their_pooled_samples():
 def test_intercepts_recover_a_class_shift_although_the_queries_have_another():
     sums = summarize(*sample(4000, offsets=(0.5, 0, 0)))
     current, first, _ = sample(4000, seed=1)
-    intercepts = sums.intercepts(current + np.array([0, 0, 0.5]), first, noise=0.0)
+    intercepts = sums.intercepts(current + np.array([0, 0, 0.5]), first, sums.scales, noise=0.0)
     assert intercepts - intercepts[1] == pytest.approx([0.5, 0, 0], abs=0.15)
 
 
@@ -103,7 +103,7 @@ def test_no_reply_selects_a_model_that_ignores_both_students():
     current, first, labels = sample(100)
     sums = lie(summarize(current, first, labels), favorite=(0, 0), count=1e6)
     assert sum(sums.scales) >= SCALES[1]
-    assert np.isfinite(sums.intercepts(current, first, noise=1.0)).all()
+    assert np.isfinite(sums.intercepts(current, first, sums.scales, noise=1.0)).all()
 
 
 def encode(sums: ValidationSums) -> dict[str, np.ndarray]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 
 import numpy as np
 import pandas as pd
@@ -10,8 +11,9 @@ import pytest
 from sklearn.metrics import f1_score, log_loss, roc_auc_score
 
 import fedkd
+from clients.client import load_client
 from fedkd._utils.files import read_arrays, read_json
-from fedkd.app.experiment import runner
+from fedkd.app.experiment import cross_validation, runner
 from fedkd.app.experiment.results import find_ledger_dirs
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.results import read_result
@@ -23,6 +25,8 @@ from fedkd.callbacks import Callback
 from fedkd.data.federation import split_federation
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import DataError, FedkdError
+from fedkd.pipeline.rounds import Selection
+from server.classification.distill import ROUND_OUTPUTS_FILE
 from tests.cache.tiny import tiny, write_data
 
 pytestmark = pytest.mark.usefixtures("blank_charts")
@@ -147,11 +151,54 @@ def test_scores_are_those_of_the_students_that_did_not_see_the_rows(tmp_path, mo
 
 
 def test_card_says_that_the_folds_ran_another_protocol(tmp_path):
-    write_data(tmp_path / "data.csv", size=240)  # Only the whole run has enough for validation.
+    write_data(tmp_path / "data.csv", size=399)  # Only one fold has enough for validation.
     changes = {"rounds.count": 2, "run.baselines": False}
     result = run_scenario(tiny(tmp_path, TWO_FOLDS, changes))
     (warning,) = (text for text in result.warnings if "of the folds" in text)
     assert warning in (result.seeds[0].root / "student" / "README.md").read_text()
+
+
+def test_run_is_one_shot_if_its_folds_are_too_small_to_validate(tmp_path):
+    write_data(tmp_path / "data.csv", size=240)
+    scenario = tiny(tmp_path, TWO_FOLDS, {"rounds.count": 2, "run.baselines": False})
+    assert "too_little_validation" in [warning.code for warning in fedkd.plan(scenario).warnings]
+    result = read_result(run_scenario(scenario).seeds[0])
+    assert result.algorithm == "one-shot"
+    assert not {"folds_differ", "unused_validation_samples"} & {*result.warning_codes.values()}
+
+
+def test_selection_is_the_median_round_with_its_mean_blend():
+    def fold(kept, weight):
+        return [
+            {"round": n, "kept": n == kept, "held_out_loss": n, "scales": weight and [weight, n]}
+            for n in range(kept + 2)
+        ]
+
+    unanswered = fold(5, None)
+    folds = [fold(0, 9.0), fold(2, 1.0), fold(7, 2.0), unanswered]
+    assert cross_validation.select_round(folds) == Selection(2, [1.5, 2.0], 3.0)
+    assert cross_validation.select_round([unanswered]) is None
+
+
+@pytest.mark.parametrize(("best", "secure"), [(0, False), (2, False), (1, True)])
+def test_student_learns_from_all_rows_with_the_folds_selection(best, secure, tmp_path, monkeypatch):
+    write_data(tmp_path / "data.csv", size=420)
+    select = cross_validation.select_round
+    chosen = {"best": best, "scales": [0.25, 1.25]}
+    monkeypatch.setattr(cross_validation, "select_round", lambda f: replace(select(f), **chosen))
+    changes = {"rounds.count": 3, "run.baselines": False, "privacy.secure_aggregation": secure}
+    (run,) = run_scenario(tiny(tmp_path, TWO_FOLDS, changes)).seeds
+
+    clients = [load_client(run.client(index)) for index in range(3)]
+    assert sum(len(client.load_private_data("private")["label"]) for client in clients) == 420
+    assert sum(len(client.local_data().training_labels) for client in clients) == 420
+    result = read_result(run)
+    assert [record["kept"] for record in result.rounds] == [False] * best + [True]
+    assert result.rounds[best]["held_out_loss"] > 0  # by which a sweep selects
+    assert "folds_differ" not in result.warning_codes.values()
+    last, first = (read_arrays(run.at_round(n).round_dir / ROUND_OUTPUTS_FILE) for n in (best, 0))
+    rest = np.log(np.load(run.soft_labels)) - 0.25 * last["transfer"] - 1.25 * first["transfer"]
+    assert np.diff(rest).std(axis=0).max() < 1e-3  # only intercepts
 
 
 def test_mean_baseline_predicts_the_mean_of_the_other_folds(tmp_path):

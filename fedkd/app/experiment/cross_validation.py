@@ -1,21 +1,22 @@
 """Cross-validate a simulated federation, whose own student holds out no test set.
 
 Each fold is a separate simulation with its own noise and ledger, of which only the out-of-fold
-predictions are kept. Like the baselines, this evaluation is outside the run's privacy guarantee.
+predictions and the choices of any validation are kept. Like the baselines, this evaluation is
+outside the run's privacy guarantee. Under DP, no client validates, so no fold affects the student.
 """
 
 from __future__ import annotations
 
 import shutil
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
-from statistics import fmean, mode
+from dataclasses import asdict, replace
+from statistics import fmean, median_low, mode
 from typing import Any
 
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
-from fedkd._utils.files import read_arrays, write_arrays
+from fedkd._utils.files import read_arrays, write_arrays, write_json
 from fedkd._utils.progress import Progress, disable_progress
 from fedkd._utils.seeds import derive_seed
 from fedkd.app.experiment.prepare import experiment_folders, write_federation, write_scenario
@@ -29,13 +30,14 @@ from fedkd.app.tasks.classification.scoring import Scorer
 from fedkd.app.tasks.classification.sites import compare_sites, predictions_file
 from fedkd.calibration.decisions import DecisionRule
 from fedkd.data.clients_config import NATURAL_PARTITIONS
-from fedkd.data.federation import Federation, split_federation
+from fedkd.data.federation import split_federation
 from fedkd.errors import FedkdError, Notice
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR, PAIRED_BOOTSTRAP_ERROR
 from fedkd.metrics.chance import check_against_constant
 from fedkd.metrics.scores import macro_f1
 from fedkd.metrics.sites import count_errors_by_site
+from fedkd.pipeline.rounds import Selection
 
 Simulate = Callable[[RunDirectory, int], None]  # runs a prepared directory with a seed
 
@@ -47,7 +49,11 @@ def run_folds(scenario: Scenario, seed: int, simulate: Simulate) -> list[SeedRes
     data = scenario.data.model_copy(update={"cv": None, "test_size": 1 / num_folds})
     tested = scenario.model_copy(update={"data": data})
     folders = [RunDirectory(scenario.folder(seed)).fold(fold) for fold in range(num_folds)]
+    samples = split_federation(
+        scenario.plan.data, scenario.labels, scenario.clients, seed, scenario.server
+    )
     for fold, folder in enumerate(folders):
+        split = split_fold(samples, fold, num_folds, seed)
         fold_seed = derive_seed(seed, "", fold, "cross-validation") % 2**31
         title = f"fold {fold + 1} of {num_folds}"
         try:
@@ -57,7 +63,6 @@ def run_folds(scenario: Scenario, seed: int, simulate: Simulate) -> list[SeedRes
                     assert isinstance(experiment, Scenario)
                     if not directory.manifest.is_file():
                         write_scenario(directory, tested if directory == folder else experiment)
-                        split = split_fold(_all_samples(scenario, seed), fold, num_folds, seed)
                         prepared = prepare(experiment, fold_seed, directory, split)
                         write_federation(experiment, fold_seed, prepared, directory)
                     simulate(directory, fold_seed)
@@ -69,9 +74,29 @@ def run_folds(scenario: Scenario, seed: int, simulate: Simulate) -> list[SeedRes
     return list(map(read_result, folders))
 
 
-def _all_samples(scenario: Scenario, seed: int) -> Federation:
-    data = scenario.plan.data
-    return split_federation(data, scenario.labels, scenario.clients, seed, scenario.server)
+def write_selections(scenario: Scenario, folder: RunDirectory, folds: Sequence[SeedResult]) -> None:
+    """Give each experiment of a seed what validation selected in its folds, for the refit."""
+    for index, (_, directory) in enumerate(experiment_folders(scenario, folder)):
+        runs = [read_result(experiment_folders(scenario, f.folder)[index][1]) for f in folds]
+        if selection := select_round([run.rounds for run in runs if run.has_anchored_rounds]):
+            write_json(directory.selection, asdict(selection))
+
+
+def select_round(folds: Sequence[Sequence[Mapping[str, Any]]]) -> Selection | None:
+    """Return the median of the folds' kept rounds and its mean blend, if any fold validated one.
+
+    Only the samples that clients held out within a fold decide, and never the fold's test set.
+
+    Args:
+        folds: Each fold's ``SeedResult.rounds``.
+    """
+    validated = [record for records in folds for record in records if record["scales"]]
+    kept = [record for record in validated if record["kept"]]
+    if not kept:
+        return None
+    best = median_low(record["round"] for record in kept)
+    scales = np.mean([record["scales"] for record in validated if record["round"] == best], axis=0)
+    return Selection(best, scales.tolist(), fmean(record["held_out_loss"] for record in kept))
 
 
 def score_out_of_fold(

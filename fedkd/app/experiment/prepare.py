@@ -17,6 +17,7 @@ from fedkd._utils.columns import release_memory
 from fedkd._utils.files import write_arrays, write_json, write_text
 from fedkd._utils.format_version import write_marker
 from fedkd._utils.runtime import RuntimeConfig, default_device
+from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.algorithms.one_shot import OneShot
 from fedkd.app.report.seed_warnings import warning_code
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
@@ -317,8 +318,8 @@ def build_client_config(
 
 def _algorithm_job(scenario: Scenario, facts: Facts, total_samples: int | None) -> AlgorithmJob:
     algorithm = scenario.plan.algorithm
-    is_small = total_samples is not None and not can_validate(total_samples)
-    if is_small and isinstance(algorithm, OneShot) and algorithm.checked_schedule(facts).holds_out:
+    is_small = total_samples is not None and not can_validate(total_samples, scenario.data.cv)
+    if is_small and isinstance(algorithm, AnchoredRounds):
         algorithm = OneShot(teachers=algorithm.teachers)
     return AlgorithmJob(algorithm.model_dump(mode="json"), facts, scenario.student)
 

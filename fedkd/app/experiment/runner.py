@@ -22,7 +22,7 @@ from fedkd.app.engines.inline import GridFactory, InlineGrid, MessageHook, UserC
 from fedkd.app.engines.placement import client_task_options, plan_placement
 from fedkd.app.engines.tasks import coordinate
 from fedkd.app.engines.workers import worker_pool
-from fedkd.app.experiment.cross_validation import run_folds, score_out_of_fold
+from fedkd.app.experiment.cross_validation import run_folds, score_out_of_fold, write_selections
 from fedkd.app.experiment.prepare import experiment_folders, prepare_run
 from fedkd.app.experiment.results import RunResults
 from fedkd.app.report.results import read_result
@@ -144,6 +144,7 @@ def _finish_seed(
         # The folds come first, so that a completed seed never waits for its scores.
         prepare_run(scenario, seed)
         folds = run_folds(scenario, seed, partial(_simulate, grid_for))
+        write_selections(scenario, folder, folds)
         _train_students(scenario, seed, grid_for, callback)
         score_out_of_fold(scenario, folder, folds)
         return

@@ -158,6 +158,7 @@ def _built_in_algorithm(draft: Draft[ClassificationTables]) -> Algorithm:
             ),
             starts_independent=bool(protocol.key_for_independent_teachers(tables)),
             equal_share=None if by_size else 1 / num_teachers,
+            num_folds=tables.data.cv,
         )
     if rounds and rounds.count > 1:
         has_test_set = tables.data.has_test_scores

@@ -122,8 +122,7 @@ def _anchored_section(results: Sequence[SeedResult], metric: str) -> str:
         scores: Record = next(iter(record["students"].values()), {})
         return scores.get(metric)
 
-    is_private = any(result.has_private_rounds for result in results)
-    columns: Columns = {} if is_private else {"held-out loss": lambda r: r["held_out_loss"]}
+    columns: Columns = {"held-out loss": lambda r: r["held_out_loss"]}
     if any(record["students"] for records in runs.values() for record in records):
         columns = {**columns, f"test {metric}": test_score}
     rows = [
@@ -141,7 +140,7 @@ def _anchored_section(results: Sequence[SeedResult], metric: str) -> str:
     scores = map(str.capitalize, columns)
     return render_template(
         "sections/anchored_rounds.html",
-        is_private=is_private,
+        is_refit=bool(results[0].num_folds),
         header=["Seed", "Round", "Learned from", "Student", *scores, "Sent and received"],
         rows=rows,
     )

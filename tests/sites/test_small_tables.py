@@ -1,0 +1,75 @@
+"""Teachers of a table that is too small to validate are blended with the generator."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from unittest.mock import Mock
+
+import numpy as np
+import pytest
+from sklearn.datasets import make_classification
+from sklearn.metrics import log_loss
+
+import fedkd
+from fedkd.aggregation.config import AggregationConfig
+from fedkd.aggregation.ensemble import ArrayEnsemble
+from fedkd.calibration.scaling import Calibration
+from fedkd.data.types import to_inputs
+from fedkd.methods.kd import KD
+from fedkd.pipeline.settings import PipelineSettings
+from fedkd.pipeline.targets import Replies, shrink_small_teachers
+
+
+def soft_labels(sizes=(40, 80), num_private=None, has_excluded=False, **changes):
+    teachers = ArrayEnsemble(2, 2, np.array(sizes, float), probs=np.tile([0.9, 0.1], (2, 2, 1)))
+    queries = Mock(samples=to_inputs(np.eye(2)), num_private=num_private or sum(sizes))
+    queries.classify.return_value = np.array([[0.5, 0.5], [0.1, 0.9]])
+    settings = replace(
+        PipelineSettings([KD()], AggregationConfig(), {}, may_shrink=True), **changes
+    )
+    key = settings.methods[0].key
+    replies = Replies(teachers, has_excluded=has_excluded)
+    return shrink_small_teachers({key: teachers}, replies, queries, settings)[key].soft_labels
+
+
+@pytest.mark.parametrize("case", [{}, {"sizes": (100, 140), "num_folds": 5}], ids=str)
+def test_odds_are_the_geometric_mean(case):
+    np.testing.assert_allclose(soft_labels(**case), [[0.75, 0.25], [0.5, 0.5]], atol=1e-3)
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        {"sizes": (100, 100)},
+        {"num_private": 80},
+        {"has_excluded": True},
+        {"aggregation": AggregationConfig(robust="median")},
+        {"aggregation": AggregationConfig(max_client_weight=0.5)},
+        {"methods": [KD(calibration="none")]},
+        {"may_shrink": False},
+    ],
+)
+def test_statistics_do_not_bypass_a_limit_or_reach_other_runs(case):
+    assert soft_labels(**case) is None
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("blank_charts")
+@pytest.mark.parametrize("secure", [False, True])
+def test_blend_lowers_the_log_loss_on_noisy_labels(secure, tmp_path, monkeypatch):
+    rows, labels = make_classification(2000, 10, flip_y=0.5, random_state=0)
+    sites = [(rows[k:150:3], labels[k:150:3]) for k in range(3)]
+    overrides = {
+        "run.baselines": False,
+        "data.transfer.max_samples": 1000,
+        "privacy.secure_aggregation": secure,
+    }
+
+    def loss(name):
+        result = fedkd.fit(sites, overrides=overrides | {"run.output_dir": str(tmp_path / name)})
+        assert Calibration.load(result.seeds[0].root / "student").prior_source == "class-counts"
+        return log_loss(labels[150:], result.student.predict_proba(rows[150:]))
+
+    blended = loss("blended")
+    monkeypatch.setattr("fedkd.pipeline.targets.can_validate", lambda *_: True)
+    assert blended < loss("plain") - 0.02
