@@ -37,7 +37,7 @@ from fedkd.data.corpus import load_corpus
 from fedkd.metrics.intervals import Interval, confidence_interval, paired_difference
 
 RESULTS = Path(__file__).parents[1] / "results" / "methods.json"
-SEEDS = (0, 1, 2, 3, 4)
+SEEDS = (0, 1, 2)
 WITHIN_DOMAIN_COST = 0.25
 TITLES = {
     "knot/sum": "KNOT, `sum`",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 from statistics import fmean
 
 import matplotlib as mpl
@@ -22,6 +23,7 @@ STYLE = {
     "axes.spines.top": False,
     "axes.spines.right": False,
 }
+NUM_COLUMNS = 3
 MIN_AXIS_RANGE = 0.05  # so that a negligible difference looks small
 
 
@@ -34,10 +36,11 @@ def plotted_hash(results: Results) -> str:
 def write_plot(results: Results) -> None:
     """Draw one panel per case."""
     with mpl.rc_context(STYLE):
-        figure = Figure(figsize=(9.5, 5.4), layout="constrained")
+        figure = Figure(figsize=(9.5, 7), layout="constrained")
         figure.suptitle(TITLE)
-        for ax, row in zip(figure.subplots(3, 3).ravel(), tables.ROWS.values(), strict=True):
-            _draw(ax, results, row)
+        num_rows = math.ceil(len(tables.ROWS) / NUM_COLUMNS)
+        for index, row in enumerate(tables.ROWS.values(), 1):
+            _draw(figure.add_subplot(num_rows, NUM_COLUMNS, index), results, row)
         metadata = {"Date": None, "Title": TITLE, "Identifier": plotted_hash(results)}
         figure.savefig(PLOT, metadata=metadata)
 

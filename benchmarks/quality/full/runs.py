@@ -6,11 +6,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+import numpy as np
+
 from benchmarks.evidence import Record, find_result, grid
 from benchmarks.quality.full import flamby, supervised
 from benchmarks.quality.settings import MLP
 from benchmarks.suite import cases as suite
-from benchmarks.suite.scores import PooledData, score_alone, score_fedkd
+from benchmarks.suite.scores import PooledData, owners, score_alone, score_fedkd
+from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import parse_scenario
 
@@ -24,7 +27,9 @@ SEEDS = (0, 1, 2)
 CLINICAL = ("heart", "gusto", "gusto/200")
 TEXTS = tuple(name for name, case in CASES.items() if case.group == "Texts")
 SKEWED = tuple(f"{name}/skew" for name in suite.TABLES)
-NON_IID = (*CLINICAL, *TEXTS, *SKEWED)
+NATURAL = suite.NATURAL_FEDERATIONS
+SMALL = tuple(suite.SMALL_FEDERATIONS)
+NON_IID = (*CLINICAL, *NATURAL, *TEXTS, *SKEWED)
 PRIVATE = (*CLINICAL, "banking77/minilm")
 LOSSES = ("heart", "car/skew", "ag_news/bow")
 # Tuning is expensive on these, so later seeds reuse the hyperparameters of the first.
@@ -32,10 +37,11 @@ TUNED_ONCE = ("gusto", "banking77/minilm", "clinc150/minilm", "banking77/bow", "
 
 # The cases of each run. The suite itself stores the rounds of all other cases.
 RUNS = {
-    "pooled": (*NON_IID, "flamby"),
+    "pooled": (*NON_IID, *SMALL, "flamby"),
     "alone": (*CLINICAL, "amazon/bow"),
-    "fedavg": (*NON_IID, "flamby"),
-    "one-round": NON_IID,
+    "fedavg": (*NON_IID, *SMALL, "flamby"),
+    "one-round": (*NON_IID, *SMALL),
+    "client-models": NATURAL,
     "epsilon-1": PRIVATE,
     "epsilon-8": PRIVATE,
     "rounds": ("flamby",),
@@ -70,6 +76,16 @@ def scenario_of(case: str, run: str, seed: int, folder: Path) -> Scenario:
     return CASES[case].scenario(seed, folder, EPSILONS.get(run))
 
 
+def score_client_models(scenario: Scenario) -> Record:
+    """Score each site's personalized model on its own test samples, all taken together."""
+    data = PooledData.of(scenario)
+    probs = np.empty((len(data.test), data.num_classes))
+    for site, model in enumerate(run_scenario(scenario).client_models.values()):
+        rows = np.flatnonzero(owners(data.test) == site)
+        probs[rows] = model.output_probabilities(data.test.select(rows).inputs)
+    return {"student": data.score(probs)}
+
+
 def measure(results: Path, case: str, run: str, seed: int) -> Record:
     """Train one run's model and return its record.
 
@@ -85,6 +101,8 @@ def measure(results: Path, case: str, run: str, seed: int) -> Record:
         scenario = scenario_of(case, run, seed, Path(folder))
         if run == "alone":
             return score_alone(scenario)
+        if run == "client-models":
+            return score_client_models(scenario)
         if run == "pooled":
             return supervised.train_pooled(PooledData.of(scenario))
         if run == "fedavg":

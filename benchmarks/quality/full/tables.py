@@ -14,9 +14,19 @@ from statistics import fmean
 from typing import NamedTuple
 
 from benchmarks.evidence import REPORTS, Record, read_results
+from benchmarks.quality import mixed_teachers
 from benchmarks.quality.full import flamby
 from benchmarks.quality.full.records import RESULTS, Results
-from benchmarks.quality.full.runs import CLINICAL, LOSSES, NON_IID, PRIVATE, SEEDS, SKEWED
+from benchmarks.quality.full.runs import (
+    CLINICAL,
+    LOSSES,
+    NATURAL,
+    NON_IID,
+    PRIVATE,
+    SEEDS,
+    SKEWED,
+    SMALL,
+)
 from benchmarks.quality.round_leakage import __main__ as round_leakage
 from fedkd.app.report.formatting import DASH, format_interval, format_number
 from fedkd.app.report.summary_text import rounds_to_match
@@ -51,6 +61,7 @@ ALONE = Column("Each site alone", "alone")
 STATISTICS = Column("Statistics alone", "rounds", "statistics")
 ONE_ROUND = Column("One round", "one-round")
 ROUNDS = Column("fedkd", "rounds")
+CLIENT_MODELS = Column("fedkd's client models", "client-models")
 FEDAVG = Column("FedAvg", "fedavg")
 POOLED = Column("Pooled", "pooled")
 XGBOOST = Column("Federated XGBoost", "xgboost")
@@ -68,6 +79,8 @@ ROWS = {
     "gusto": Row("GUSTO, 16 regions (AUROC)", ("gusto",), "auroc"),
     "gusto/200": Row("GUSTO, small sites (AUROC)", ("gusto/200",), "auroc"),
     "amazon/bow": Row("Amazon reviews (AUROC)", ("amazon/bow",), "auroc"),
+    "natural": Row("Six natural federations", NATURAL),
+    "small": Row("Three tiny federations", SMALL),
     "tables": Row("Twelve tables", SKEWED),
     "banking77/minilm": Row("Banking77, MiniLM", ("banking77/minilm",)),
     "clinc150/minilm": Row("CLINC150, MiniLM", ("clinc150/minilm",)),
@@ -94,7 +107,7 @@ def format_difference(values: Mapping[int, float], baseline: Mapping[int, float]
 def fedavg_cost(fedavg: Record, accuracy: float) -> Record:
     """Return FedAvg's rounds and bytes until it first has ``accuracy``, or else its final one."""
     curve = fedavg["accuracy_by_round"]
-    needed = rounds_to_match(curve, min(accuracy, curve[-1]))
+    needed = rounds_to_match(curve, accuracy)
     return {name: fedavg[name] * needed / len(curve) for name in ("num_rounds", "up", "down")}
 
 
@@ -132,7 +145,7 @@ def _losses(results: Results) -> str:
 def _differences(results: Results) -> str:
     controls = (STATISTICS, FEDAVG, POOLED)
     lines = []
-    for row in _rows([*ROWS, *SKEWED]):
+    for row in _rows([*ROWS, *NATURAL, *SMALL, *SKEWED]):
         ours = ROUNDS.values(results, row)
         lines.append(
             [row.title, *(format_difference(ours, c.values(results, row)) for c in controls)]
@@ -204,12 +217,24 @@ def _speed(_: Results) -> str:
 
 
 _HEADLINES = _rows(["gusto", "amazon/bow", "tables", "banking77/minilm"])
-_DETAILS = (Column("0.3.0", "0.3.0"), *MAIN, LOGISTIC, BOOSTING)
+_NATURAL_LOSSES = [
+    *(Row(f"`{name}`", (name,), "nll") for name in NATURAL),
+    Row("Mean", NATURAL, "nll"),
+]
+_DETAILS = (Column("0.4.0", "0.4.0"), *MAIN, LOGISTIC, BOOSTING)
 _OTHER_MODELS = (ROUNDS, ALONE, XGBOOST, LOGISTIC, BOOSTING)
 TABLES: dict[str, Callable[[Results], str]] = {
     "readme": partial(_scores, _HEADLINES, (STATISTICS, ROUNDS, FEDAVG, POOLED)),
     "main": partial(_scores, ROWS.values(), MAIN),
-    "other-models": partial(_scores, _rows([*CLINICAL, "amazon/bow", "tables"]), _OTHER_MODELS),
+    "other-models": partial(
+        _scores, _rows([*CLINICAL, "amazon/bow", "natural", "small", "tables"]), _OTHER_MODELS
+    ),
+    "natural": partial(
+        _scores, _NATURAL_LOSSES, (ALONE, STATISTICS, ROUNDS, CLIENT_MODELS, FEDAVG, POOLED)
+    ),
+    "mixed-teachers": lambda _: mixed_teachers.format_table(
+        read_results(RESULTS.with_name("mixed_teachers.json"))
+    ),
     "privacy": partial(_scores, _rows(PRIVATE), PRIVACY),
     "losses": _losses,
     "differences": _differences,
@@ -219,7 +244,7 @@ TABLES: dict[str, Callable[[Results], str]] = {
     "backdoors": _backdoors,
     "speed": _speed,
     **{
-        metric: partial(_scores, [Row(name, (name,), metric) for name in NON_IID], _DETAILS)
+        metric: partial(_scores, [Row(name, (name,), metric) for name in NON_IID + SMALL], _DETAILS)
         for metric in ("accuracy", "nll", "ece")
     },
 }

@@ -17,6 +17,7 @@ from contextlib import suppress
 from copy import deepcopy
 from importlib.util import find_spec
 from itertools import islice
+from operator import itemgetter
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
 
@@ -40,6 +41,7 @@ JOBS = {"GUSTO": "gusto", "Amazon": "amazon/bow"}
 PEERS = {"Flower": "in_flower", "pfl-research": "in_pfl"}
 LEARNING_RATES = (0.3, 1.0, 0.1, 3.0, 0.03)
 MAX_ROUNDS = 50
+NUM_REPEATS = 3
 POLL_SECONDS = 0.2
 
 
@@ -50,7 +52,7 @@ def measure_process(*arguments: object) -> tuple[Record, str]:
     """
     seconds = {}
     peak = 0
-    env = os.environ | {"OMP_NUM_THREADS": "1", "FLWR_TELEMETRY_ENABLED": "0"}
+    env = os.environ | {"OMP_NUM_THREADS": "1", "FLWR_TELEMETRY_ENABLED": "0", "FEDKD_CACHE": ""}
     command = [sys.executable, *map(str, arguments)]
     with TemporaryFile("w+") as output:
         root = psutil.Popen(command, cwd=ROOT, env=env, stdout=output)
@@ -138,14 +140,28 @@ def measure_peer(module: str, split: str, rate: float, num_rounds: int) -> Recor
 
 
 def measure_job(case: str, folder: Path) -> dict[str, Record]:
-    """Return each tool's result, with its CPU time as a ratio to Flower's."""
-    rows = {
-        "fedkd, no baselines": measure_fedkd(case, folder, baselines=False),
-        "fedkd": measure_fedkd(case, folder, baselines=True),
-    }
+    """Return each tool's median run, with its CPU time as a ratio to Flower's.
+
+    The tools take turns, so that a cold start or a busy moment does not count against one of them.
+    """
     split = export_split(case, folder)
-    schedule = tune(split, rows["fedkd"]["auroc"])
-    rows |= {tool: measure_peer(module, split, *schedule) for tool, module in PEERS.items()}
+    schedule = None
+    repeats = []
+    for repeat in range(NUM_REPEATS):
+        (own := folder / str(repeat)).mkdir()
+        rows = {
+            "fedkd, no baselines": measure_fedkd(case, own, baselines=False),
+            "fedkd": measure_fedkd(case, own, baselines=True),
+        }
+        schedule = schedule or tune(split, rows["fedkd"]["auroc"])
+        rows |= {tool: measure_peer(module, split, *schedule) for tool, module in PEERS.items()}
+        repeats.append(rows)
+    rows = {
+        tool: sorted((run[tool] for run in repeats), key=itemgetter("cpu_seconds"))[
+            NUM_REPEATS // 2
+        ]
+        for tool in rows
+    }
     flower = rows["Flower"]["cpu_seconds"]
     return {tool: row | {"ratio": row["cpu_seconds"] / flower} for tool, row in rows.items()}
 
