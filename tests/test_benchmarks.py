@@ -12,10 +12,11 @@ import torch
 
 from benchmarks.evidence import REPORTS, read_results
 from benchmarks.quality import (
+    adversaries,
     federated_topics,
     leakage,
     methods,
-    topic_paper,
+    statistic_attacks,
 )
 from benchmarks.quality.full import plots, runs, tables
 from benchmarks.quality.full.records import RESULTS, Results
@@ -81,7 +82,11 @@ def test_review_is_close_to_the_best_of_the_benchmarks_own_attacks():
 
 def test_topic_page_matches_the_committed_results():
     assert federated_topics.PAGE.read_text("utf-8") == federated_topics.render()
-    assert topic_paper.PAGE.read_text("utf-8") == topic_paper.render()
+
+
+@pytest.mark.parametrize("benchmark", [adversaries, statistic_attacks])
+def test_attack_pages_match_the_committed_results(benchmark):
+    assert benchmark.PAGE.read_text("utf-8") == benchmark.render()
 
 
 def test_committed_results_are_planned_runs_without_duplicates():

@@ -7,13 +7,15 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
 import pandas as pd
 from sklearn import datasets
 
-from fedkd._utils.files import write_json
+from benchmarks.evidence import REPORTS, read_results
+from fedkd._utils.files import write_json, write_text
 from fedkd.data.catalog.download import fetch_dataset
 from fedkd.data.schema import draft_schema
 from fedkd.data.types.table import TableRows
@@ -31,6 +33,8 @@ from fedkd.models.spec import ModelSpec
 from tests.generators.attacks import Dataset, Setting, attack
 
 RESULTS = Path(__file__).parents[1] / "results" / "statistic_attacks.json"
+PAGE = REPORTS / "statistics.md"
+ATTACKS = ("membership", "means", "subspace", "reconstruction")
 ENCODER = ModelSpec(model="encoder", name="sentence-transformers/all-MiniLM-L6-v2")
 NOISE_MULTIPLIER = 3.73  # epsilon 1 at delta 1e-5
 NUM_CANDIDATES = 600  # members per setting, over all trials
@@ -65,6 +69,21 @@ def load_datasets() -> Iterator[tuple[str, Dataset]]:
     yield "hashed words: banking77", Dataset(HashedTextKind.plan(77), texts, labels)
 
 
+def render() -> str:
+    """Return the page with the table of the stored results."""
+    lines = [
+        ["Data", "The attacker sees", *map(str.capitalize, ATTACKS)],
+        ["---"] * (2 + len(ATTACKS)),
+    ]
+    for record in read_results(RESULTS):
+        scores = ("–" if record.get(name) is None else f"{record[name]:.2f}" for name in ATTACKS)
+        lines.append([record["data"], record["view"].replace("epsilon", "ε ="), *scores])
+    table = "".join(f"| {' | '.join(cells)} |\n" for cells in lines)
+    return re.sub(
+        r"(?s)(?<=<!-- results -->\n).*?(?=<!-- end -->)", table, PAGE.read_text("utf-8"), count=1
+    )
+
+
 def main() -> None:
     results = []
     for name, data in load_datasets():
@@ -74,6 +93,7 @@ def main() -> None:
             results.append({"data": name, "view": title, **attack(data, setting, NUM_CANDIDATES)})
             print(*results[-1].values(), sep=" | ", flush=True)
     write_json(RESULTS, results)
+    write_text(PAGE, render())
 
 
 if __name__ == "__main__":

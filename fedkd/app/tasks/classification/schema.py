@@ -101,7 +101,9 @@ def check_word_splitting(
     for inputs in datasets:
         if isinstance(inputs, TableRows):
             fields = to_data_schema(inputs.schema).fields
-            columns += [inputs.cells()[field.name] for field in fields if field.kind == "text"]
+            if names := [field.name for field in fields if field.kind == "text"]:
+                cells = inputs.cells()
+                columns += [cells[name] for name in names]
         elif estimates_bias and inputs.name in ("text", "pair"):
             columns.append(inputs.as_text())
     if columns and (deployed or scenario.run.backend == "remote"):
