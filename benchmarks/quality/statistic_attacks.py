@@ -34,7 +34,7 @@ from tests.generators.attacks import Dataset, Setting, attack
 
 RESULTS = Path(__file__).parents[1] / "results" / "statistic_attacks.json"
 PAGE = REPORTS / "statistics.md"
-ATTACKS = ("membership", "means", "subspace", "reconstruction")
+ATTACKS = ("membership", "class_means", "subspace", "reconstruction")
 ENCODER = ModelSpec(model="encoder", name="sentence-transformers/all-MiniLM-L6-v2")
 NOISE_MULTIPLIER = 3.73  # epsilon 1 at delta 1e-5
 NUM_CANDIDATES = 600  # members per setting, over all trials
@@ -72,7 +72,7 @@ def load_datasets() -> Iterator[tuple[str, Dataset]]:
 def render() -> str:
     """Return the page with the table of the stored results."""
     lines = [
-        ["Data", "The attacker sees", *map(str.capitalize, ATTACKS)],
+        ["Data", "The attacker sees", *(name.replace("_", " ").capitalize() for name in ATTACKS)],
         ["---"] * (2 + len(ATTACKS)),
     ]
     for record in read_results(RESULTS):

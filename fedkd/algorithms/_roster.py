@@ -64,7 +64,8 @@ def explain_roster(
         text = (
             "The run is one-shot distillation: independent teachers predict once. Validation "
             f"and anchored rounds need {minimum} training samples among the consenting clients"
-            f"{', in each fold' if roster.num_folds else ''}."
+            f"{', in each fold' if roster.num_folds else ''}. The student may be overconfident, "
+            "so also try logistic regression as teachers and student."
         )
         yield Notice(text, code="too_little_validation")
     elif not roster.validators:

@@ -177,6 +177,7 @@ class Plan(BasePlan):
             students.
         requires_rounds: Whether the scenario asks for these rounds, whatever their noise.
         compares_sites: Whether a simulation trains each site's own model, to show what it gains.
+        num_folds: The number of folds, if their validation replaces that of the run.
         code_version: The user's version of custom code, for cache keys.
 
     Example:
@@ -196,6 +197,7 @@ class Plan(BasePlan):
     student_rounds: RoundsConfig | None
     requires_rounds: bool
     compares_sites: bool
+    num_folds: int | None
     code_version: str | None
 
     @property
@@ -272,5 +274,5 @@ class Plan(BasePlan):
             positive=positive,
             # DP, a consensus and the server's data each regularize in their own way.
             may_shrink=not (self.privacy.uses_dp or self.rounds.count > 1 or self.server),
-            num_folds=self.data.cv,
+            num_folds=self.num_folds,
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
+from unittest.mock import patch
 
 import numpy as np
 import pandas as pd
@@ -13,6 +14,7 @@ from sklearn.metrics import f1_score, log_loss, roc_auc_score
 import fedkd
 from clients.client import load_client
 from fedkd._utils.files import read_arrays, read_json
+from fedkd.aggregation.means import mixture
 from fedkd.app.experiment import cross_validation, runner
 from fedkd.app.experiment.results import find_ledger_dirs
 from fedkd.app.experiment.runner import run_scenario
@@ -165,6 +167,24 @@ def test_run_is_one_shot_if_its_folds_are_too_small_to_validate(tmp_path):
     result = read_result(run_scenario(scenario).seeds[0])
     assert result.algorithm == "one-shot"
     assert not {"folds_differ", "unused_validation_samples"} & {*result.warning_codes.values()}
+
+
+def test_redistilled_student_of_small_folds_is_blended_too(tmp_path):
+    frame = pd.concat([patients(), patients() + np.array([0.1, 0.1, 0, 60])], ignore_index=True)
+    result = fit(frame.assign(y=frame.y > 0), tmp_path, cv=2)
+    with patch("fedkd.pipeline.targets.mixture", wraps=mixture) as blended:
+        fedkd.redistill(result.folder)
+    assert blended.called
+
+
+def test_folds_select_nothing_if_any_client_has_dp(tmp_path):
+    write_data(tmp_path / "data.csv", size=780)
+    privacy = {"privacy.override": [{"clients": ["x"], "epsilon": 4}], "run.baselines": False}
+    scenario = tiny(tmp_path, TWO_FOLDS, privacy, public=True)
+    (run,) = run_scenario(scenario).seeds
+    result = read_result(run)
+    assert result.has_anchored_rounds and not result.is_refit
+    assert load_client(run.client(1)).schedule.holds_out
 
 
 def test_selection_is_the_median_round_with_its_mean_blend():

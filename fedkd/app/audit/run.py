@@ -190,7 +190,7 @@ def audit_seed(
     notes: list[str] = [CANARY_NOTE] if canaries else []
     if not (canaries or scenario.data.has_test_set):
         message = "An audit needs private data and a labeled test set, but $value has no test set."
-        hint = "`fedkd ledger` shows what the clients sent."
+        hint = "Simulate it with one and without `data.cv`. `fedkd ledger` shows what clients sent."
         raise DataError(message, key="run", value=str(folder.root), code="no_test_set", hint=hint)
     manifest = read_json(folder.manifest)
     clients = list(manifest["clients"])

@@ -2,7 +2,7 @@
 
 Each fold is a separate simulation with its own noise and ledger, of which only the out-of-fold
 predictions and the choices of any validation are kept. Like the baselines, this evaluation is
-outside the run's privacy guarantee. Under DP, no client validates, so no fold affects the student.
+outside the run's privacy guarantee. So if any client has DP, no fold affects the student.
 """
 
 from __future__ import annotations

@@ -318,7 +318,9 @@ def build_client_config(
 
 def _algorithm_job(scenario: Scenario, facts: Facts, total_samples: int | None) -> AlgorithmJob:
     algorithm = scenario.plan.algorithm
-    is_small = total_samples is not None and not can_validate(total_samples, scenario.data.cv)
+    is_small = total_samples is not None and not can_validate(
+        total_samples, scenario.plan.num_folds
+    )
     if is_small and isinstance(algorithm, AnchoredRounds):
         algorithm = OneShot(teachers=algorithm.teachers)
     return AlgorithmJob(algorithm.model_dump(mode="json"), facts, scenario.student)

@@ -148,8 +148,8 @@ def _distill(
         _copy_kept_student(source, folder, part.old)
     write_scenario(folder, scenario)
     plan = scenario.model_copy(update={"method": part.new.method}).plan
-    if isinstance(plan, Plan):
-        plan = replace(plan, listed_methods=scenario.method)
+    if isinstance(plan, Plan) and isinstance(original := part.old.plan, Plan):
+        plan = replace(plan, listed_methods=scenario.method, num_folds=original.num_folds)
     no_clients = InlineGrid(None, 0, {})
     import_app_module("server.run").run_seed(no_clients, plan, int(folder.root.name), folder)
 

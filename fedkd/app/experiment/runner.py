@@ -144,7 +144,8 @@ def _finish_seed(
         # The folds come first, so that a completed seed never waits for its scores.
         prepare_run(scenario, seed)
         folds = run_folds(scenario, seed, partial(_simulate, grid_for))
-        write_selections(scenario, folder, folds)
+        if scenario.plan.num_folds:
+            write_selections(scenario, folder, folds)
         _train_students(scenario, seed, grid_for, callback)
         score_out_of_fold(scenario, folder, folds)
         return

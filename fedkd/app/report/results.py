@@ -148,6 +148,11 @@ class SeedResult:
         return any("held_out_loss" in record for record in self.rounds)
 
     @property
+    def is_refit(self) -> bool:
+        """Whether folds selected among those rounds, so that the clients held nothing out."""
+        return self.folder.selection.is_file()
+
+    @property
     def has_private_rounds(self) -> bool:
         """Whether rounds under DP shared the budget of the statistics."""
         return self.statistics_share < 1

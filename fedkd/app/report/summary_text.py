@@ -187,7 +187,7 @@ def describe_kept_rounds(results: Sequence[SeedResult]) -> tuple[str, ...]:
         return ()
     kept = ", ".join(f"{kept_round(records)} of {records[-1]['round']}" for records in runs)
     by_seed = ", by seed" if len(runs) > 1 else ""
-    judges = "folds" if results[0].num_folds else "clients"
+    judges = "folds" if results[0].is_refit else "clients"
     return (f"The {judges}’ held-out loss selected round {kept}{by_seed}.",)
 
 

@@ -51,6 +51,7 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
         **draft.shared_settings(),
         listed_methods=scenario.method,
         unread_steps=_unread_steps(parse_methods(scenario.method)),
+        num_folds=_num_selecting_folds(draft),
         labels=scenario.labels,
         teacher=scenario.teacher,
         student=scenario.main_model,
@@ -139,6 +140,11 @@ def _choose_baselines(draft: Draft[ClassificationTables]) -> None:
         draft.explain("the sites' own models", "are skipped", reason)
 
 
+def _num_selecting_folds(draft: Draft[ClassificationTables]) -> int | None:
+    """Return ``data.cv``, unless a client has DP: its ε does not cover what the folds select."""
+    return None if draft.privacy.uses_dp else draft.tables.data.cv
+
+
 def _built_in_algorithm(draft: Draft[ClassificationTables]) -> Algorithm:
     """Return the algorithm of the chosen protocol."""
     tables = draft.tables
@@ -158,7 +164,7 @@ def _built_in_algorithm(draft: Draft[ClassificationTables]) -> Algorithm:
             ),
             starts_independent=bool(protocol.key_for_independent_teachers(tables)),
             equal_share=None if by_size else 1 / num_teachers,
-            num_folds=tables.data.cv,
+            num_folds=_num_selecting_folds(draft),
         )
     if rounds and rounds.count > 1:
         has_test_set = tables.data.has_test_scores

@@ -58,7 +58,7 @@ def data_summary_section(result: SeedResult, labels: LabelSpace | None) -> str:
     return render_template(
         "sections/data_summary.html",
         seed=result.seed,
-        holds_out=result.has_anchored_rounds and not result.num_folds,
+        holds_out=result.has_anchored_rounds and not result.is_refit,
         is_noisy=any(float(total["_stddev"]) > 0 for total in totals),
         num_clients=min(len(total["_clients"]) for total in totals),
         num_samples=min(int(total["_num_samples"]) for total in totals),

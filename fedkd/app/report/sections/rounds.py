@@ -140,7 +140,7 @@ def _anchored_section(results: Sequence[SeedResult], metric: str) -> str:
     scores = map(str.capitalize, columns)
     return render_template(
         "sections/anchored_rounds.html",
-        is_refit=bool(results[0].num_folds),
+        is_refit=results[0].is_refit,
         header=["Seed", "Round", "Learned from", "Student", *scores, "Sent and received"],
         rows=rows,
     )

@@ -77,7 +77,7 @@ def _clients_validate(scenario: Scenario) -> bool:
     if not isinstance(scenario.plan.algorithm, AnchoredRounds):
         return False
     clients = build_federation(scenario.experiments[0], scenario.seeds[0]).clients
-    return can_validate(sum(len(client.train) for client in clients), scenario.data.cv)
+    return can_validate(sum(len(client.train) for client in clients), scenario.plan.num_folds)
 
 
 def evaluate_students(
