@@ -10,6 +10,7 @@ from pathlib import Path
 
 import numpy as np
 
+from fedkd._utils.arrays import Int64Array
 from fedkd._utils.columns import Coded
 from fedkd._utils.session import current_session
 from fedkd.data.clients_config import ClientsConfig
@@ -249,14 +250,18 @@ def _group_by_site(corpus: Corpus, data: DataConfig) -> dict[str, Samples]:
     """Group the samples by domain. Random partitions differ by design, so they count as one."""
     first, *others = resolve_sources(data.source)
     default = "the labeled data" if others else first.name
-    parts: dict[str, list[Samples]] = {}
+    parts: dict[str, list[tuple[Samples, Int64Array]]] = {}
     for samples in corpus.splits.values():
         domains = Coded.of_strings(samples.domain)
         sites = domains.rename(domain or default for domain in domains.values)
         blocks = np.split(np.argsort(sites.codes, kind="stable"), sites.counts().cumsum())
         for name, rows in zip(sites.values, blocks[:-1], strict=True):
-            parts.setdefault(name, []).append(samples.select(rows))
-    return {name: concat_datasets(parts.pop(name)) for name in sorted(parts)}
+            parts.setdefault(name, []).append((samples, rows))
+    # Only one site at a time is in memory twice.
+    return {
+        name: concat_datasets(samples.select(rows) for samples, rows in parts[name])
+        for name in sorted(parts)
+    }
 
 
 def source_names(data: DataConfig, private: Samples) -> tuple[str, ...]:

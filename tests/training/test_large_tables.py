@@ -64,3 +64,10 @@ def test_bootstrap_in_blocks_matches_scikit_learn_despite_ties():
     }.items():
         expected = [oracle(labels, risk, sample_weight=column) for column in weights.T]
         np.testing.assert_allclose(scores[name], expected)
+
+
+def test_sparse_rows_equal_the_dense_ones_across_blocks():
+    rng = np.random.default_rng(0)
+    features = rng.integers(-1, 2, (50, 3)).astype(np.float32)
+    rows = rng.integers(50, size=150_000)
+    np.testing.assert_array_equal(to_sparse(features, rows).toarray(), features[rows])

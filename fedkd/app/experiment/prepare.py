@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Int64Array
-from fedkd._utils.columns import release_memory
+from fedkd._utils.columns import Coded, release_memory
 from fedkd._utils.files import write_arrays, write_json, write_text
 from fedkd._utils.format_version import write_marker
 from fedkd._utils.runtime import RuntimeConfig, default_device
@@ -234,11 +234,15 @@ def _common_values(data: Federation | PublicSets, tests: Sequence[Samples]) -> d
     parts = [client.train for client in data.clients] if isinstance(data, Federation) else []
     if not any(map(len, parts)):
         parts = [*tests] if data.is_sampled else [data.transfer]
-    rows = concat_inputs([part.inputs for part in parts if len(part)] or [data.transfer.inputs[:0]])
-    assert isinstance(rows, TableRows)
+    tables = [part.inputs for part in parts if len(part)] or [data.transfer.inputs[:0]]
+    schema = to_data_schema(tables[0].schema)
+    cells = [table.cells() for table in tables if isinstance(table, TableRows)]
+    names = (column.name for column in schema.fields if not column.is_numeric)
+    strings = {name: Coded.concat([Coded.of(part[name]) for part in cells]) for name in names}
     groups = [group for part in parts for group in part.group]
-    groups = groups if len(groups) == len(rows) else []
-    return find_common_values(to_data_schema(rows.schema), rows.cells(), groups)
+    return find_common_values(
+        schema, strings, groups if len(groups) == sum(map(len, parts)) else []
+    )
 
 
 def build_client_config(

@@ -9,7 +9,7 @@ import numpy as np
 import scipy
 
 from fedkd._utils.arrays import BoolArray, Float32Array, Int32Array, Int64Array
-from fedkd._utils.columns import row_blocks
+from fedkd._utils.columns import release_memory, row_blocks
 from fedkd.models.inputs import LazyRows
 
 
@@ -63,7 +63,18 @@ def to_sparse(features: Float32Array | LazyRows, rows: Int64Array) -> Any:
         features: All rows, shape (num_samples, dim).
         rows: Indices into them, shape (num_selected,).
     """
-    blocks = (scipy.sparse.csr_array(features[rows[block]]) for block in row_blocks(len(rows)))
-    matrix: Any = scipy.sparse.vstack(list(blocks), format="csr")
-    matrix.data = matrix.data.astype(np.float64)
-    return matrix
+    # Counting first lets the blocks fill the result, so that they are never all in memory too.
+    blocks = list(row_blocks(len(rows)))
+    counts = [np.count_nonzero(features[rows[block]], axis=1) for block in blocks]
+    starts = np.concatenate([[0], *counts]).cumsum()
+    index_type = np.int32 if starts[-1] < 2**31 else np.int64
+    release_memory()  # Arrays of this size cannot reuse the gaps that small ones have left.
+    values = np.empty(starts[-1], np.float64)
+    columns = np.empty(starts[-1], index_type)
+    for block in blocks:
+        part = scipy.sparse.csr_array(features[rows[block]])
+        filled = slice(starts[block.start], starts[block.start] + part.nnz)
+        values[filled] = part.data
+        columns[filled] = part.indices
+    shape = len(rows), features.shape[1]
+    return scipy.sparse.csr_array((values, columns, starts.astype(index_type)), shape=shape)
