@@ -372,17 +372,13 @@ class EstimatorStudent:
             probs: Their soft labels, shape (num_selected, num_classes).
             seed: Seed for the estimator.
         """
-        top = np.argsort(-probs, axis=1, kind="stable")[:, :MAX_CLASSES_PER_SAMPLE]
-        weights = np.take_along_axis(probs, top, axis=1).astype(np.float64)
-        rows, ranks = np.nonzero(weights >= MIN_SOFT_LABEL)
+        rows, labels, weights = _weighted_rows(probs)
         is_large = len(rows) * self.encoder.dim > MAX_DENSE_FLOATS
         if is_large and self.settings.fits_sparse and isinstance(inputs, VectorInputs):
             features = to_sparse(inputs.values, indices[rows])
         else:
             features = inputs.batch(indices)["vectors"].numpy()[rows].astype(np.float64)
-        self.estimator = self.settings.fit_estimator(
-            features, top[rows, ranks], seed, (weights[rows, ranks], rows)
-        )
+        self.estimator = self.settings.fit_estimator(features, labels, seed, (weights, rows))
         self._reset_calibration()
 
     def logits(self, inputs: Any, indices: Int64Array) -> torch.Tensor:
@@ -443,3 +439,11 @@ def describe_estimator(estimator: Any, key: str) -> dict[str, Any]:
     message = f"$key must be one of {', '.join(ESTIMATORS)} with plain arguments, not $value."
     hint = "Any other can be a teacher, and then learns from the student in `client_models`."
     raise ArgumentError(message, key=key, value=repr(estimator), hint=hint)
+
+
+def _weighted_rows(probs: AnyArray) -> tuple[AnyArray, AnyArray, AnyArray]:
+    """Return the sample, the class and the probability of each likely label, each (num_rows,)."""
+    top = np.argsort(-probs, axis=1, kind="stable")[:, :MAX_CLASSES_PER_SAMPLE]
+    weights = np.take_along_axis(probs, top, axis=1).astype(np.float64)
+    rows, ranks = np.nonzero(weights >= MIN_SOFT_LABEL)
+    return rows, top[rows, ranks], weights[rows, ranks]
