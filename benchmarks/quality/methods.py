@@ -226,8 +226,8 @@ def _draw(ax: Axes, name: str, students: list[str]) -> None:
     ax.set_yticks(range(len(students)), [TITLES[student].replace("`", "") for student in students])
     ax.set_ylim(len(students) - 0.5, -0.7)
     ax.margins(x=0.15)
-    widen_x_axis(ax)
     ax.locator_params(axis="x", nbins=4)
+    widen_x_axis(ax)
 
 
 def write_plot(page: str) -> None:

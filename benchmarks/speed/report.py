@@ -87,6 +87,20 @@ def _peers() -> str:
     return table(rows, tuple(rows[0]))
 
 
+def _fit() -> str:
+    """Tabulate the time of ``fit`` beside that of the other checkout."""
+    rows = [
+        {
+            "Run": name,
+            "CPU s": run["cpu_seconds"],
+            "Before": run["other_cpu_seconds"],
+            "Ratio": f"{run['ratio']:.2f}",
+        }
+        for name, run in _read("fit").items()
+    ]
+    return table(rows, tuple(rows[0]))
+
+
 def _scaling() -> str:
     """Tabulate the large runs."""
     runs = _read("scale")
@@ -111,6 +125,7 @@ PARTS: dict[str, Callable[[], str]] = {
     "machine": _machine,
     "transport": lambda: table(_rows("transport"), (*_TIMES, *_ERRORS, "target", "note")),
     "peers": _peers,
+    "fit": _fit,
     "scale": _scaling,
 }
 

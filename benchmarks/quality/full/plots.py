@@ -60,9 +60,9 @@ def _draw(ax: Axes, results: Results, row: tables.Row) -> None:
         weight = "bold" if column is tables.ROUNDS else "normal"
         ax.text(1.02, position, f"{fmean(values):.3f}" if values else "–", weight=weight, **beside)
     ax.set_title(row.title, size=9)
-    widen_x_axis(ax)
     ax.set_ylim(len(COLORS) - 0.4, -0.6)
     ax.set_yticks(range(len(COLORS)), [column.title for column in COLORS])
     ax.locator_params(axis="x", nbins=4)
+    widen_x_axis(ax)  # last, since a new locator rescales the axis
     ax.grid(axis="y", color="#eeeeee")
     ax.tick_params(left=False, labelleft=ax.get_subplotspec().is_first_col())

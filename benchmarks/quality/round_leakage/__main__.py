@@ -21,9 +21,10 @@ from benchmarks.evidence import Record, grid, measure_missing, read_results
 from benchmarks.quality.leakage import PAGE, review_aucs
 from benchmarks.quality.round_leakage import attacks
 from benchmarks.quality.settings import MINILM, MLP, PARTITIONS, data_tables
-from fedkd._utils.files import read_json, write_text
+from fedkd._utils.files import write_text
 from fedkd._utils.progress import disable_progress
 from fedkd.app.experiment.runner import open_engine, run_seed
+from fedkd.app.report.results import read_result
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.federation.run_directory import RunDirectory
@@ -39,12 +40,12 @@ MAX_MEMBERS = 400
 MAX_FORGED_MEMBERS = 70
 MAX_CRAFTED_MEMBERS = 15
 # By default, a small budget goes to the statistics alone, and there are no rounds to compare.
-DP_TEACHERS = {"secure_aggregation": True, "statistics_only": False}
+VOTES = {"secure_aggregation": True, "statistics_only": False}
 SETTINGS: Mapping[str, dict[str, Any]] = {
     "per client": {},
     "secure aggregation": {"secure_aggregation": True},
-    "epsilon=8": {"epsilon": 8, **DP_TEACHERS},
-    "epsilon=1": {"epsilon": 1, **DP_TEACHERS},
+    "epsilon=8": {"epsilon": 8, **VOTES},
+    "epsilon=1": {"epsilon": 1, **VOTES},
 }
 CRAFTED = "crafted-student"
 
@@ -65,7 +66,7 @@ def build_scenario(data: str, setting: str, rounds: int, seed: int, folder: Path
             "teacher": model,
             "student": model,
             "privacy": SETTINGS[setting],
-            "rounds": {"count": rounds},
+            "rounds": {"count": rounds} | ({"bounded": False} if setting == "per client" else {}),
             "method": [{"name": "knot"}],
             "run": {"output_dir": str(folder / "runs"), "baselines": False},
         }
@@ -83,11 +84,11 @@ class Benchmark:
     def measure(self, data: str, setting: str, rounds: int, seed: int) -> Record:
         """Return the student's accuracy, the AUC of each attack, and those of the review."""
         _, run = self._run(data, setting, rounds, seed)
-        result = read_json(run.result)
-        (scores,) = result["methods"].values()
+        result = read_result(run)
+        (scores,) = result.methods.values()
         record = {
             "accuracy": round(scores["accuracy"], 4),
-            "answered": sum(entry["teachers"] != "none" for entry in result.get("rounds", ())),
+            "answered": result.num_rounds,
             "honest": attacks.attack_transcript(attacks.Game(run, MAX_MEMBERS)),
         }
         if "epsilon" in SETTINGS[setting]:

@@ -185,10 +185,15 @@ def describe_kept_rounds(results: Sequence[SeedResult]) -> tuple[str, ...]:
     runs = [r.rounds for r in results if r.has_anchored_rounds and not r.has_private_rounds]
     if not runs:
         return ()
-    kept = ", ".join(f"{kept_round(records)} of {records[-1]['round']}" for records in runs)
     by_seed = ", by seed" if len(runs) > 1 else ""
-    judges = "folds" if results[0].is_refit else "clients"
-    return (f"The {judges}’ held-out loss selected round {kept}{by_seed}.",)
+    if results[0].is_refit:
+        kept = ", ".join(str(kept_round(records)) for records in runs)
+        text = f"Validation within the folds selected round {kept}{by_seed}."
+        if any(records[kept_round(records)]["teachers"] == "none" for records in runs):
+            text += " Round 0 learns from the statistics alone."
+        return (text,)
+    kept = ", ".join(f"{kept_round(records)} of {records[-1]['round']}" for records in runs)
+    return (f"The clients’ held-out loss selected round {kept}{by_seed}.",)
 
 
 def baseline_histories(results: Sequence[SeedResult], name: str) -> list[list[dict[str, float]]]:

@@ -8,8 +8,8 @@ from fedkd.errors import ScenarioError
 
 TRADE_OFF = (
     "Without the bound, one dishonest site can plant a backdoor, which worked on over half of the "
-    "test texts in our benchmark. The bound stopped it, but slows learning: with eight skewed "
-    "sites, one table lost 3 points of accuracy. Simulate both to see what it costs on your data."
+    "test texts in our benchmark. The bound stopped it, but slows learning, which can cost "
+    "accuracy with skewed sites. Simulate both to see what it costs on your data."
 )
 
 
