@@ -272,7 +272,7 @@ class Plan(BasePlan):
             {m.key: spaces[m.requirements.geometry or self.labels.geometry] for m in methods},
             has_teachers=self.has_teachers,
             positive=positive,
-            # DP, a consensus and the server's data each regularize in their own way.
+            # DP, further rounds and the server's data each regularize in their own way.
             may_shrink=not (self.privacy.uses_dp or self.rounds.count > 1 or self.server),
             num_folds=self.num_folds,
         )
