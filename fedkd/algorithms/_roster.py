@@ -1,4 +1,4 @@
-"""Which clients validate and teach in anchored rounds, and why some do not."""
+"""The roster of clients that validate and teach in anchored rounds, with notices about the rest."""
 
 from __future__ import annotations
 
@@ -8,15 +8,10 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from fedkd.aggregation.priors import cap_client_sizes
-from fedkd.calibration.validation import (
-    VALIDATION_FRACTION,
-)
+from fedkd.calibration.validation import MIN_HELD_OUT_SAMPLES, VALIDATION_FRACTION
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
-from fedkd.pipeline.rounds import (
-    MIN_HELD_OUT_SAMPLES,
-    can_validate,
-)
+from fedkd.pipeline.rounds import can_validate
 
 
 @dataclass(frozen=True)
@@ -64,8 +59,8 @@ def explain_roster(
         text = (
             "The run is one-shot distillation: independent teachers predict once. Validation "
             f"and anchored rounds need {minimum} training samples among the consenting clients"
-            f"{', in each fold' if roster.num_folds else ''}. The student may be overconfident, "
-            "so also try logistic regression as teachers and student."
+            f"{', in each fold' if roster.num_folds else ''}. The student may be overconfident. "
+            "For a table, also try logistic regression as teachers and student."
         )
         yield Notice(text, code="too_little_validation")
     elif not roster.validators:

@@ -19,6 +19,7 @@ from fedkd.calibration.scaling import match_prior
 from fedkd.errors import ReleaseError
 
 VALIDATION_FRACTION = 0.1
+MIN_HELD_OUT_SAMPLES = 20  # over all clients; with fewer, validation would pick rounds at random
 _BLOCK_SIZE = 1024  # samples
 SCALES = np.linspace(0, 1.8, 13)  # the values of a and of b
 TOTAL_SCALE_STD = 0.25  # Gaussian prior that keeps a + b near 1 on small samples
@@ -188,13 +189,16 @@ class ValidationSums:
 
         A mean hides what a few samples gain. So this is at most ``NEGLIGIBLE_GAIN`` even if all of
         it belongs to the rarest class, the smallest client, or any ``SUBGROUP_SHARE`` of the data.
+        It is 0 if too few samples of such a group are held out to show what it gains.
 
         Args:
             client_sizes: The number of samples of each client.
         """
         class_sizes = self.observed.clip(min=1)
         shares = class_sizes.min() / class_sizes.sum(), min(client_sizes) / sum(client_sizes)
-        return NEGLIGIBLE_GAIN * float(min(SUBGROUP_SHARE, *shares))
+        share = float(min(SUBGROUP_SHARE, *shares))
+        is_measurable = share * self.count.item() >= MIN_HELD_OUT_SAMPLES
+        return NEGLIGIBLE_GAIN * share if is_measurable else 0.0
 
     def intercepts(
         self, current: FloatArray, first: FloatArray, scales: Sequence[float], noise: float

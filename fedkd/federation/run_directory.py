@@ -205,7 +205,7 @@ class RunDirectory:
 
     @property
     def origin(self) -> Path:
-        """File with the source run and the excluded clients, written by ``fedkd redistill``."""
+        """File of ``fedkd redistill`` with the source run, its folds and the excluded clients."""
         return self.root / "origin.json"
 
     @property

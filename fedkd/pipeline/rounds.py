@@ -9,12 +9,11 @@ from typing import Literal
 
 from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
 from fedkd.aggregation.ensemble import Ensemble
-from fedkd.calibration.validation import VALIDATION_FRACTION
+from fedkd.calibration.validation import MIN_HELD_OUT_SAMPLES, VALIDATION_FRACTION
 from fedkd.data.types.base import Inputs
 from fedkd.methods.base import Method
 from fedkd.transport.ground_cost import LabelSpace
 
-MIN_HELD_OUT_SAMPLES = 20  # over all clients; with fewer, validation would pick rounds at random
 UNANSWERED = "discarded: too few replies"
 
 Teachers = Literal["none", "independent", "anchored"]

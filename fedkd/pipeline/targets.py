@@ -124,7 +124,8 @@ def shrink_small_teachers(
     for method in settings.methods:
         _, is_limited = _effective_config(method, replies, settings)
         uses_mean = method.requirements.predictions == "mean" or method.requirements.follow_ups
-        if uses_mean and not is_limited and method.calibration != "none":
+        keeps_targets = method.calibration == "none" or not method.normalize_weights
+        if uses_mean and not (is_limited or keeps_targets):
             view = views[method.key]
             logits = (np.log(smooth_probs(mixture(view, method.weights))) + first) / 2
             view = view.with_soft_labels(softmax(logits).astype(np.float32))

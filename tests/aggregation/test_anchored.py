@@ -114,23 +114,28 @@ def test_liar_cannot_overrule_a_unanimous_validation(bounded, gain, before, afte
 
 
 @pytest.mark.parametrize(
-    ("gain", "rarest_class", "smallest_client", "asked", "goes_on"),
+    ("gain", "rarest_class", "smallest_client", "num_held_out", "asked", "goes_on"),
     [
-        (0.0005, 1.0, 1000, "ab", False),
-        (0.005, 1.0, 1000, "ab", True),
-        (0.0005, 0.01, 1000, "ab", True),
-        (0.0005, 1.0, 5, "ab", True),
-        (0.0005, 1.0, 1000, "a", True),
+        (0.0005, 1.0, 1000, 10_000, "ab", False),
+        (0.005, 1.0, 1000, 10_000, "ab", True),
+        (0.0005, 0.01, 1000, 10_000, "ab", True),
+        (0.0005, 1.0, 5, 10_000, "ab", True),
+        (0.0005, 1.0, 1000, 10_000, "a", True),
+        # However small, a gain says nothing about a group that is hardly held out.
+        (1e-6, 1.0, 1000, 1000, "ab", False),
+        (1e-6, 0.01, 1000, 1000, "ab", True),
+        (1e-6, 1.0, 5, 1000, "ab", True),
+        (1e-6, 1.0, 1000, 100, "ab", True),
     ],
 )
 def test_small_gain_ends_the_rounds_unless_it_could_matter_to_a_few(
-    gain, rarest_class, smallest_client, asked, goes_on
+    gain, rarest_class, smallest_client, *, num_held_out, asked, goes_on
 ):
     sizes = {"a": 1000, "b": smallest_client}
     view = ArrayEnsemble(300, 5, np.ones(1), probs=distributions(0)[:, None])
     federation = Mock(members={name: Mock(num_samples=size) for name, size in sizes.items()})
     federation.distiller = Mock(starts={"generator": view}, method=KNOT())
-    replies = [validation("a", 1.0), validation("a", 1.0 - gain)]
+    replies = [validation("a", loss, count=num_held_out) for loss in (1.0, 1.0 - gain)]
     for reply in replies:
         reply.arrays["observed"] = 200 * np.array([rarest_class, 1, 1, 1, 1])
     federation.sum.side_effect = [Mock(parts=[reply]) for reply in replies]

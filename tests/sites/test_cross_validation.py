@@ -172,9 +172,10 @@ def test_run_is_one_shot_if_its_folds_are_too_small_to_validate(tmp_path):
 def test_redistilled_student_of_small_folds_is_blended_too(tmp_path):
     frame = pd.concat([patients(), patients() + np.array([0.1, 0.1, 0, 60])], ignore_index=True)
     result = fit(frame.assign(y=frame.y > 0), tmp_path, cv=2)
-    with patch("fedkd.pipeline.targets.mixture", wraps=mixture) as blended:
-        fedkd.redistill(result.folder)
-    assert blended.called
+    for _ in range(2):  # The second source has no folds of its own.
+        with patch("fedkd.pipeline.targets.mixture", wraps=mixture) as blended:
+            result = fedkd.redistill(result.folder)
+        assert blended.called
 
 
 def test_folds_select_nothing_if_any_client_has_dp(tmp_path):
@@ -197,7 +198,7 @@ def test_selection_is_the_median_round_with_its_mean_blend():
     unanswered = fold(5, None)
     folds = [fold(0, 9.0), fold(2, 1.0), fold(7, 2.0), unanswered]
     assert cross_validation.select_round(folds) == Selection(2, [1.5, 2.0], 3.0)
-    assert cross_validation.select_round([unanswered]) is None
+    assert cross_validation.select_round([unanswered]) == Selection()
 
 
 @pytest.mark.parametrize(("best", "secure"), [(0, False), (2, False), (1, True)])

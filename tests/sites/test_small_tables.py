@@ -15,6 +15,7 @@ from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.calibration.scaling import Calibration
 from fedkd.data.types import to_inputs
+from fedkd.methods.baselines import CrossEntropy
 from fedkd.methods.kd import KD
 from fedkd.pipeline.settings import PipelineSettings
 from fedkd.pipeline.targets import Replies, shrink_small_teachers
@@ -46,6 +47,7 @@ def test_odds_are_the_geometric_mean(case):
         {"aggregation": AggregationConfig(robust="median")},
         {"aggregation": AggregationConfig(max_client_weight=0.5)},
         {"methods": [KD(calibration="none")]},
+        {"methods": [CrossEntropy(normalize_weights=False)]},
         {"may_shrink": False},
     ],
 )

@@ -78,12 +78,12 @@ def write_selections(scenario: Scenario, folder: RunDirectory, folds: Sequence[S
     """Give each experiment of a seed what validation selected in its folds, for the refit."""
     for index, (_, directory) in enumerate(experiment_folders(scenario, folder)):
         runs = [read_result(experiment_folders(scenario, f.folder)[index][1]) for f in folds]
-        if selection := select_round([run.rounds for run in runs if run.has_anchored_rounds]):
-            write_json(directory.selection, asdict(selection))
+        selection = select_round([run.rounds for run in runs if run.has_anchored_rounds])
+        write_json(directory.selection, asdict(selection))
 
 
-def select_round(folds: Sequence[Sequence[Mapping[str, Any]]]) -> Selection | None:
-    """Return the median of the folds' kept rounds and its mean blend, if any fold validated one.
+def select_round(folds: Sequence[Sequence[Mapping[str, Any]]]) -> Selection:
+    """Return the median of the folds' kept rounds and its mean blend, or else the defaults.
 
     Only the samples that clients held out within a fold decide, and never the fold's test set.
 
@@ -93,7 +93,7 @@ def select_round(folds: Sequence[Sequence[Mapping[str, Any]]]) -> Selection | No
     validated = [record for records in folds for record in records if record["scales"]]
     kept = [record for record in validated if record["kept"]]
     if not kept:
-        return None
+        return Selection()
     best = median_low(record["round"] for record in kept)
     scales = np.mean([record["scales"] for record in validated if record["round"] == best], axis=0)
     return Selection(best, scales.tolist(), fmean(record["held_out_loss"] for record in kept))

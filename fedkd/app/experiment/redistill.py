@@ -142,14 +142,19 @@ def _distill(
 ) -> None:
     """Train a part's students in ``folder``, whose result lists the methods of ``scenario``."""
     source = part.source(source)
+    earlier = read_json_or_none(source.origin) or {}  # if that run was redistilled itself
+    own_folds = part.old.plan.num_folds if isinstance(part.old, Scenario) else None
+    num_folds = earlier.get("num_folds", own_folds)
+    origin = {"run": str(source.root), "excluded": earlier.get("excluded", []) + excluded}
+    write_json(folder.origin, {**origin, "num_folds": num_folds})
     _copy_releases(source, folder, excluded)
     _copy_soft_labels(source, folder, needs_teachers=part.needs_teachers(excluded))
     if folder.soft_labels.is_file() and _has_same_student(part.old, part.new):
         _copy_kept_student(source, folder, part.old)
     write_scenario(folder, scenario)
     plan = scenario.model_copy(update={"method": part.new.method}).plan
-    if isinstance(plan, Plan) and isinstance(original := part.old.plan, Plan):
-        plan = replace(plan, listed_methods=scenario.method, num_folds=original.num_folds)
+    if isinstance(plan, Plan):
+        plan = replace(plan, listed_methods=scenario.method, num_folds=num_folds)
     no_clients = InlineGrid(None, 0, {})
     import_app_module("server.run").run_seed(no_clients, plan, int(folder.root.name), folder)
 
@@ -247,8 +252,6 @@ def _check_request(
 
 
 def _copy_releases(source: RunDirectory, folder: RunDirectory, excluded: list[str]) -> None:
-    earlier = (read_json_or_none(source.origin) or {}).get("excluded", [])
-    write_json(folder.origin, {"run": str(source.root), "excluded": earlier + excluded})
     for file in (file for pattern in _COPIED.split() for file in source.root.glob(pattern)):
         copy = folder.root / file.relative_to(source.root)
         copy.parent.mkdir(parents=True, exist_ok=True)

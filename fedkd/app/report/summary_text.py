@@ -182,7 +182,7 @@ def describe_outliers(results: Sequence[SeedResult]) -> tuple[str, ...]:
 
 def describe_kept_rounds(results: Sequence[SeedResult]) -> tuple[str, ...]:
     """Say in a sentence which round each seed kept. Empty without anchored rounds."""
-    runs = [r.rounds for r in results if r.has_anchored_rounds and not r.has_private_rounds]
+    runs = [r.rounds for r in results if r.has_anchored_rounds]
     if not runs:
         return ()
     by_seed = ", by seed" if len(runs) > 1 else ""

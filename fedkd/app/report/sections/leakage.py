@@ -129,7 +129,7 @@ def describe_audit(results: Sequence[SeedResult]) -> tuple[str, ...]:
         sentences.append(
             f"The strongest membership inference attack ({attack}) has AUC {auc:.2f} (chance 0.50)."
         )
-    if audits and any(r.has_anchored_rounds and not r.has_private_rounds for r in results):
+    if audits and any(r.has_anchored_rounds for r in results):
         sentences.append(
             "The audit covers at most one anchored round and no validation, so the run may reveal "
             "more."
