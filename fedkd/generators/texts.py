@@ -349,7 +349,8 @@ def naive_bayes_logits(
 def _is_common(words: Int64Array, people: Int64Array) -> BoolArray:
     """Mark the uses of words that enough people use. All arrays have shape (num_uses,)."""
     shape = (int(words.max(initial=0)) + 1, int(people.max(initial=0)) + 1)
-    users = scipy.sparse.csr_array((np.ones_like(words), (words, people)), shape)  # merges repeats
+    users = scipy.sparse.csr_array((np.ones_like(words), (words, people)), shape)
+    users.sum_duplicates()  # A person counts once, and not every SciPy merges repeats by itself.
     return np.asarray(np.diff(users.indptr)[words] >= MIN_WORD_PEOPLE)
 
 
