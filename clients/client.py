@@ -102,7 +102,7 @@ class Client:
     def last_trained(self) -> Client:
         """This client, set to the latest round in which its teacher trained on private data."""
         rounds = self.config.rounds
-        retrains = rounds is not None and rounds.revisit_epochs > 0
+        retrains = rounds is not None and rounds.revisits
         return self if retrains else replace(self, round=0)
 
     @cached_property

@@ -26,7 +26,7 @@ from fedkd.errors import ModelError
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.secure_aggregation.terms import extend_history
 from fedkd.federation.protocol.client_config import LABELED_FILE
-from fedkd.federation.rounds import RoundsConfig
+from fedkd.federation.rounds import DEFAULT_PHASE_EPOCHS, RoundsConfig
 from fedkd.models import Classifier, TrainableModel, classifier, parse_model
 from fedkd.models.bow.model import BowClassifier
 from fedkd.models.determinism import single_thread
@@ -81,12 +81,12 @@ def train_on_soft_labels(
     cache_dir = client.public_cache_dir if mechanism.trains_teacher else client.cache_dir
     teacher = load_with_extended_vocab(last.round_dir / "teacher", samples, cache_dir)
     seed = derive_seed(config.seed, config.name, client.round, "digest")
-    settings = _with_epochs(model, rounds.digest_epochs)
+    settings = _phase_settings(model, rounds.digest_epochs)
     digest = partial(trainer.fit, teacher, samples, trainer.soft_label_loss(targets), seed=seed)
     try:
         history = digest(settings)
         if must_change_teacher(client) and not history.best_epoch:
-            steps = rounds.digest_epochs * math.ceil(len(samples) / model.batch_size)
+            steps = settings.max_epochs * math.ceil(len(samples) / model.batch_size)
             digest(settings.model_copy(update={"max_steps": steps}))
     except ModelError as error:  # A refusal would reveal at no cost that a DP teacher diverged.
         if not (config.deployed and mechanism.unit and error.code == "non_finite_loss"):
@@ -104,7 +104,7 @@ def train_on_soft_labels(
         mechanism.fit_teacher(setup, data["inputs"], label, public)
         return None
     # FedMD's revisit phase. It reuses the validation split of the first training.
-    settings = _with_epochs(model, rounds.revisit_epochs)
+    settings = _phase_settings(model, rounds.revisit_epochs)
     train, validation = trainer.train_val_split(
         len(label), model.validation_fraction, setup.seed, setup.groups
     )
@@ -162,9 +162,11 @@ def get_personalized_round(client: Client) -> int:
     return int(chosen["round"])
 
 
-def _with_epochs(model: TrainableModel, epochs: int) -> TrainableModel:
-    minimum = {"min_steps": 0} if model.step_config.min_steps else {}
-    return model.with_sgd().model_copy(update={"epochs": epochs, "max_steps": None, **minimum})
+def _phase_settings(model: TrainableModel, epochs: int | None) -> TrainableModel:
+    """Return the settings of the digest or revisit phase, given the scenario's epochs for it."""
+    if epochs is None:
+        return model.with_sgd().with_default_epochs(DEFAULT_PHASE_EPOCHS)
+    return model.with_sgd().with_epochs(epochs)
 
 
 def pretrain(client: Client) -> Path | None:

@@ -82,7 +82,7 @@ class ConsensusRounds(OneShot, MultiRound):
                     on_teacher=True,
                     keeps_state=True,
                     trains=True,
-                    epochs=self.rounds.digest_epochs + self.rounds.revisit_epochs,
+                    epochs=self.rounds.epochs_per_round,
                     consent=("codistillation",),
                 )
             yield from predict

@@ -14,7 +14,7 @@ from fedkd.data.types.table import TableRows
 from fedkd.distillation.inputs import read_inputs, read_typed
 from fedkd.errors import ArgumentError, ArgumentTypeError, ModelError, rescope_error_key
 from fedkd.models import MODELS, Classifier, TrainableModel
-from fedkd.models.base import Epochs, LearningRate, Patience
+from fedkd.models.base import LearningRate, Patience
 from fedkd.models.modules.adapter import TRANSFORMER_STUDENT, ModuleClassifier, eval_logits
 from fedkd.pipeline.fitting import min_epochs
 
@@ -31,9 +31,9 @@ class ModuleConfig(TrainableModel):
     """A user's PyTorch module and its training hyperparameters."""
 
     cosine_decay = fixed_outputs = True
+    default_epochs = 100
 
     model: Any
-    epochs: Epochs = 100
     learning_rate: LearningRate = 0.003
     patience: Patience = 10
 

@@ -12,6 +12,8 @@ from fedkd.config import BaseConfig, PositiveInt
 from fedkd.errors import ScenarioError
 from fedkd.pipeline.settings import DEFAULT_NUM_ROUNDS
 
+DEFAULT_PHASE_EPOCHS = 5  # of the digest phase, and of the revisit phase
+
 
 class BaseRoundsConfig(BaseConfig):
     """Co-distillation: each round, teachers train on their aggregated output and predict again.
@@ -84,14 +86,16 @@ class RoundsConfig(BaseRoundsConfig):
         description="Number of new transfer samples queried in each co-distillation round (DS-FL). "
         "By default, every round uses the whole transfer set.",
     )
-    digest_epochs: PositiveInt = Field(
-        5,
-        description="Maximum teacher epochs on aggregated predictions per round (FedMD's digest).",
+    digest_epochs: PositiveInt | None = Field(
+        None,
+        description="Maximum teacher epochs on aggregated predictions per round (FedMD's digest). "
+        f"The default is {DEFAULT_PHASE_EPOCHS}, or as many as make the model's minimum of steps.",
     )
-    revisit_epochs: Annotated[int, Field(ge=0)] = Field(
-        5,
-        description="Maximum epochs of training on private data per round (FedMD's revisit phase). "
-        "With 0 and DP training, later rounds consume no additional privacy budget.",
+    revisit_epochs: Annotated[int, Field(ge=0)] | None = Field(
+        None,
+        description="Maximum epochs of training on private data per round (FedMD's revisit phase), "
+        "with the same default as `digest_epochs`. With 0 and DP training, later rounds consume "
+        "no additional privacy budget.",
     )
     bounded: bool | None = Field(
         None,
@@ -101,9 +105,20 @@ class RoundsConfig(BaseRoundsConfig):
     )
 
     @property
+    def revisits(self) -> bool:
+        """Whether a teacher trains on its private data again after each consensus."""
+        return self.revisit_epochs != 0
+
+    @property
+    def epochs_per_round(self) -> int:
+        """The epochs of the digest and revisit phases together, without any minimum of steps."""
+        phases = (self.digest_epochs, self.revisit_epochs)
+        return sum(DEFAULT_PHASE_EPOCHS if epochs is None else epochs for epochs in phases)
+
+    @property
     def num_trainings(self) -> int:
         """Number of rounds in which a client trains on its private data."""
-        return self.count if self.revisit_epochs else 1
+        return self.count if self.revisits else 1
 
     def num_queries(self, num_transfer: int) -> int:
         """Return the number of transfer samples queried per round; all if there is one round."""

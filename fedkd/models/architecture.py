@@ -7,7 +7,7 @@ from fedkd.models.base import ModelConfig, StepConfig, TrainableModel
 _OPTIMIZER_KEYS = {
     *TrainableModel.model_fields,
     *vars(StepConfig()),
-    *("solver", "l2_strength", "gradient_checkpointing", "eval_batch_size"),
+    *("min_steps", "solver", "l2_strength", "gradient_checkpointing", "eval_batch_size"),
 } - {"model"}
 
 

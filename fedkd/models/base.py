@@ -22,7 +22,7 @@ from typing import (
     runtime_checkable,
 )
 
-from pydantic import Field
+from pydantic import Field, PrivateAttr
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd.config import BaseConfig, Fraction, PositiveInt
@@ -32,7 +32,7 @@ from fedkd.errors import ModelError
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-Epochs = Annotated[int, Field(ge=1, description="Maximum number of training epochs.")]
+Epochs = PositiveInt | None  # None selects the model's default; see `TrainableModel.max_epochs`.
 LearningRate = Annotated[float, Field(gt=0, description="Learning rate of the AdamW optimizer.")]
 WeightDecay = Annotated[float, Field(ge=0, description="Weight decay of the AdamW optimizer.")]
 BatchSize = Annotated[int, Field(ge=1, description="Number of samples per optimizer step.")]
@@ -150,7 +150,6 @@ class StepConfig:
         num_microbatches: Number of microbatches over which a batch's gradient is accumulated.
         warmup_ratio: Fraction of steps with linear warmup, followed by linear decay to 0. None
             keeps the learning rate constant.
-        min_steps: Number of steps before which neither ``epochs`` nor ``patience`` ends training.
         head_learning_rate: Separate learning rate of the output layer, if any.
         training_step: Replaces the forward pass. It maps the classifier, its inputs, the loss
             function and the indices of a batch to the loss.
@@ -158,7 +157,6 @@ class StepConfig:
 
     num_microbatches: int = 1
     warmup_ratio: float | None = None
-    min_steps: int = 0
     head_learning_rate: float | None = None
     training_step: Callable[..., Tensor] | None = None
 
@@ -176,6 +174,9 @@ class TrainableModel(ModelConfig):
     A subclass sets ``model`` to its name, adds settings and may override the defaults.
 
     Attributes:
+        default_epochs: The maximum number of epochs if ``epochs`` is not set.
+        default_min_steps: If ``epochs`` is not set, training takes at least this many optimizer
+            steps, because the epochs of a small dataset are too short to train a deep network.
         cosine_decay: Whether to use a cosine learning rate schedule even without ``max_steps``.
         uses_gradients: Whether it can minimize any loss. If not, it is a
             :class:`SoftLabelClassifier`.
@@ -191,6 +192,8 @@ class TrainableModel(ModelConfig):
             because a validation set would be too small to select a checkpoint.
     """
 
+    default_epochs: ClassVar[int] = 60
+    default_min_steps: ClassVar[int] = 0
     cosine_decay: ClassVar[bool] = False
     uses_gradients: ClassVar[bool] = True
     needs_smoke_test: ClassVar[bool] = True
@@ -200,7 +203,7 @@ class TrainableModel(ModelConfig):
     max_epoch_samples: ClassVar[int | None] = None
     max_small_samples: ClassVar[int] = 0
 
-    epochs: Epochs = 60
+    epochs: Epochs = Field(None, description=f"Maximum training epochs (default {default_epochs}).")
     learning_rate: LearningRate = 0.001
     weight_decay: WeightDecay = 0.01
     batch_size: BatchSize = 64
@@ -219,6 +222,20 @@ class TrainableModel(ModelConfig):
         description="Training loss of a teacher. `transport` adds the optimal transport cost to "
         "the label under `labels.geometry`, as in KNOT's reference implementation.",
     )
+    _phase_epochs: int | None = PrivateAttr(None)  # see `with_default_epochs`
+
+    @property
+    def max_epochs(self) -> int:
+        """The value of ``epochs``, or else the default of the training phase or of the model."""
+        return self.epochs or self._phase_epochs or self.default_epochs
+
+    @property
+    def required_steps(self) -> int:
+        """The number of steps before which neither ``max_epochs`` nor ``patience`` ends training.
+
+        It is 0 if ``epochs`` is set, even to the default number: a user's limit is never exceeded.
+        """
+        return self.default_min_steps if self.epochs is None else 0
 
     @property
     def has_hidden_layer(self) -> bool:
@@ -257,10 +274,24 @@ class TrainableModel(ModelConfig):
         """Return settings that train on minibatches, so that ``epochs`` applies."""
         return self
 
+    def with_epochs(self, epochs: int) -> Self:
+        """Return settings for a training phase that the user has limited to ``epochs`` epochs."""
+        return self.model_copy(update={"epochs": epochs, "max_steps": None})
+
+    def with_default_epochs(self, epochs: int) -> Self:
+        """Return settings for a training phase whose number of epochs is one of fedkd's defaults.
+
+        Unlike :meth:`with_epochs`, this keeps the model's minimum number of steps.
+        """
+        settings = self.model_copy(update={"epochs": None, "max_steps": None})
+        settings._phase_epochs = epochs
+        return settings
+
     def changed_keys(self, keys: Iterable[str]) -> list[str]:
         """Return those of ``keys`` whose values differ from the defaults.
 
-        Cache keys only see values, so spelling out a default must not change training.
+        Cache keys only see values, so spelling out a default must not change training. That is why
+        the default of ``epochs`` is None: any number there is the user's choice.
         """
         fields = type(self).model_fields
         return [key for key in keys if getattr(self, key) != fields[key].default]
@@ -273,11 +304,11 @@ class TrainableModel(ModelConfig):
 
     def fixed_steps(self, num_samples: int) -> int:
         """Return the length of a fixed schedule that fits ``num_samples`` samples."""
-        return self.epochs * math.ceil(num_samples / self.batch_size)
+        return max(self.required_steps, self.max_epochs * math.ceil(num_samples / self.batch_size))
 
     def open_set_steps(self, num_samples: int) -> int:
         """Return the length of an open-set model's schedule, too short to memorize its samples."""
-        epochs = max(MIN_OPEN_SET_EPOCHS, self.epochs // 4)
+        epochs = max(MIN_OPEN_SET_EPOCHS, self.max_epochs // 4)
         return epochs * math.ceil(num_samples / self.batch_size)
 
     def with_steps(self, num_steps: int) -> Self:

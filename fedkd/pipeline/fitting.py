@@ -89,15 +89,17 @@ class StudentSetup:
         model = self.model
         if model.model != "bow" or model.changed_keys(["epochs"]):
             return model
-        epochs = max(model.epochs, min_epochs(len(self.transfer), model.batch_size))
+        epochs = max(model.max_epochs, min_epochs(len(self.transfer), model.batch_size))
         return model.model_copy(update={"epochs": epochs})
 
     def for_round(self) -> StudentSetup:
         """Return a copy with the short, fixed schedule of anchored rounds, unless one is set."""
         if self.model.changed_keys(SCHEDULE_KEYS):
             return self
-        if self.model.is_fine_tuned:  # One pass suffices, and keeps the model's own warmup.
-            return replace(self, model=self.model.model_copy(update={"epochs": 1}))
+        if self.model.is_fine_tuned:
+            # One pass suffices, if it makes the model's minimum number of steps. Unlike a fixed
+            # number of steps, it also keeps the model's own warmup.
+            return replace(self, model=self.model.with_default_epochs(1))
         num_steps = ROUND_STEPS if self.init_from else 2 * ROUND_STEPS
         return replace(self, model=self.model.with_steps(num_steps))
 

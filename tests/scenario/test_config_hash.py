@@ -52,7 +52,7 @@ def test_equivalent_configurations_have_the_same_hash(first, second):
 def test_settings_that_change_results_change_the_hash():
     changes = [
         {},
-        {"student": {"epochs": BagOfWords().epochs}},  # selects minibatch training
+        {"student": {"epochs": BagOfWords().max_epochs}},  # selects minibatch training
         {"run": {"chunk_size": 7}},
         {"student": {"epochs": 2}},
         {"teacher": {"epochs": 2}},

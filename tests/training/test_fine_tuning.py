@@ -128,7 +128,8 @@ def test_probed_head_has_no_dropout_even_after_loading(tiny_bert, tmp_path):
 def test_min_steps_outlast_epochs_and_patience(encoder):
     _, history = train(encoder, lambda x, _: 0 * x.sum(), epochs=1, patience=1, min_steps=13)
     assert len(history.val_loss) == 1 + 3 and not history.warnings  # six steps per epoch
-    assert [Transformer(name="a", **more).min_steps for more in ({}, {"epochs": 1})] == [100, 0]
+    assert Transformer(name="a").required_steps == 100
+    assert Transformer(name="a", epochs=1).required_steps == 0
 
 
 @pytest.mark.parametrize(("last", "count"), [(0.5, 1), (0.999, 0), (1.5, 0)])

@@ -72,9 +72,10 @@ class BagOfWords(ShallowModel):
     needs_smoke_test: ClassVar[bool] = False
     is_portable: ClassVar[bool] = True
     vocab_weight_names: ClassVar[tuple[str, ...]] = ("weight", "features.buckets", "features.idf")
+    default_epochs = 8
 
     model: Literal["bow"] = "bow"
-    epochs: Epochs = 8
+    epochs: Epochs = Field(None, description=f"Maximum training epochs (default {default_epochs}).")
     learning_rate: LearningRate = Field(
         0.015, description="Initial learning rate. The default is 0.0025 with a hidden layer."
     )

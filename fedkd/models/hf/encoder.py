@@ -56,9 +56,10 @@ class EncoderModel(ShallowModel):
     cosine_decay = True
     is_portable = True
     open_set_iterations = 20  # enough to learn rare classes, and chosen with the L2 strength
+    default_epochs = 20
 
     model: Literal["encoder"] = "encoder"
-    epochs: Epochs = 20
+    epochs: Epochs = Field(None, description=f"Maximum training epochs (default {default_epochs}).")
     learning_rate: LearningRate = Field(
         0.002, description="Initial learning rate. The default is 0.005 with a hidden layer."
     )

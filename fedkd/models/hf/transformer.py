@@ -62,6 +62,7 @@ BASE_LEARNING_RATE = 5e-5
 HEAD_LEARNING_RATE = 5e-4  # of the new output layer on pretrained weights
 MAX_LEARNING_RATE = 5e-4
 WARMUP_RATIO = 0.1
+FINE_TUNING_EPOCHS = 4
 
 
 class Transformer(TrainableModel):
@@ -73,6 +74,8 @@ class Transformer(TrainableModel):
     input_types = ("text", "pair")
     relative_cost = 2
     is_portable = True  # if all weights of a checkpoint are fine-tuned
+    default_epochs = 30  # from scratch
+    default_min_steps = 100  # in fine-tuning
 
     removed: ClassVar[Mapping[str, str]] = {
         "head_learning_rate": "Delete the key. In fine-tuning, the output layer's rate is "
@@ -85,15 +88,17 @@ class Transformer(TrainableModel):
     }
 
     model: Literal["transformer"] = "transformer"
-    epochs: Epochs = Field(30, description="Maximum training epochs (default 4 if fine-tuning).")
+    epochs: Epochs = Field(None, description="Maximum epochs (default 30, or 4 if fine-tuning).")
     # Wider than in the base class, so training code reads `peak_learning_rate` instead.
     learning_rate: LearningRate | None = Field(  # type: ignore[assignment]
         None,
         description="Learning rate of the body or LoRA. The default is 5e-4, or for full "
         "fine-tuning 5e-5 × 768 / the checkpoint's hidden size, if that is lower.",
     )
-    min_steps: int = Field(
-        0, ge=0, description="Minimum training steps (default 100 if fine-tuning without `epochs`)."
+    min_steps: int | None = Field(
+        None,
+        ge=0,
+        description="Minimum training steps (default 100 if fine-tuning without `epochs`).",
     )
     batch_size: BatchSize = Field(32, description="Samples per step (default 16 if fine-tuning).")
     patience: Patience = Field(
@@ -132,8 +137,7 @@ class Transformer(TrainableModel):
     @model_validator(mode="before")
     @classmethod
     def _fine_tuning_defaults(cls, settings: dict[str, Any]) -> dict[str, Any]:
-        defaults = {"epochs": 4, "batch_size": 16, "patience": 2, "validation_fraction": 0.05}
-        defaults["min_steps"] = 0 if "epochs" in settings else 100
+        defaults = {"batch_size": 16, "patience": 2, "validation_fraction": 0.05}
         return defaults | settings if settings.get("name") is not None else settings
 
     @model_validator(mode="after")
@@ -169,6 +173,24 @@ class Transformer(TrainableModel):
         hidden_size: int = getattr(config, "hidden_size", BASE_HIDDEN_SIZE)
         return min(MAX_LEARNING_RATE, BASE_LEARNING_RATE * BASE_HIDDEN_SIZE / hidden_size)
 
+    @property
+    def max_epochs(self) -> int:
+        """The value of ``epochs``, or else a default, which is lower for a pretrained network."""
+        if self.is_fine_tuned:
+            return self.epochs or self._phase_epochs or FINE_TUNING_EPOCHS
+        return super().max_epochs
+
+    @property
+    def required_steps(self) -> int:
+        """The value of ``min_steps``. By default, only fine-tuning has a minimum."""
+        if self.min_steps is not None:
+            return self.min_steps
+        return super().required_steps if self.is_fine_tuned else 0
+
+    def with_epochs(self, epochs: int) -> Self:
+        """Return settings for a phase of at most ``epochs`` epochs, whatever ``min_steps`` is."""
+        return super().with_epochs(epochs).model_copy(update={"min_steps": None})
+
     def changed_keys(self, keys: Iterable[str]) -> list[str]:
         """Return those of ``keys`` that differ from the defaults, which depend on ``name``."""
         defaults = Transformer(name=self.name)
@@ -178,7 +200,7 @@ class Transformer(TrainableModel):
     def step_config(self) -> StepConfig:
         """Gradient accumulation and warmup settings."""
         return StepConfig(
-            **self.model_dump(include=set(vars(StepConfig()))),
+            num_microbatches=self.num_microbatches,
             warmup_ratio=WARMUP_RATIO if self.is_fine_tuned else None,
             head_learning_rate=HEAD_LEARNING_RATE if self.is_fine_tuned else None,
         )

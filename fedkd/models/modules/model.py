@@ -43,7 +43,6 @@ from fedkd.models.serialization import read_metadata, read_weights, save_classif
 from fedkd.models.shallow import DenseNetwork
 
 FACTORY_ARGUMENTS = ("num_classes", "num_features")
-MIN_STEPS = 200  # Small datasets have short epochs, and batch statistics take long to settle.
 
 _first_layers: dict[object, object] = {}  # by fingerprinted factory and its arguments
 
@@ -63,13 +62,19 @@ class ModuleModel(TrainableModel):
 
     input_types = ("array", "image", "pair", "table", "text")
     cosine_decay = is_portable = True
+    default_epochs = 30
+    default_min_steps = 200  # The running statistics of BatchNorm take long to settle.
 
     model: Literal["module"] = "module"
     factory: str = Field(description="Registered name of a function that returns an `nn.Module`.")
     training_step: str | None = Field(
         None, description="Registered name of a function `(module, inputs, loss_fn) -> loss`."
     )
-    epochs: Epochs = Field(30, description=f"Maximum epochs, after at least {MIN_STEPS} steps.")
+    epochs: Epochs = Field(
+        None,
+        description=f"Maximum training epochs. The default is {default_epochs}, or as many as make "
+        f"{default_min_steps} steps.",
+    )
     learning_rate: LearningRate = 0.003
 
     @property
@@ -79,15 +84,11 @@ class ModuleModel(TrainableModel):
 
     @property
     def step_config(self) -> StepConfig:
-        """A schedule that is long enough for small clients, and any custom training step."""
+        """The user's own training step, if any."""
         if self.training_step is None:
-            return StepConfig(min_steps=MIN_STEPS)
+            return StepConfig()
         step = find_function(self.training_step, "model.training_step")
-        return StepConfig(min_steps=MIN_STEPS, training_step=partial(_custom_loss, step))
-
-    def fixed_steps(self, num_samples: int) -> int:
-        """Return the length of a fixed schedule, of at least ``MIN_STEPS`` steps."""
-        return max(MIN_STEPS, super().fixed_steps(num_samples))
+        return StepConfig(training_step=partial(_custom_loss, step))
 
     def takes(self, argument: str) -> bool:
         """Return whether the factory has one of the ``FACTORY_ARGUMENTS``."""

@@ -22,7 +22,6 @@ from fedkd.models.allocation import restore_module
 from fedkd.models.base import (
     SPEC_KEY,
     BatchSize,
-    Epochs,
     ExportSpec,
     LearningRate,
     Patience,
@@ -49,7 +48,6 @@ class MLP(TrainableModel):
     max_small_samples = 500
 
     model: Literal["mlp"] = "mlp"
-    epochs: Epochs = 60
     learning_rate: LearningRate = 0.01
     batch_size: BatchSize = 256
     patience: Patience = 6

@@ -171,7 +171,7 @@ def fit(
                 losses = losses[:best_epoch] + more_losses
                 best_epoch += epoch
     classifier.module.eval()
-    is_fixed = settings.max_steps or (settings.is_fine_tuned and settings.epochs == 1)
+    is_fixed = settings.max_steps or (settings.is_fine_tuned and settings.max_epochs == 1)
     if not is_fixed and _is_still_improving(losses, best_epoch):
         message = "Training ended while the validation loss was still falling. Raise `epochs`."
         warnings += (Notice(message, code="still_improving"),)

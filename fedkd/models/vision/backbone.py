@@ -61,6 +61,7 @@ class BackboneModel(TrainableModel):
     relative_cost = 2
     cosine_decay = True
     is_portable = True
+    default_epochs = 20
 
     model: Literal["backbone"] = "backbone"
     name: str = Field(description="Hub ID or directory of a Transformers or timm vision model.")
@@ -69,7 +70,7 @@ class BackboneModel(TrainableModel):
         None, le=MAX_IMAGE_SIZE, description="Input size, if not the model's own."
     )
     hidden_size: int = Field(0, ge=0, description="Hidden size of the head, or 0 if it is linear.")
-    epochs: Epochs = Field(20, description="Maximum training epochs (default 4 if fine-tuning).")
+    epochs: Epochs = Field(None, description="Maximum epochs (default 20, or 4 if fine-tuning).")
     learning_rate: LearningRate = Field(0.003, description="Initial rate (1e-5 if fine-tuning).")
     dtype: Precision | None = Field(
         None,

@@ -36,9 +36,15 @@ class CNN(TrainableModel):
     input_types = ("image",)
     is_portable = True
     max_small_samples = 1000
+    default_epochs = 12
+    default_min_steps = 100
 
     model: Literal["cnn"] = "cnn"
-    epochs: Epochs = Field(12, description="Maximum epochs, after at least 100 steps.")
+    epochs: Epochs = Field(
+        None,
+        description=f"Maximum training epochs. The default is {default_epochs}, or as many as make "
+        f"{default_min_steps} steps.",
+    )
     learning_rate: LearningRate = 0.004
     channels: tuple[PositiveInt, ...] = Field(
         (16, 32), description="Output channels of each convolution, or [] for an MLP on pixels."
@@ -57,12 +63,13 @@ class CNN(TrainableModel):
 
     @property
     def step_config(self) -> StepConfig:
-        """A linear schedule that is long enough for small clients."""
-        return StepConfig(warmup_ratio=0.06, min_steps=100)
+        """A linear schedule with warmup."""
+        return StepConfig(warmup_ratio=0.06)
 
     def fixed_steps(self, num_samples: int) -> int:
-        """Return the length of a fixed schedule, of at least ``MIN_FIXED_STEPS`` steps."""
-        return max(MIN_FIXED_STEPS, super().fixed_steps(num_samples))
+        """Return the length of a fixed schedule, by default at least ``MIN_FIXED_STEPS``."""
+        num_steps = super().fixed_steps(num_samples)
+        return max(MIN_FIXED_STEPS, num_steps) if self.required_steps else num_steps
 
     def build(self, num_classes: int, *, seed: int, public_inputs: Any, **_: Any) -> CNNClassifier:
         """Build an untrained network.
