@@ -12,6 +12,7 @@ from typing import Any, Literal
 
 import numpy as np
 
+from fedkd.algorithms import ALGORITHMS
 from fedkd.app.api import run
 from fedkd.app.experiment.profile import ColumnRoles
 from fedkd.app.experiment.python_inputs import (
@@ -27,6 +28,7 @@ from fedkd.app.fit.inference import InferredScenario, infer_scenario, tensor_sce
 from fedkd.app.fit.messages import reword_errors, reword_warning, schema_required
 from fedkd.app.fit.sites import Site, count_unused_splits, keep_string_codes, read_sites
 from fedkd.app.scenario.config import AnyScenario, Scenario
+from fedkd.app.scenario.load import resolve_plugins
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.callbacks import Callback
 from fedkd.data.bins import Bins
@@ -129,6 +131,7 @@ def fit(
             inferred.settings.pop("student", None)
         if "factory" in subtable(changes, "student") or teachers is not None:
             inferred.settings.pop("teacher", None)
+        _suit_algorithm(inferred.settings, changes)
         writer.columns = [*inferred.columns, *(v for k, v in data.items() if k.endswith("_column"))]
         settings = inferred.settings | {"data.source": [site.save(writer) for site in parts]}
         if epsilon is not None:
@@ -170,6 +173,27 @@ def _infer(
         return infer_scenario(
             sites, resolve_sources(specs), given, schema, bins, labels=labels, codes=codes
         )
+
+
+def _suit_algorithm(settings: dict[str, Any], changes: dict[str, Any]) -> None:
+    """Adapt the inferred ``settings`` in place, if the user's ``changes`` name an algorithm.
+
+    An algorithm refuses the keys that it never reads, so only the user may have written such keys.
+    """
+    name = subtable(changes, "algorithm").get("name")
+    if name is None:
+        return
+    resolve_plugins(changes, import_plugins=True)
+    algorithm = ALGORITHMS.find(str(name))
+    if algorithm is None:  # Validation reports this, with a suggestion.
+        return
+    settings.pop("teacher", None)  # It can be an estimator, which `site.model` cannot train.
+    if algorithm.has_student:
+        settings.setdefault("method", [{"name": "knot"}])
+        return
+    settings.pop("method", None)
+    settings.pop("student", None)
+    settings["labels"].pop("geometry", None)
 
 
 def _other_splits(scenario: AnyScenario) -> list[str]:

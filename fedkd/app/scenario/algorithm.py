@@ -105,6 +105,8 @@ def _unusable_settings(
     if not scenario.data.labeled:
         reasons["data.labeled"] = "needs labeled clients"
     written = scenario.model_dump(by_alias=True, exclude_unset=True)
+    if scenario.labels.bins and scenario.labels.geometry == "ordinal":
+        reasons.pop("labels.geometry", None)  # The bins imply it, so the user cannot remove it.
     if written.get("sweep"):
         message = f"$key does not support custom algorithms, such as {algorithm.name!r}."
         hint = "Run each setting with `fedkd run --set KEY=VALUE`, or call `fedkd.run` in a loop."
