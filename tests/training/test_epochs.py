@@ -1,0 +1,76 @@
+"""Epochs that the user wrote are a maximum for every model. Defaults keep a minimum of steps."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from torch import nn
+
+import fedkd
+from fedkd._utils.cache.keys import digest
+from fedkd.app.scenario.load import load_scenario
+from fedkd.models import MODELS, parse_model
+from fedkd.models.training.minibatches import MinibatchLoop
+
+IMAGES = np.random.default_rng(0).integers(256, size=(150, 8, 8), dtype=np.uint8)
+LABELS = np.arange(150) % 2
+
+
+def linear():
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, 2))
+
+
+@pytest.fixture
+def schedules(monkeypatch):
+    """Skip all minibatch training, and record the epochs and steps that each would have taken."""
+    planned = []
+
+    def record(loop, evaluate, seed, title):
+        planned.append((title or "phase", loop.steps / loop.epoch_steps, loop.steps))
+        return [1.0, 0.999], 1
+
+    monkeypatch.setattr(MinibatchLoop, "run", record)
+    return planned
+
+
+def run_fedmd(folder, model, **settings):
+    images = IMAGES if model == "cnn" else IMAGES / 255
+    scenario = {
+        "data.source": [(images[:50], LABELS[:50]), (images[50:100], LABELS[50:100])],
+        "data.transfer": images[100:],
+        "method": "fedmd",
+        "rounds.count": 2,
+        "run": {"output_dir": str(folder), "baselines": False},
+    }
+    return fedkd.run(scenario, settings, student=model, teachers=model)
+
+
+@pytest.mark.parametrize("model", [linear, "cnn"])
+@pytest.mark.parametrize("epochs", [1, 5, 12, 30])  # The last three are default numbers.
+def test_written_epochs_limit_every_training(tmp_path, schedules, model, epochs):
+    keys = ("teacher.epochs", "student.epochs", "rounds.digest_epochs", "rounds.revisit_epochs")
+    run_fedmd(tmp_path, model, **dict.fromkeys(keys, epochs))
+    assert {title.split()[0] for title, _, _ in schedules} == {"teacher", "phase", "student"}
+    assert {num_epochs for _, num_epochs, _ in schedules} == {epochs}
+
+
+@pytest.mark.parametrize(("model", "minimum"), [(linear, 200), ("cnn", 100)])
+def test_default_epochs_keep_the_minimum_of_steps(tmp_path, schedules, model, minimum):
+    run_fedmd(tmp_path, model, **{"rounds.revisit_epochs": 2})
+    assert [steps for title, _, steps in schedules if title == "phase"] == [minimum, 2] * 2
+    assert min(steps for title, _, steps in schedules if title != "phase") == minimum
+
+
+def test_exported_job_keeps_the_minimum_of_steps(tmp_path, schedules):
+    run_fedmd(tmp_path, "cnn").export_job(tmp_path / "job")
+    (file,) = (tmp_path / "job").glob("*.toml")
+    job = load_scenario(file)
+    assert parse_model(job.student, "student").required_steps == 100
+    assert job.plan.rounds.digest_epochs is job.plan.rounds.revisit_epochs is None
+
+
+@pytest.mark.parametrize("name", ["cnn", "mlp", "transformer"])
+def test_writing_the_default_number_of_epochs_does_not_reuse_a_cached_model(name):
+    default = MODELS.parse({"model": name}, "teacher")
+    written = MODELS.parse({"model": name, "epochs": default.max_epochs}, "teacher")
+    assert digest(default) != digest(written)
