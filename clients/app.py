@@ -42,6 +42,7 @@ from fedkd.federation.releases.steps import StatisticSums
 from fedkd.federation.requests import request_kind
 from fedkd.federation.schedule import Step
 from fedkd.models.training.checkpoints import checkpointing
+from fedkd.models.training.divergence import tolerate_divergence
 
 from .client import Client, load_client
 from .gate import open_gate
@@ -139,6 +140,7 @@ def _handle(handler: Handler, client: Client, fields: Fields) -> Release | Recor
     hides_timing = client.config.deployed and client.policy.protected_unit
     with (
         bypass_memory_caches() if hides_timing else nullcontext(),
+        tolerate_divergence() if client.config.deployed else nullcontext(),
         use_runtime(client.config.runtime),
         checkpointing(client.folder, inputs),
         rescope_error_key("model", "teacher"),

@@ -35,6 +35,7 @@ from fedkd.generators.query_weights import QueryWeights, query_weights
 from fedkd.models import parse_teacher
 from fedkd.models.base import ModelConfig, TrainableModel
 from fedkd.models.determinism import flush_denormals, single_thread
+from fedkd.models.training.divergence import check_divergence
 from fedkd.pipeline.client_model import ClientModel
 from fedkd.pipeline.local_data import LocalData
 
@@ -74,6 +75,12 @@ class LocalSite:
         """The job's public sizes and schema."""
         assert self.client.config.algorithm is not None
         return self.client.config.algorithm.facts
+
+    @property
+    def index(self) -> int:
+        """The client's position among the clients of the job."""
+        assert self.client.config.algorithm is not None
+        return self.client.config.algorithm.client_index
 
     @cached_property
     def data(self) -> LocalData:
@@ -208,7 +215,8 @@ class LocalSite:
 
         def compute() -> None:
             values = self._compute()
-            if "model" in vars(self):  # The step has used it.
+            if "model" in vars(self):  # The step has used it, perhaps in its own training loop.
+                check_divergence(self.model.classifier.module)
                 self.model.save(self.model.folder)
                 self.model.save(self.client.folder / MODEL_DIR)
             write_array(file, values)

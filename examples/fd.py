@@ -27,6 +27,7 @@ class FD(Algorithm):
     def schedule(self, facts: Facts):
         """In each round, a client gets the last total, trains, and releases its class means."""
         shapes = {"means": (facts.num_classes, facts.num_classes)}
+        total_shapes = {**shapes, "is_included": (facts.num_clients,)}
         for index in range(1, self.rounds + 1):
             yield Step(
                 "class_means",
@@ -35,7 +36,7 @@ class FD(Algorithm):
                 Sums(shapes, max_norm=1),  # A sample adds at most one row of probabilities.
                 reveals="which classes the client has, and its model's mean prediction for each. "
                 "The mean of a small class can reveal a person",
-                inputs={"total": Input("total", index, shapes)},
+                inputs={"total": Input("total", index, total_shapes)},
                 keeps_state=True,
                 trains=True,
             )
@@ -43,7 +44,8 @@ class FD(Algorithm):
     def train(self, site: Site, total):
         """Client step: learn from the labels and from the other clients' means."""
         own_file = site.state_dir / "means.npy"
-        own = np.load(own_file) if own_file.is_file() else 0
+        # The total lacks this client's means if it missed the last round, or its reply was lost.
+        own = np.load(own_file) if total["is_included"][site.index] else 0
         others = (total["means"] - own).clip(min=0)
         # A row sums to the number of other clients with that class. Without any, it stays zero.
         teacher = torch.tensor(others / others.sum(axis=1, keepdims=True).clip(min=1))
@@ -64,7 +66,10 @@ class FD(Algorithm):
         """Server: add the clients' means, and send the total back."""
         num_classes = federation.facts.num_classes
         total = np.zeros((num_classes, num_classes))
+        is_included = np.zeros(len(federation.clients))
         for index in range(1, self.rounds + 1):
-            federation.send("total", index, {"means": total})
-            total = federation.sum("class_means", index)["means"]
+            federation.send("total", index, {"means": total, "is_included": is_included})
+            summed = federation.sum("class_means", index)
+            total = summed["means"]
+            is_included = np.isin(federation.clients, summed.clients)
         return {"class_means": total / total.sum(axis=1, keepdims=True).clip(min=1)}

@@ -6,7 +6,7 @@ import logging
 import re
 import time
 import traceback
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Collection, Generator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 
@@ -19,6 +19,7 @@ from fedkd._utils.progress import Progress
 from fedkd.errors import (
     BudgetError,
     LedgerError,
+    ModelError,
     Notice,
     PolicyError,
     QuorumError,
@@ -57,6 +58,7 @@ from fedkd.federation.protocol.release import RowRange, malformed
 from fedkd.federation.requests import REQUESTS, RequestSpec, request_kind
 from fedkd.federation.run_directory import PRIVATE_LOG, RunDirectory, run_name
 from fedkd.federation.schedule import Step
+from fedkd.models.training.divergence import DIVERGED
 
 from .outages import Availability, Patience, is_transient
 from .store import ReleaseStore
@@ -67,6 +69,7 @@ logger = logging.getLogger(__name__)
 NODE_WAIT_SECONDS = 120.0
 _TIMEOUT = Failure("no reply before the timeout", code="timeout")
 _OFFLINE = Failure("not connected", code="offline")
+_POLICY_ERRORS = (BudgetError.__name__, PolicyError.__name__)
 ReplyHandler = Callable[["Request", RecordDict], Callable[[], None] | None]
 """Validates a reply and may return a callback that stores it after it is added to the ledger."""
 
@@ -127,6 +130,8 @@ class RequestDispatcher:
         without_statistics: Clients that decline the statistics of a synthetic transfer set.
         without_size: Clients that report no training set size, since their teacher is pretrained.
         descriptions: What each client has said about itself.
+        refusals: Why each client refused its latest request, if it did. This is the reason of the
+            first attempt, since a retry can fail for what that attempt has left behind.
         training_steps: The steps that train or pass over each record, which may take any time.
         reveals: Describes the releases of the current step, for the ledger.
         title_prefix: Starts every progress label, to name the round of co-distillation.
@@ -146,6 +151,7 @@ class RequestDispatcher:
     without_statistics: set[str] = field(default_factory=set, init=False)
     without_size: set[str] = field(default_factory=set, init=False)
     descriptions: dict[str, dict[str, Scalar]] = field(default_factory=dict, init=False)
+    refusals: dict[str, Failure] = field(default_factory=dict, init=False)
     training_steps: set[str] = field(default_factory=set, init=False)
     reveals: str = field(default="", init=False)
     title_prefix: str = field(default="", init=False)
@@ -168,12 +174,14 @@ class RequestDispatcher:
 
         Raises:
             DeployError: If too few clients of a deployment are available; see ``Availability``.
+            ModelError: If a simulated client's training has diverged.
         """
         succeeded: list[str] = []
         requests = [request.at_round(self.folder.round or 0) for request in requests]
         waiting = [request for request in requests if not self._would_overspend(request)]
         reachable = self._reachable_clients()
         for request in waiting:
+            self.refusals.pop(request.client, None)
             if request.client not in reachable:
                 self._log_failure("unusable reply", request, _OFFLINE, attempt=0)
         waiting = [request for request in waiting if request.client in reachable]
@@ -225,6 +233,39 @@ class RequestDispatcher:
         ]
         self.send(missing, accept, title)
 
+    def check_student_is_accepted(self, clients: Collection[str]) -> None:
+        """Stop a simulation in which none of the ``clients`` can load or use a student.
+
+        That is a fault of the model or the settings, and going on would hide it. Clients that
+        decline by policy are left out, and a simulated crash or a corrupt reply is no refusal.
+        A deployment goes on, because it must not lose the releases that it has paid for.
+
+        Raises:
+            ModelError: With the reason of the first client.
+        """
+        declined = {c for c, refusal in self.refusals.items() if refusal.error in _POLICY_ERRORS}
+        willing = [client for client in clients if client not in declined]
+        is_simulated = self.registry is None
+        if is_simulated and willing and all(client in self.refusals for client in willing):
+            refusal = self.refusals[willing[0]]
+            raise ModelError(
+                "No client could use the $key that it was sent.",
+                key="student",
+                code="student_refused",
+                hint=f"{willing[0]}: {refusal.detail or refusal.reason}",
+            )
+
+    def _check_divergence(self, client: str, failure: Failure) -> None:
+        """Stop a simulation whose model has diverged, even if the other clients make a quorum."""
+        if self.registry is None and failure.code == DIVERGED:
+            raise ModelError(
+                "The client $value could not train its model.",
+                key=failure.key,
+                value=client,
+                code=DIVERGED,
+                hint=failure.detail,
+            )
+
     def _would_overspend(self, request: Request) -> bool:
         return request.spec.spends_budget and request.client in self.out_of_budget
 
@@ -234,7 +275,7 @@ class RequestDispatcher:
             self.out_of_budget.add(request.client)
             self._log_failure("budget exhausted", request, failure)
             self.folder.warn(Notice(f"{request.client} {failure.reason}", code="budget_exhausted"))
-        return failure.error in (BudgetError.__name__, PolicyError.__name__)
+        return failure.error in _POLICY_ERRORS
 
     def _reachable_clients(self) -> set[str]:
         """Return the discovered clients, except for those that went away and are still offline."""
@@ -296,6 +337,7 @@ class RequestDispatcher:
             failure = failures.get(request.request_id)
             if failure:
                 self._log_failure("unusable reply", request, failure, attempt=attempt)
+                self._check_divergence(request.client, failure)
         return failures
 
     def _handle_reply(
@@ -334,7 +376,9 @@ class RequestDispatcher:
             raise ReleaseError(message, key="bytes", value=size)
         refusal = read_refusal(content)
         if refusal is not None:
+            self.refusals.setdefault(request.client, _sanitize(refusal))
             return replace(refusal, reason=f"refused: {refusal.reason}")
+        self.refusals.pop(request.client, None)
         receipt = None if self.registry is None else detach_receipt(content)
         content = decompress_reply(content, request.max_reply_bytes)
         check_reply(content)

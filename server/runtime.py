@@ -107,6 +107,7 @@ class GridFederation:
         self._is_secure = context.plan.privacy.secure_aggregation
         self._journal = context.folder.root / ROUNDS_DIR
         self._history: list[str] = []  # the digests of the steps that changed the sites' state
+        self._asked: dict[tuple[str, int], list[str]] = {}  # the clients, by step and round
 
     def run_rounds(self, rounds: Callable[[], RoundsResult], distiller: Distiller) -> RoundsResult:
         """Call an algorithm's rounds, now that their first targets are known."""
@@ -206,11 +207,7 @@ class GridFederation:
             return self._ask_teachers(step, among)
         if step.has_outputs:
             return self._ask_sites(step, among)
-        sizes = {
-            client: member.num_samples
-            for client, member in self.members.items()
-            if name in member.steps and (among is None or client in among)
-        }
+        sizes = self._select_members(step, among)
         total_samples = sum(sizes.values()) if step.weighted else 0
         digest = self._outbox.digest(step, total_samples)
         fields: dict[str, Scalar] = {"step": name, "inputs": digest}
@@ -256,6 +253,41 @@ class GridFederation:
             self.folder.warn(event)
         elif not self.folder.origin.is_file():  # `fedkd redistill` has no rounds.
             self._context.progress.end_round(event)
+
+    def _select_members(self, step: Step, among: Collection[str] | None) -> dict[str, int]:
+        """Return the sizes of the members that are asked for an additive step, and accept it.
+
+        The journal has one total per step and round, which would be wrong for other clients. The
+        selection itself is not journaled, because a resumed run may find other clients present.
+
+        Raises:
+            ReleaseError: If a client is unknown, or an earlier call has selected other members.
+        """
+        asked = set(self.clients if among is None else among)
+        if unknown := asked.difference(self.clients):
+            raise ReleaseError(
+                "$key has the unknown clients $value.",
+                key="among",
+                value=sorted(unknown, key=str),
+                code="unknown_name",
+                hint="Pass a list of names from `federation.clients`.",
+            )
+        sizes = {
+            client: member.num_samples
+            for client, member in self.members.items()
+            if step.name in member.steps and client in asked
+        }
+        earlier = self._asked.setdefault((step.name, step.round), list(sizes))
+        if earlier != list(sizes):
+            raise ReleaseError(
+                f"The step {step.name!r} of round {step.round} was already asked of "
+                f"{format_truncated(earlier) or 'no client'}, so $key cannot be $value.",
+                key="among",
+                value=list(sizes),
+                code="repeated_step",
+                hint="Schedule a step with its own name or round for each group of clients.",
+            )
+        return sizes
 
     def _member(self, client: str, size: int) -> Member:
         fields = self._context.dispatcher.descriptions[client]
@@ -387,6 +419,8 @@ class GridFederation:
         except (PolicyError, QuorumError, ReleaseError) as error:
             if step.required:
                 raise
+            if any(slot.is_student for slot in step.inputs.values()):
+                context.dispatcher.check_student_is_accepted(sizes)
             error.hint = None  # It says to run again, which would not repeat this step.
             text = f"Round {step.round} has no {step.name}. {error}"
             self.report(Notice(text, code="round_failed", round=step.round, step=step.name))

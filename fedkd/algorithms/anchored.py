@@ -51,6 +51,7 @@ from fedkd.federation.schedule import Input, Step
 from fedkd.generators.perturbation import COUNT_NOISE
 from fedkd.models import can_anchor
 from fedkd.models.base import EstimatorModel, TrainableModel
+from fedkd.models.training.divergence import check_divergence
 from fedkd.pipeline.rounds import (
     UNANSWERED,
     Round,
@@ -103,7 +104,9 @@ def teach(share: float | None, site: Site, student: ReceivedStudent) -> Values:
         seed=site.seed("anchored teacher"),
         cache_dir=site.cache_dir,
     )
-    if not np.isfinite(probs).all():  # A visible failure could reveal the presence of a sample.
+    is_finite = bool(np.isfinite(probs).all())
+    check_divergence(has_finite_outputs=is_finite)
+    if not is_finite:  # A deployed client hides its failure, and proposes no change instead.
         site.log(
             ModelError("An anchored teacher diverged. Lower $key.", key="teacher.learning_rate")
         )

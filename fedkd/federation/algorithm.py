@@ -95,6 +95,10 @@ class Site(Protocol):
         """The job's public sizes and schema."""
 
     @property
+    def index(self) -> int:
+        """The client's position in ``Federation.clients``, below ``facts.num_clients``."""
+
+    @property
     def data(self) -> LocalData:
         """The private samples."""
 
@@ -306,12 +310,14 @@ class Federation(Protocol):
         Args:
             name: The step. If it has no release, the total only lists the clients that took it.
             index: Its round.
-            among: The clients to ask, of those that accept it. By default, all of them.
+            among: The clients to ask, of those that accept it. By default, all of them. A step
+                has one total per round, so give each group of clients a step of its own.
             parameters: Those of a statistic. Each in ``privacy.statistics`` is a step of round 0,
                 which is summed once per run, into a single part.
 
         Raises:
-            ReleaseError: If the step is not scheduled, or one of its inputs was not sent.
+            ReleaseError: If the step is not scheduled, one of its inputs was not sent, or
+                ``among`` names an unknown client or differs from an earlier call for this round.
             QuorumError: If it is ``required``, and too few clients reply.
         """
 

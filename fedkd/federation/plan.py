@@ -137,7 +137,8 @@ class BasePlan:
             sizes: Any ``num_augmented`` and ``num_test``.
         """
         num_queries = self.sampling.num_samples if self.sampling else len(transfer)
-        return replace(Facts.of(class_names, transfer, num_queries), **sizes)
+        facts = Facts.of(class_names, transfer, num_queries)
+        return replace(facts, num_clients=self.clients.count, **sizes)
 
     def schedule(self, class_names: Sequence[str], transfer: Sized, **sizes: int) -> Schedule:
         """Return the steps of the algorithm, for the arguments of :meth:`facts`."""

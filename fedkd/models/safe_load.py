@@ -36,7 +36,8 @@ def architecture_hash(folder: Path) -> str:
     # A scaling that is fitted to generated rows differs between machines in its last bits.
     values = json.loads(json.dumps(values), parse_float=lambda text: f"{float(text):.9g}")
     tokenizer = read_json_or_none(folder / "tokenizer.json") or {}
-    tokenizer |= {"truncation": None}  # state left over from the last call
+    # Each call of a tokenizer overwrites these, so a used one differs from a freshly loaded one.
+    tokenizer |= {"truncation": None, "padding": None}
     structure = [metadata.kind, metadata.class_names, values, tokenizer]
     return hashlib.sha256(json.dumps(structure, sort_keys=True).encode()).hexdigest()
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
+from fedkd._utils.seeds import derive_seed
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import ArgumentError
 from fedkd.models.base import Classifier, TrainableModel
@@ -24,8 +26,9 @@ from fedkd.models.head import output_layer
 from fedkd.models.inputs import take_rows
 from fedkd.models.serialization import README_FILE
 from fedkd.models.training import embeddings, trainer
+from fedkd.models.training.divergence import check_divergence
 from fedkd.models.training.feature_hooks import FeatureDistillationWrapper
-from fedkd.pipeline.local_data import LocalData, finite_logits
+from fedkd.pipeline.local_data import LocalData
 
 
 @dataclass(frozen=True)
@@ -55,7 +58,7 @@ class ClientModel:
         data: Its private samples.
         class_names: The classes, in the order of the logits.
         folder: Where an earlier step has saved the model. If none has, it starts untrained.
-        seed: Seed for new weights, batches and dropout.
+        seed: Seed for new weights, batches and dropout. Each training call draws other ones.
         queries: The transfer set, which then determines the preprocessing, or no samples.
         cache_dir: Directory for the features of frozen encoders.
     """
@@ -67,6 +70,7 @@ class ClientModel:
     seed: int
     queries: Sequence[Any] = ()
     cache_dir: Path | None = None
+    _calls: Iterator[int] = field(default_factory=count, init=False, repr=False)
 
     @cached_property
     def classifier(self) -> Classifier:
@@ -91,7 +95,11 @@ class ClientModel:
 
         Args:
             epochs: Number of passes over the samples.
-            added_loss: Maps a :class:`Batch` to a differentiable scalar.
+            added_loss: Maps a :class:`Batch` to a differentiable scalar. It is called once for each
+                training batch, and at no other time.
+
+        Raises:
+            ModelError: If the weights become NaN, except at a deployed client.
         """
         classifier = self.classifier
         num_classes = classifier.num_classes
@@ -105,7 +113,8 @@ class ClientModel:
             cross_entropy = functional.cross_entropy(batch.logits, y_true)
             return cross_entropy + _checked(added_loss(batch)) if added_loss else cross_entropy
 
-        self._fit(classifier, self._inputs, loss, epochs)
+        head_loss = trainer.hard_label_loss(self.labels)
+        self._fit(classifier, self._inputs, loss, epochs, head_loss=head_loss)
 
     def distill(self, queries: Sequence[Any], probs: ArrayLike, epochs: int) -> None:
         """Train on soft labels with cross-entropy.
@@ -127,11 +136,14 @@ class ClientModel:
             message = "$key must hold probabilities, but contains $value."
             hint = "Apply softmax to logits, and clip rounding errors at 0."
             raise ArgumentError(message, key="probs", value=float(targets.min()), hint=hint)
-        self._fit(self.classifier, queries, trainer.soft_label_loss(targets), epochs)
+        loss = trainer.soft_label_loss(targets)
+        self._fit(self.classifier, queries, loss, epochs, head_loss=loss)
 
     def logits(self, inputs: Sequence[Any] | None = None) -> Float64Array:
         """Predict ``inputs``, or else the training samples, shape (num_samples, num_classes)."""
-        return finite_logits(self.classifier, self._inputs if inputs is None else inputs)
+        logits = trainer.predict_logits(self.classifier, self._inputs if inputs is None else inputs)
+        check_divergence(has_finite_outputs=not np.isnan(logits).any())
+        return np.nan_to_num(logits, posinf=0, neginf=0)  # A deployed client hides its failure.
 
     def embeddings(self, inputs: Sequence[Any] | None = None) -> Float32Array:
         """Like ``logits``, but return the inputs of the output layer, shape (num_samples, dim)."""
@@ -148,12 +160,24 @@ class ClientModel:
         return self.data.training_inputs(self.settings)
 
     def _fit(
-        self, classifier: Classifier, inputs: Sequence[Any], loss: trainer.LossFunction, epochs: int
+        self,
+        classifier: Classifier,
+        samples: Sequence[Any],
+        loss: trainer.LossFunction,
+        epochs: int,
+        *,
+        head_loss: trainer.LossFunction,
     ) -> None:
-        num_steps = epochs * math.ceil(len(inputs) / self.settings.batch_size)
-        if num_steps > 0:
-            settings = self.settings.with_sgd().with_steps(num_steps)
-            trainer.fit(classifier, inputs, loss, settings, seed=self.seed)
+        """Minimize ``loss``, after fitting a pretrained network's new head with ``head_loss``."""
+        num_steps = epochs * math.ceil(len(samples) / self.settings.batch_size)
+        if num_steps <= 0:
+            return
+        call = next(self._calls)
+        seed = derive_seed(self.seed, "", call, "training call") if call else self.seed
+        settings = self.settings.with_sgd().with_steps(num_steps)
+        inputs = trainer.as_inputs(classifier, samples)
+        trainer.fit_new_head(self.classifier, inputs, head_loss, settings, seed=seed)
+        trainer.fit_steps(classifier, inputs, loss, settings, seed=seed)
 
 
 def _checked(added_loss: Tensor | float) -> Tensor:

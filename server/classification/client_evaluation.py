@@ -64,7 +64,8 @@ def evaluate_on_clients(
 ) -> ClientEvaluation:
     """Send a saved student to the clients, and compute its metrics from the sum of their replies.
 
-    Client failures at this stage never abort the run.
+    Client failures at this stage never abort a deployment. A simulation raises ``ModelError`` if
+    all clients unexpectedly refuse the student.
 
     Args:
         context: The run.
@@ -81,6 +82,7 @@ def evaluate_on_clients(
             dispatcher.folder.warn(Notice(message, code="client_evaluation_skipped"))
     connected = [client for client in context.clients if client in dispatcher.nodes]
     received = _send_student(dispatcher, student, connected, generator or {})
+    dispatcher.check_student_is_accepted(connected)
     absent = tuple(client for client in context.clients if client not in received)
     total = _collect_sums(context, student, _covered_clients(context, received))
     if total is None:

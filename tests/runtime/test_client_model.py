@@ -6,13 +6,15 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+import torch
 from torch import Tensor
 
 from fedkd.algorithms import ClientModel
 from fedkd.data.types.text import Texts
-from fedkd.errors import ArgumentError
+from fedkd.errors import ArgumentError, ModelError
 from fedkd.generators.perturbation import Perturbation
 from fedkd.models.bow.model import BagOfWords
+from fedkd.models.hf.transformer import Transformer
 from fedkd.pipeline.local_data import LocalData
 from tests.errors import raises
 
@@ -77,3 +79,36 @@ def test_added_loss_needs_a_gradient_unless_it_is_zero(tmp_path, detach):
     make(tmp_path).train(1, lambda batch: detach(0 * batch.logits.sum()))
     with raises(ArgumentError, key="added_loss", code="no_gradient"):
         make(tmp_path).train(1, lambda batch: detach(batch.logits.exp().mean()))
+
+
+def record_batches(model, epochs=1):
+    """Train, and return the labels of each batch that the added loss saw, with a random draw."""
+    seen = []
+
+    def record(batch):
+        assert batch.logits.requires_grad
+        seen.append((batch.labels.tolist(), torch.rand(1).item()))
+        return 0 * batch.logits.sum()
+
+    model.train(epochs, record)
+    return seen
+
+
+def test_training_calls_draw_different_batches_reproducibly(tmp_path):
+    model, twin = make(tmp_path), make(tmp_path)
+    (first,), (second,) = record_batches(model), record_batches(model)
+    assert first[0] != second[0] and first[1] != second[1]
+    assert record_batches(twin) + record_batches(twin) == [first, second]
+
+
+@pytest.mark.parametrize("is_pretrained", [False, True])
+def test_added_loss_sees_each_sample_once_per_epoch(tmp_path, tiny_bert, is_pretrained):
+    model = make(tmp_path)
+    if is_pretrained:  # Its new head is first fitted by a linear probe.
+        model = replace(model, settings=Transformer(name=tiny_bert))
+    assert sum(len(labels) for labels, _ in record_batches(model, epochs=2)) == 2 * 12
+
+
+def test_finite_loss_with_a_nan_gradient_is_an_error(tmp_path):
+    with raises(ModelError, code="diverged"):
+        make(tmp_path).train(1, lambda batch: (0 * batch.logits).sum().sqrt())

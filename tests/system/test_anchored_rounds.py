@@ -17,6 +17,7 @@ from fedkd.federation._flower.serde import decode_content
 from fedkd.federation.releases import STATISTICS
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.kd import KD
+from fedkd.models.training.divergence import tolerate_divergence
 from tests.errors import codes, events
 from tests.runtime.requests import SEND, request_stage
 from tests.system.anchored import (
@@ -77,6 +78,7 @@ def test_plan_estimates_the_upload_of_all_rounds(plain):
 @pytest.mark.parametrize(
     ("learning_rate", "privacy"), [(10.0, {}), (1e-9, {}), (1e30, SECURE)], ids=str
 )
+@tolerate_divergence()  # as deployed clients do
 def test_harmful_useless_or_diverged_teachers_leave_student_0_in_place(
     tmp_path, learning_rate, privacy
 ):

@@ -126,6 +126,7 @@ def write_federation(
             scenario,
             seed,
             client.name,
+            index=index,
             class_names=federation.class_names,
             teacher=teachers.for_client(index, client.name),
             num_augmented=federation.num_augmented,
@@ -250,6 +251,7 @@ def build_client_config(
     seed: int,
     name: str,
     *,
+    index: int,
     class_names: tuple[str, ...],
     teacher: ModelSpec,
     public_dir: str,
@@ -266,6 +268,7 @@ def build_client_config(
         scenario: The scenario to run.
         seed: Seed of the run.
         name: Name of the client.
+        index: Its position among all clients.
         class_names: Class names, in the order of the released probabilities.
         teacher: The client's teacher model.
         public_dir: Directory of the public datasets, relative to the client's directory.
@@ -308,11 +311,11 @@ def build_client_config(
     )
     if isinstance(scenario, TopicScenario):
         settings = scenario.plan.algorithm.model_dump(mode="json")
-        return replace(config, algorithm=AlgorithmJob(settings, facts, ModelSpec()))
+        return replace(config, algorithm=AlgorithmJob(settings, facts, ModelSpec(), index))
     secure_plan = scenario.plan.secure_sum
     return replace(
         config,
-        algorithm=_algorithm_job(scenario, facts, total_samples),
+        algorithm=_algorithm_job(scenario, facts, total_samples, index),
         sum_weighting=secure_plan.weighting if secure_plan else SumWeighting(),
         instance_weights=scenario.plan.instance_weights,
         pretrain_teacher=scenario.server is not None and scenario.server.pretrain_teachers,
@@ -320,14 +323,16 @@ def build_client_config(
     )
 
 
-def _algorithm_job(scenario: Scenario, facts: Facts, total_samples: int | None) -> AlgorithmJob:
+def _algorithm_job(
+    scenario: Scenario, facts: Facts, total_samples: int | None, index: int
+) -> AlgorithmJob:
     algorithm = scenario.plan.algorithm
     is_small = total_samples is not None and not can_validate(
         total_samples, scenario.plan.num_folds
     )
     if is_small and isinstance(algorithm, AnchoredRounds):
         algorithm = OneShot(teachers=algorithm.teachers)
-    return AlgorithmJob(algorithm.model_dump(mode="json"), facts, scenario.student)
+    return AlgorithmJob(algorithm.model_dump(mode="json"), facts, scenario.student, index)
 
 
 def _ground_cost(labels: LabelsConfig, federation: Federation) -> tuple[tuple[float, ...], ...]:

@@ -60,6 +60,7 @@ class Facts:
         schema_json: The :attr:`schema` as text, or "".
         num_augmented: How many of the queries, at their end, are augmented copies of the others.
         num_test: The size of the test set that the clients have. Deployed ones have none.
+        num_clients: The number of clients in the job, present or not.
     """
 
     num_classes: int
@@ -67,6 +68,7 @@ class Facts:
     schema_json: str = ""
     num_augmented: int = 0
     num_test: int = 0
+    num_clients: int = 1
 
     @classmethod
     def of(cls, class_names: Sequence[str], inputs: object, num_queries: int) -> Self:
@@ -91,11 +93,13 @@ class AlgorithmJob:
         settings: The algorithm's name and settings, as JSON values.
         facts: The public sizes and schema.
         student: Model settings of any student that the server sends.
+        client_index: This client's position among the clients of the job.
     """
 
     settings: dict[str, Any]
     facts: Facts
     student: ModelSpec
+    client_index: int = 0
 
 
 @dataclass(frozen=True)

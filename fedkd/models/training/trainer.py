@@ -32,6 +32,7 @@ from fedkd.models.inputs import (
 from fedkd.models.pipeline import collect_rows
 from fedkd.models.runtime import autocast, classifier_option, module_device, use_hardware
 from fedkd.models.shallow import ShallowModel
+from fedkd.models.training.divergence import check_divergence
 from fedkd.models.training.linear import fit_linear
 from fedkd.models.training.minibatches import MinibatchLoop
 
@@ -120,7 +121,8 @@ def fit(
         groups: The ID of each sample's person, if any. The validation split keeps groups whole.
 
     Raises:
-        ModelError: If there are no samples, the initial loss is not finite or memory runs out.
+        ModelError: If there are no samples, the initial loss is not finite, training diverges
+            without leaving a trained checkpoint, or memory runs out.
     """
     inputs = as_inputs(classifier, samples)
     indices, val_indices = train_val_split(len(inputs), settings.validation_fraction, seed, groups)
@@ -158,7 +160,7 @@ def fit(
                 return History(tuple(losses), best_epoch, *sizes, warnings + notices)
             if settings.max_steps:  # Fall back to as many minibatch steps as the data needs.
                 settings = settings.with_sgd().without_validation(len(inputs))
-        head_fitted = _fit_new_head(classifier, inputs, loss, settings, seed=seed, groups=groups)
+        head_fitted = fit_new_head(classifier, inputs, loss, settings, seed=seed, groups=groups)
         loop = MinibatchLoop(classifier, inputs, loss, settings, indices)
         losses, best_epoch = loop.run(val_loss_fn, seed, progress)
         has_improved = best_epoch > 0 or head_fitted
@@ -171,11 +173,44 @@ def fit(
                 losses = losses[:best_epoch] + more_losses
                 best_epoch += epoch
     classifier.module.eval()
+    # Early stopping can return to a good epoch. The initial weights would only hide the failure.
+    final_loss = losses[best_epoch] if best_epoch else losses[-1]
+    check_divergence(classifier.module, has_finite_outputs=math.isfinite(final_loss))
     is_fixed = settings.max_steps or (settings.is_fine_tuned and settings.max_epochs == 1)
     if not is_fixed and _is_still_improving(losses, best_epoch):
         message = "Training ended while the validation loss was still falling. Raise `epochs`."
         warnings += (Notice(message, code="still_improving"),)
     return History(tuple(losses), best_epoch, len(indices), len(val_indices), warnings, head_fitted)
+
+
+def fit_steps(
+    classifier: Classifier,
+    inputs: ModelInputs,
+    loss: LossFunction,
+    settings: TrainableModel,
+    *,
+    seed: int,
+) -> None:
+    """Take exactly ``settings.max_steps`` minibatch steps, in place.
+
+    Unlike :func:`fit`, this never evaluates the classifier, so ``loss`` sees only training batches.
+
+    Args:
+        classifier: The classifier to train.
+        inputs: The featurized training samples.
+        loss: Maps logits and sample indices to the mean batch loss.
+        settings: Training hyperparameters, with ``max_steps``.
+        seed: Seed for shuffling and dropout.
+
+    Raises:
+        ModelError: If training diverges or memory runs out.
+    """
+    module = classifier.module
+    dropout_seed = derive_seed(seed, "", 0, "dropout")
+    with use_hardware(module, "model.batch_size"), fork_rng(dropout_seed, module_device(module)):
+        loop = MinibatchLoop(classifier, inputs, loss, settings, np.arange(len(inputs)))
+        loop.run(lambda: 0.0, seed, None)  # With `max_steps`, it keeps the last weights anyway.
+    check_divergence(module.eval())
 
 
 def _is_still_improving(losses: Sequence[float], best_epoch: int) -> bool:
@@ -186,16 +221,28 @@ def _is_still_improving(losses: Sequence[float], best_epoch: int) -> bool:
     return losses[-2] - losses[-1] > tolerance
 
 
-def _fit_new_head(
+def fit_new_head(
     classifier: Any,
     inputs: ModelInputs,
     loss: LossFunction,
     settings: TrainableModel,
     *,
     seed: int,
-    groups: Sequence[str],
+    groups: Sequence[str] = (),
 ) -> bool:
-    """Fit a linear probe, since a random head distorts pretrained features (Kumar et al., 2022)."""
+    """Fit a linear probe, since a random head distorts pretrained features (Kumar et al., 2022).
+
+    Args:
+        classifier: The classifier. It changes only if it is a pretrained network with a new head.
+        inputs: The featurized training samples.
+        loss: Maps logits and sample indices to the mean batch loss.
+        settings: Training hyperparameters, of which only ``validation_fraction`` is read.
+        seed: Seed for the validation split and shuffling.
+        groups: The ID of each sample's person, if any.
+
+    Returns:
+        Whether the head has improved.
+    """
     is_wrapped = hasattr(classifier, "inner")
     inner = classifier.inner if is_wrapped else classifier
     layer = output_layer(inner.module)

@@ -20,6 +20,8 @@ from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.client_models import ClientModels
 from fedkd.app.tasks.classification.sites import mean_over_clients
 from fedkd.app.tasks.classification.task import ClassificationTask
+from fedkd.data.samples import format_truncated
+from fedkd.errors import Notice
 from fedkd.federation.run_directory import RunDirectory
 
 METRICS = {
@@ -43,6 +45,16 @@ class TaskWithoutStudent(ClassificationTask):
         clients = (
             ClientModels(folder, has_student=False).score() if scenario.data.has_test_set else {}
         )
+        unscored = [name for name in result.clients if name not in clients]
+        if clients and unscored:
+            text = (
+                f"The scores cover only {len(clients)} of {len(result.clients)} clients, because "
+                f"the algorithm left no model at {format_truncated(unscored)}."
+            )
+            notice = Notice(text, code="clients_without_model", clients=unscored)
+            folder.warn(notice)
+            codes = {**result.warning_codes, text: notice.code}
+            result = replace(result, warnings=[*result.warnings, text], warning_codes=codes)
         row = {**mean_over_clients(clients), "clients": clients}
         replace(result, methods=dict.fromkeys(result.methods, row)).write()
 

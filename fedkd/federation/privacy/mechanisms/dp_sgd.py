@@ -27,7 +27,7 @@ from pydantic import Field
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import read_json, write_json
 from fedkd.config import PositiveFloat, PositiveInt
-from fedkd.errors import ModelError, PolicyError
+from fedkd.errors import ModelError, PolicyError, rescope_error_key
 from fedkd.federation.privacy.accountant import PrivacyEvent, calibrate_noise
 from fedkd.federation.privacy.mechanisms.base import SharesBudget, TeacherSetup, require_epsilon
 from fedkd.federation.privacy.people import person_weights
@@ -35,6 +35,7 @@ from fedkd.models import classifier, parse_model
 from fedkd.models.base import Classifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.shallow import DenseClassifier
+from fedkd.models.training.divergence import check_divergence
 
 PRIVACY_COST_FILE = "privacy.json"
 # A job may set these. Larger values only serve to overflow chosen records or to repeat their work.
@@ -138,6 +139,8 @@ class DPSGD(SharesBudget):
                 declared_samples=setup.declared_samples,
                 sample_weight=weights,
             )
+        with rescope_error_key("model", "privacy.mechanism"):
+            check_divergence(teacher.module)
         teacher.save(setup.folder / "teacher", setup.class_names)
         write_json(setup.folder / "teacher" / PRIVACY_COST_FILE, event.to_dict())
         return True
