@@ -182,11 +182,15 @@ def fetch(
     from fedkd._utils.files import check_writable
     from fedkd._utils.text import sanitize
     from fedkd.app.deploy.students.client_model import save_client_model
-    from fedkd.app.deploy.students.comparison import compare_with_parent
+    from fedkd.app.deploy.students.comparison import compare_with_parent, fetch_parent
     from fedkd.app.deploy.students.fetch import fetch_students
 
     check_writable(folder, is_dir=True)
     students = fetch_students(folder, job)
+    if failure := fetch_parent(folder, students[0]):
+        typer.echo(sanitize(failure), err=True)
+    # All connections are closed. From here on, the coordinator's weights run on private data, so
+    # the time of any further request could reveal a record.
     for student in students:
         typer.echo(student)
         if comparison := compare_with_parent(folder, student):

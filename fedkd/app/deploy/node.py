@@ -220,7 +220,12 @@ def _receive_job(folder: Path, data: bytes) -> None:
 
 
 def _receive_students(folder: Path, job: str) -> None:
-    from fedkd.app.deploy.students import client_model, fetch  # noqa: PLC0415  # imports PyTorch
+    """Download and check a job's students, but never run them on private data.
 
-    if students := fetch.receive_students(folder, job):
-        client_model.save_client_model(folder, students[0])
+    The coordinator chose their weights, and can make them fail or be slow on one chosen record.
+    The time of the service's next request would then reveal that record, at no cost in epsilon.
+    """
+    from fedkd.app.deploy.students.fetch import receive_students  # noqa: PLC0415  # imports PyTorch
+
+    if receive_students(folder, job):
+        logger.info("job %s: Received the student. `fedkd deploy fetch` personalizes it.", job)

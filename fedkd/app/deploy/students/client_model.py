@@ -1,4 +1,8 @@
-"""Personalize a student that a deployed client has received. Nothing is sent or spent."""
+"""Personalize a student that a deployed client has received. Nothing is sent or spent.
+
+The time that this takes depends on the coordinator's weights and on single private records. Only an
+operator's command may call it, after that command's last request to the server.
+"""
 
 from __future__ import annotations
 

@@ -19,25 +19,48 @@ from fedkd.metrics.comparison import compare_models
 from fedkd.models.training.trainer import predict_proba
 
 
+def fetch_parent(folder: Path, student: Path) -> Notice | None:
+    """Download the students that a fetched student's job started from, or say why that failed."""
+    folder = folder.resolve()
+    jobs, seed = _lineage(folder, student)
+    if len(jobs) > 1 and not (folder / STUDENTS_DIR / f"{jobs[1]}-{seed}").is_dir():
+        try:
+            fetch_students(folder, jobs[1], link=False)
+        except FedkdError as error:
+            return _no_comparison(error)
+    return None
+
+
 def compare_with_parent(folder: Path, student: Path) -> Notice | None:
-    """Compare a fetched student with the one that its job started from, if there is one.
+    """Compare a fetched student with the one that its job started from, if the client has that.
 
     The samples are the client's test and held-out ones, without any that an ancestor trained on.
+    This runs the coordinator's weights on private data, so no request to the server may follow.
     """
     folder = folder.resolve()
-    job_id, _, seed = student.name.partition("-")
-    job = approved_job(folder, job_id)
-    if job is None or not job.ancestors:
+    jobs, seed = _lineage(folder, student)
+    if len(jobs) == 1:
         return None
-    parent = folder / STUDENTS_DIR / f"{job.ancestors[0]}-{seed}"
+    parent = folder / STUDENTS_DIR / f"{jobs[1]}-{seed}"
+    if not parent.is_dir():
+        return None
     try:
-        if not parent.is_dir():
-            fetch_students(folder, job.ancestors[0], link=False)
         with chdir(folder):
             models = [TrainedClassifier.load(path) for path in (parent, student)]
-            return _compare(models, folder / STATE_DIR / job_id / seed, [job_id, *job.ancestors])
+            return _compare(models, folder / STATE_DIR / jobs[0] / seed, jobs)
     except FedkdError as error:
-        return Notice(f"It cannot be compared with the earlier one. {error}", code="no_comparison")
+        return _no_comparison(error)
+
+
+def _lineage(folder: Path, student: Path) -> tuple[list[str], str]:
+    """Return the IDs of a student's job and its known ancestors, newest first, and its seed."""
+    job_id, _, seed = student.name.partition("-")
+    job = approved_job(folder, job_id)
+    return [job_id, *(job.ancestors if job else ())], seed
+
+
+def _no_comparison(error: FedkdError) -> Notice:
+    return Notice(f"It cannot be compared with the earlier one. {error}", code="no_comparison")
 
 
 def _compare(models: list[TrainedClassifier], run: Path, jobs: list[str]) -> Notice:

@@ -29,14 +29,16 @@ class ClientFiles:
         data: The client's directory for one run.
         student: Directory of the global student.
         base: The directory that paths in the client's settings are relative to.
-        cache: Directory for the features of private samples.
+        cache: Directory for the features of private samples, or None for a temporary one. A
+            deployed client must not use its service's cache: the server could tell how far the
+            personalization got from later reply times, or from the disk quota.
         test_target: In a simulation, the test set's unbinned target, shape (num_samples,).
     """
 
     data: Path
     student: Path
     base: Path
-    cache: Path
+    cache: Path | None = None
     test_target: Float64Array | None = None
 
 
@@ -91,7 +93,7 @@ def _find_deployed_client(folder: Path, student: Path | None) -> ClientFiles:
     for job in sorted(jobs, key=lambda job: job not in own_jobs):
         data = job / "private.jsonl"
         if data.is_file() or not data.is_symlink():  # A refresh deletes what the link points to.
-            return ClientFiles(job, student, folder, folder / STATE_DIR / "cache")
+            return ClientFiles(job, student, folder)
     raise DataError(
         "The data in $value was refreshed after the client's last job.",
         value=str(folder),
@@ -131,7 +133,8 @@ def personalize_client(
         if config.label_set or student.class_names != tuple(config.class_names):
             message = "The student's classes are $value, but this client's data has other ones."
             raise ModelError(message, key="student", value=list(student.class_names))
-        site = Site.read(files.data, student.spec, files.cache).with_test_target(files.test_target)
+        cache = files.cache or Path(staging) / "cache"
+        site = Site.read(files.data, student.spec, cache).with_test_target(files.test_target)
         result, recipe = fit_personalized(student, site.train, site.own_model, site.queries)
         own = None
         if recipe is None:
@@ -142,7 +145,7 @@ def personalize_client(
         shared, personalized = (site.predict(m.model, site.test.inputs) for m in (student, result))
         outcomes = site.outcomes(shared, own, personalized, result.blend)
         entry = score_site([outcomes], positive, student.bins)
-        saved = Path(staging) / target.name
+        saved = Path(staging) / "model"
         saved.mkdir(mode=0o700)
         result.save(saved)
         shutil.rmtree(target, ignore_errors=True)

@@ -171,15 +171,19 @@ class TopicClientSetup(ClientSetup[TopicScenario]):
     def write(
         self, folder: Path, config: ClientConfig, private: Samples, test: Samples
     ) -> Sequence[str]:
-        """Validate the topic model, precompute its embeddings and write its settings."""
+        """Validate the topic model, embed the public documents and write its settings.
+
+        The job chooses the encoder, so private documents are only embedded in the job's steps.
+        """
         model = teacher_settings(self.config.model, self.config.encoder)
         public = self.public
-        sets = {"private": private.text, "transfer": tuple(public.transfer)}
+        sets = {"transfer": tuple(public.transfer)}
         if model.inputs != "bow":
             check_lsa_corpus(model.encoder, sets["transfer"])
+            sets["probe"] = ("a made-up document",)  # Try the encoder even without public ones.
         if not self.scenario.topics.queries_words:
             _check_topics(model, private.text, "private documents", "topics.num_topics")
-            sets |= {"own-test": test.text, "test": tuple(public.test)}
+            sets["test"] = tuple(public.test)
         _embed(model, (folder / config.teacher_dir).resolve(), sets)
         self.config.write(folder)
         if self.scenario.topics.queries_words and len(private) < MIN_DOCUMENTS:
