@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import shutil
+from unittest import mock
 
 import pytest
 
 import fedkd
+from fedkd.app.deploy import node
 from fedkd.app.deploy.approval.data_version import refresh_data
 from fedkd.app.deploy.approval.decisions import reject_job
 from fedkd.app.deploy.students import fetch, listing
 from fedkd.app.deploy.students.client_model import save_client_model
 from fedkd.app.tasks.classification.personalize import find_client, personalize_client
+from fedkd.app.tasks.classification.sites import Site
+from fedkd.data.bins import Bins
+from fedkd.data.types.storage import load_dataset
 from fedkd.errors import DataError, DeployError, ModelError, ReleaseError
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.safe_load import weights_hash
 from fedkd.models.serialization import read_weights, write_weights
+from fedkd.models.tabular.mlp import MLP
 from tests.deploy.outages import JOBS, Federation
 from tests.deploy.students import completed, download, edit_json, serve
 from tests.errors import raises
@@ -57,6 +63,18 @@ def change_file(name, **values):
     return lambda student: edit_json(student / name, lambda content: content.update(values))
 
 
+def use_other_layers(student):
+    rows = fedkd.load_student(student).spec.read(patients(20), "rows")
+    MLP(hidden_sizes=(7,)).build(2, seed=0, public_inputs=rows).save(student, ["ill", "well"])
+
+
+def add_missing_code(name):
+    def change(content):
+        content.get("schema", content)["data_schema"]["missingValues"] = ["", "57"]
+
+    return lambda student: edit_json(student / name, change)
+
+
 def test_student_arrives_whole_and_for_free_even_after_a_policy_change(client, run, monkeypatch):
     ledger = (client / "state/ledger.jsonl").read_bytes()
     (client / "policy.toml").write_text("epsilon = 2")
@@ -91,6 +109,32 @@ def test_client_saves_its_own_model_for_free_until_its_data_is_refreshed(client,
         find_client(client, None, None)
 
 
+def test_service_receives_the_student_without_reading_private_data(finished, client, run):
+    target = "fedkd.app.tasks.classification.sites.load_dataset"
+    with serve(run), mock.patch(target, wraps=load_dataset) as read:
+        node._receive_students(client, finished.id)
+        assert not read.called and not (client / "model").exists()
+        save_client_model(client, (client / "student").resolve())
+        assert read.called
+
+
+def test_personalization_does_not_use_the_cache_of_the_service(client, run):
+    (student,) = download(client, run)
+    with mock.patch.object(Site, "read", wraps=Site.read) as read:
+        save_client_model(client, student)
+    cache = read.call_args.args[2]
+    assert cache.is_relative_to(client / "models") and not cache.exists()
+
+
+def test_student_that_was_fetched_before_the_approval_is_checked_again(client, run):
+    use_other_layers(run.root / "student")
+    (client / "state").rename(client / "later")
+    assert download(client, run)
+    shutil.copytree(client / "later", client / "state", symlinks=True, dirs_exist_ok=True)
+    with raises(ReleaseError, key="hidden_sizes"):
+        download(client, run)
+
+
 def test_server_cannot_swap_a_received_or_evaluated_student(finished, client, run):
     (student,) = download(client, run)
     change_weights(lambda tensor: tensor + 1)(run.root / "student")
@@ -107,6 +151,10 @@ def test_server_cannot_swap_a_received_or_evaluated_student(finished, client, ru
         (change_weights(lambda tensor: tensor * float("nan")), {"code": "not_finite"}),
         (change_file("fedkd.json", kind="transformer"), {"key": "kind"}),
         (change_file("fedkd.json", labels=["well", "ill"]), {"key": "class_names"}),
+        (use_other_layers, {"key": "hidden_sizes"}),
+        (add_missing_code("inputs.json"), {"key": "schema"}),
+        (add_missing_code("fedkd.json"), {"key": "schema"}),
+        (Bins((0, 1, 2), (0.5, 1.5)).save, {"key": "bins"}),
         (change_file("inputs.json", columns=["name"]), {"key": "columns"}),
         (change_file("label_spec.json", original={"ill": 0, "well": 1}), {"key": "labels"}),
         (change_file("decision_rule.json", positive=1), {"key": "positive"}),
@@ -139,6 +187,7 @@ def test_forged_listings_are_refused(client, run):
         (change("README.md", size="large"), {"code": "malformed"}),
         *((change(name), {"code": "malformed"}) for name in names),
         (lambda listed: listed["students"].update({"../..": {}}), {"code": "malformed"}),
+        (lambda listed: listed.update(students={"7": listed["students"]["0"]}), {"key": "seed"}),
         (lambda listed: listed.update(job="0" * 16), {"key": "job"}),
     ):
         with raises(ReleaseError, **expected):

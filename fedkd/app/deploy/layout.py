@@ -16,21 +16,26 @@ import numpy as np
 from fedkd._utils.files import write_json, write_text
 from fedkd.app.deploy.settings import STATE_DIR, WORK_DIR
 from fedkd.app.deploy.status import JobStatus, describe_disclosure
+from fedkd.app.deploy.students.architecture import check_classifier, require_approved
 from fedkd.app.deploy.students.parent import ParentJob
 from fedkd.app.experiment.prepare import write_scenario, write_server_files
 from fedkd.app.scenario.bound import check_bound_choice
-from fedkd.app.scenario.config import AnyScenario, TopicScenario
+from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.load import dump_scenario
 from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.app.tasks.deployment import ServerSetup
 from fedkd.app.tasks.task_type import get_task
 from fedkd.data.schema import DataSchema
+from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
-from fedkd.errors import DataError, DeployError
+from fedkd.errors import DataError, DeployError, ModelError, ReleaseError, rescope_error_key
 from fedkd.federation.protocol.client_config import check_transfer_size
 from fedkd.federation.protocol.job import JOB_FILE, MAX_SAMPLED, MAX_SEEDS, Job
 from fedkd.federation.protocol.roster import Roster, read_roster
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.models import parse_model
+from fedkd.models.classifier import load_classifier
+from fedkd.models.serialization import read_metadata
 
 
 def check_deployable(scenario: AnyScenario, clients: Sequence[str]) -> None:
@@ -132,7 +137,31 @@ def load_setups(scenario: AnyScenario) -> dict[int, ServerSetup[Any]]:
         for setup in setups.values():
             check_transfer_size(len(setup.public.transfer) - setup.public.num_augmented)
     check_bound_choice(scenario)
+    if isinstance(scenario, Scenario):
+        _check_warm_start(scenario, setups[scenario.seeds[0]].public.transfer.inputs)
     return setups
+
+
+def _check_warm_start(scenario: Scenario, transfer: Inputs) -> None:
+    """Refuse to start from a model whose architecture the clients would not accept at the end."""
+    server = scenario.server
+    if not (server and server.warm_start and server.model_path):
+        return
+    folder = Path(server.model_path)
+    model = parse_model(scenario.student, "student")
+    with rescope_error_key("folder", "server.model_path"):
+        saved = load_classifier(folder)
+    try:
+        require_approved("model", read_metadata(folder).kind, model.model)
+        check_classifier(folder, saved, model, transfer)
+    except ReleaseError as error:
+        raise ModelError(
+            f"$key is $value, and clients would refuse a student that starts from it. {error}",
+            key="server.model_path",
+            value=server.model_path,
+            code="architecture_mismatch",
+            hint="Describe that model in `[student]`, or set `server.warm_start = false`.",
+        ) from error
 
 
 def job_settings(scenario: AnyScenario) -> dict[str, Any]:

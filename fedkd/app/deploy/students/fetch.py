@@ -19,6 +19,7 @@ from fedkd.app.deploy.approval.job_checks import parse_job
 from fedkd.app.deploy.connection import connect
 from fedkd.app.deploy.probe import diagnose, raise_for_refusal
 from fedkd.app.deploy.settings import DELIVERED_FILE, MEMBER_PATH, STATE_DIR, STUDENT_LINK
+from fedkd.app.deploy.students.architecture import unapproved_error
 from fedkd.app.deploy.students.listing import LATEST, ListedFile, Listing
 from fedkd.app.deploy.students.validation import ApprovedJob, check_student
 from fedkd.app.scenario.config import Scenario
@@ -56,6 +57,7 @@ def fetch_students(folder: Path, job: str = LATEST, *, link: bool = True) -> lis
         with closing(connect(folder, settings).http) as http, chdir(folder), lock:
             listing = _request_listing(http, job)
             approved = _approved_job(folder, listing.job)
+            _check_seeds(listing, approved)
             _check_size(folder, listing, approved, settings.max_disk_mb * 10**6)
             students = [_store(http, folder, listing, run, approved) for run in listing.students]
             if link:
@@ -89,6 +91,13 @@ def _approved_job(folder: Path, job_id: str) -> ApprovedJob | None:
     return ApprovedJob(parse_job(job, folder), next(iter(job.public.values())))
 
 
+def _check_seeds(listing: Listing, job: ApprovedJob | None) -> None:
+    """Refuse a student under a name that is no seed of the job, since names select checks."""
+    for run in listing.students:
+        if job and run not in map(str, job.scenario.seeds):
+            raise unapproved_error("seed", run)
+
+
 def _check_size(folder: Path, listing: Listing, job: ApprovedJob | None, limit: float) -> None:
     """Refuse students that are larger than the job's model, the ``limit`` or the free space."""
     if job:
@@ -112,6 +121,8 @@ def _store(
     """Download and check one student. Its directory appears only once it has passed."""
     target = folder / STUDENTS_DIR / f"{listing.job}-{run}"
     if target.is_dir():
+        if job and not (folder / STATE_DIR / listing.job / DELIVERED_FILE).is_file():
+            check_student(target, job)  # It may have been fetched before the job was approved.
         return target
     staging = target.with_name(".new")
     shutil.rmtree(staging, ignore_errors=True)

@@ -6,6 +6,7 @@ weights do not have.
 
 from __future__ import annotations
 
+import json
 import unicodedata
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,19 +17,31 @@ from safetensors.torch import load_file
 from fedkd._utils.disk import is_disk_error
 from fedkd._utils.files import read_json, write_json
 from fedkd._utils.user_code import short_name
+from fedkd.app.deploy.students.architecture import (
+    check_classifier,
+    check_topic_model,
+    require_approved,
+    unapproved_error,
+)
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.tasks.classification.label_spaces import declared_positive
 from fedkd.app.tasks.task_type import task_from_student
 from fedkd.calibration import Calibration
 from fedkd.calibration.decisions import RULE_FILE
 from fedkd.data.types.spec import InputSpec
+from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.errors import ReleaseError
 from fedkd.federation.protocol.job import PublicData
+from fedkd.methods import METHODS, parse_methods
+from fedkd.methods.lelp import LELP, NUM_CLUSTERS
 from fedkd.models import parse_model
+from fedkd.models.base import Classifier
 from fedkd.models.hf.encoder import MODULES_DIR
 from fedkd.models.modules.model import ModuleModel
 from fedkd.models.serialization import METADATA_FILE, README_FILE
+from fedkd.models.subclass_head import MarginalizedClassifier
+from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.topics.model.settings import resolve_student
 
 
@@ -56,6 +69,9 @@ def check_student(folder: Path, job: ApprovedJob | None) -> None:
             _check_records(folder, student)
             if job:
                 _check_task(student, job)
+                _check_model(folder, student, job)
+        elif job:
+            check_topic_model(folder, resolve_student(job.scenario.plan.topics))
     except Exception as error:  # Crafted files can make a loader raise anything.
         if isinstance(error, ReleaseError) or is_disk_error(error):
             raise
@@ -86,12 +102,13 @@ def _adopt_approved_model(folder: Path, scenario: AnyScenario) -> None:
         kind = model.model
         name = dict(model).get("name")
         if isinstance(model, ModuleModel):
-            _require("factory", short_name(metadata["factory"]), short_name(model.factory))
+            require_approved("factory", short_name(metadata["factory"]), short_name(model.factory))
     else:
         kind = "topics"
         name = resolve_student(scenario.plan.topics).encoder
-    _require("kind", metadata["kind"], kind)
-    if metadata.get("encoder", MODULES_DIR) != MODULES_DIR and isinstance(name, str):
+    require_approved("kind", metadata["kind"], kind)
+    has_own_copy = kind == "encoder" and metadata.get("encoder") == MODULES_DIR
+    if "encoder" in metadata and not has_own_copy and isinstance(name, str):
         metadata["encoder"] = name
     if kind == "backbone" and "name" in metadata["settings"]:
         metadata["settings"]["name"] = name
@@ -121,17 +138,54 @@ def _check_task(student: TrainedClassifier, job: ApprovedJob) -> None:
     assert isinstance(job.scenario, Scenario), "the model type was checked"
     labels = job.scenario.plan.labels
     spec = InputSpec.of(job.public.transfer)
-    _require("class_names", student.class_names, job.public.class_names)
-    _require("labels", dict(student.labels.original), dict(labels.original))
-    _require("input_type", student.spec.input_type, spec.input_type)
+    require_approved("class_names", student.class_names, job.public.class_names)
+    require_approved("labels", dict(student.labels.original), dict(labels.original))
+    require_approved("input_type", student.spec.input_type, spec.input_type)
     if spec.columns:
-        _require("columns", list(student.spec.columns), list(spec.columns))
+        require_approved("columns", list(student.spec.columns), list(spec.columns))
+    _check_schema(student.spec, spec)
     positive = declared_positive(labels, student.class_names)
     if positive is not None:
-        _require("positive", student.rule.positive, positive)
+        require_approved("positive", student.rule.positive, positive)
+    if labels.bins or student.bins:
+        edges = student.bins.edges if student.bins else ()
+        require_approved("bins", list(edges), list(labels.bins or ()))
 
 
-def _require(key: str, received: object, approved: object) -> None:
-    if received != approved:
-        message = "The student has $key = $value, unlike the approved job."
-        raise ReleaseError(message, key=key, value=received, code="unapproved_student")
+def _check_model(folder: Path, student: TrainedClassifier, job: ApprovedJob) -> None:
+    """Check the student's architecture, and the schema that its preprocessing reads rows with."""
+    scenario = job.scenario
+    assert isinstance(scenario, Scenario), "the model type was checked"
+    transfer = job.public.transfer
+    server = scenario.server
+    # A model that the server trained elsewhere keeps its own preprocessing and output layer.
+    if not (server and server.warm_start and server.model_path):
+        _check_subclasses(student.model, scenario)
+        saved = read_json(folder / METADATA_FILE)
+        if isinstance(transfer, TableRows) and "data_schema" in saved:
+            _check_schema(TableEncoder.load(saved).spec, student.spec)
+    check_classifier(folder, student.model, parse_model(scenario.student, "student"), transfer)
+
+
+def _check_schema(received: InputSpec, approved: InputSpec) -> None:
+    if approved.input_type == "table":  # A sampled transfer set spells out the schema's defaults.
+        is_same = to_data_schema(received.schema) == to_data_schema(approved.schema)
+    else:
+        is_same = received.schema == json.loads(json.dumps(approved.schema))  # Tuples become lists.
+    if not is_same:
+        message = "The student reads its inputs with another $key than the approved job."
+        raise ReleaseError(message, key="schema", code="unapproved_student")
+
+
+def _check_subclasses(student: Classifier, scenario: Scenario) -> None:
+    """Refuse more outputs for pseudo-subclasses than the job's methods train."""
+    if not isinstance(student, MarginalizedClassifier):
+        return
+    methods = parse_methods(scenario.method)
+    if any(method.name not in METHODS.builtin_paths for method in methods):
+        return  # A plugin's method may train any outputs.
+    counts = [m.num_subclasses or NUM_CLUSTERS for m in methods if isinstance(m, LELP)]
+    if student.layout.num_subclasses > max(counts, default=0):
+        raise unapproved_error("num_subclasses", student.layout.num_subclasses)
+    if student.layout.num_heads > scenario.clients.count + 1:  # The server can be a teacher too.
+        raise unapproved_error("num_heads", student.layout.num_heads)

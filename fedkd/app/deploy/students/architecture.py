@@ -1,0 +1,159 @@
+"""Compare a saved student with the architecture and settings that its job names.
+
+The coordinator trains the student, so it chooses all that is fitted: the weights, a table's scaling
+and indicators, and the vocabulary of a text model without a checkpoint. A client cannot reproduce
+those, since it may never have received the transfer set. It compares the rest. Each loader in turn
+checks that the weights have the shapes that the saved settings imply.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import asdict
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import numpy as np
+
+from fedkd.data.types.base import Inputs
+from fedkd.errors import ReleaseError
+from fedkd.federation.protocol.sampling import Template
+from fedkd.models.base import Classifier, TrainableModel
+from fedkd.models.classifier import find_tokenizer, load_classifier
+from fedkd.models.hf.encoder import EncoderClassifier, EncoderModel
+from fedkd.models.hf.loading import load_config
+from fedkd.models.hf.transformer import Transformer
+from fedkd.models.runtime import unwrap
+from fedkd.models.serialization import read_metadata
+from fedkd.models.tabular.estimator import ESTIMATORS, EstimatorStudent, SklearnStudent
+from fedkd.models.vision.backbone import BackboneModel
+from fedkd.topics.model.files import load_topic_model
+from fedkd.topics.model.lda import LDA
+from fedkd.topics.model.settings import TopicModelSettings
+
+# These say where a checkpoint is stored. A student may bring its own copy.
+_LOCATION_KEYS = ("encoder", "encoder_fingerprint", "name")
+# These depend on the machine, or on how a Transformers model was trained and saved.
+_INCIDENTAL_CONFIG_KEYS = ("_name_or_path", "transformers_version", "dtype", "use_cache")
+_PROBE_TEXTS = ("A short text.", "Is this the encoder that the client's operator approved?")
+_MAX_RELATIVE_ERROR = 0.02  # of embeddings, which allows for half precision
+
+
+def require_approved(key: str, received: object, approved: object) -> None:
+    """Raise :class:`ReleaseError` unless a property of the student has the job's value."""
+    if received != approved:
+        raise unapproved_error(key, received)
+
+
+def unapproved_error(key: str, received: object) -> ReleaseError:
+    """Build the refusal of a student with a property that its job does not allow."""
+    message = "The student has $key = $value, unlike the approved job."
+    return ReleaseError(message, key=key, value=received, code="unapproved_student")
+
+
+def check_classifier(
+    folder: Path, student: Classifier, model: TrainableModel, transfer: Inputs
+) -> None:
+    """Raise :class:`ReleaseError` unless a classifier could have been built from a job's settings.
+
+    Args:
+        folder: The saved classifier, which must be of the type of ``model``.
+        student: That classifier, loaded.
+        model: The job's ``[student]`` table.
+        transfer: The job's transfer set, which is empty if it is drawn during the run.
+    """
+    saved = read_metadata(folder).values
+    if isinstance(model, EncoderModel | Transformer | BackboneModel):
+        _compare_with_rebuilt(folder, unwrap(student), model, transfer)
+    elif isinstance(model, SklearnStudent):
+        require_approved("student", saved.get("student"), model.estimator.model_dump(mode="json"))
+        assert isinstance(student, EstimatorStudent), "it has a student's settings"
+        name = type(student.estimator).__name__
+        if name in ESTIMATORS:  # Soft labels of a single class give a constant instead.
+            require_approved("estimator", name, model.estimator.estimator)
+    else:
+        for key, value in model.model_dump(mode="json").items():
+            # A string may be a local path, and None leaves the choice to the model.
+            if key in saved and not isinstance(value, str | None):
+                require_approved(key, saved[key], value)
+
+
+def check_topic_model(folder: Path, settings: TopicModelSettings) -> None:
+    """Raise :class:`ReleaseError` unless a saved topic model has a job's type and sizes."""
+    student, words = load_topic_model(folder)
+    kind = "lda" if isinstance(student, LDA) else "neural"
+    require_approved("model", kind, "lda" if settings.is_lda else "neural")
+    if isinstance(student, LDA):
+        require_approved("num_topics", len(student.topics), settings.num_topics)
+    else:
+        approved = settings.architecture(len(words), student.config.embedding_dim)
+        _require_all(asdict(student.config), asdict(approved))
+
+
+def _compare_with_rebuilt(
+    folder: Path, student: Classifier, model: TrainableModel, transfer: Inputs
+) -> None:
+    """Compare a student with an untrained one, since a checkpoint decides many of its settings."""
+    if isinstance(model, Transformer):  # Saving merges the adapters, so the client needs no PEFT.
+        model = model.model_copy(update={"lora_rank": None})
+    samples = transfer[:2] if len(transfer) else Template.of(transfer).placeholders(2)
+    outputs = read_metadata(folder).class_names
+    with TemporaryDirectory() as name:
+        local = Path(name)
+        reference = model.build(len(outputs), seed=0, public_inputs=samples, fit_inputs=samples)
+        reference.save(local, outputs)
+        approved = _saved_settings(local)
+        has_fitted_vocabulary = isinstance(model, Transformer) and model.name is None
+        if has_fitted_vocabulary:
+            del approved["config.vocab_size"]
+        _require_all(_saved_settings(folder), approved)
+        if not has_fitted_vocabulary:
+            reference = load_classifier(local)  # Saving can restructure a checkpoint's modules.
+            _compare_checkpoints(student, reference)
+
+
+def _saved_settings(folder: Path) -> dict[str, Any]:
+    """Return a classifier's metadata, with the configuration of any network that it trains."""
+    metadata = read_metadata(folder)
+    values = metadata.values
+    is_backbone = metadata.kind == "backbone"
+    if is_backbone:
+        values = {"fine_tune": False, **values["settings"], "fingerprint": values["fingerprint"]}
+    settings = {key: value for key, value in values.items() if key not in _LOCATION_KEYS}
+    network = folder / "backbone" if is_backbone else folder
+    if (network / "config.json").is_file():
+        for key, value in load_config(network, str(network)).to_dict().items():
+            if key not in _INCIDENTAL_CONFIG_KEYS:
+                settings[f"config.{key}"] = value
+    return settings
+
+
+def _compare_checkpoints(student: Classifier, reference: Classifier) -> None:
+    """Check the size and vocabulary of a pretrained model, and the outputs of a frozen copy."""
+    require_approved("num_parameters", _num_parameters(student), _num_parameters(reference))
+    is_same = _vocabulary(student) == _vocabulary(reference)
+    if isinstance(student, EncoderClassifier) and isinstance(reference, EncoderClassifier):
+        expected = reference.encoder.encode(_PROBE_TEXTS)
+        error = np.linalg.norm(student.encoder.encode(_PROBE_TEXTS) - expected)
+        is_same &= bool(error <= _MAX_RELATIVE_ERROR * np.linalg.norm(expected))
+    if not is_same:
+        message = "The student is not based on this client's copy of the job's $key."
+        raise ReleaseError(message, key="student.name", code="unapproved_student")
+
+
+def _num_parameters(classifier: Classifier) -> int:
+    parameters = list(classifier.module.parameters())
+    if isinstance(classifier, EncoderClassifier):
+        parameters += classifier.encoder.network.parameters()
+    return sum(parameter.numel() for parameter in parameters)
+
+
+def _vocabulary(classifier: Classifier) -> dict[str, int]:
+    found = find_tokenizer(classifier)
+    return dict(found[0].get_vocab()) if found else {}
+
+
+def _require_all(received: Mapping[str, Any], approved: Mapping[str, Any]) -> None:
+    for key, value in approved.items():
+        require_approved(key, received.get(key), value)
