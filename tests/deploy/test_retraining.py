@@ -12,11 +12,13 @@ from huggingface_hub import ModelCard
 import fedkd
 from clients.client import load_client
 from fedkd._utils.files import read_rows
+from fedkd.app.cli import deploy as commands
 from fedkd.app.deploy.approval.data_version import refresh_data
 from fedkd.app.deploy.approval.new_budget import start_new_budget
 from fedkd.app.deploy.layout import create_job
 from fedkd.app.deploy.settings import read_client_settings
-from fedkd.app.deploy.students.comparison import compare_with_parent
+from fedkd.app.deploy.students import fetch
+from fedkd.app.deploy.students.comparison import compare_with_parent, fetch_parent
 from fedkd.app.report.export.model_cards import write_model_cards
 from fedkd.app.report.results import read_result, seed_guarantee
 from fedkd.app.report.summary import summarize
@@ -102,9 +104,43 @@ def test_rounds_start_from_the_parent_and_compare_on_samples_that_neither_traine
 
     (received,) = download(client, run)
     with serve(parent):
-        comparison = compare_with_parent(client, received).details
+        assert fetch_parent(client, received) is None
+    comparison = compare_with_parent(client, received).details
     assert (comparison["num_samples"], comparison["verdict"]) == (len(held_out) + 50, "better")
     assert (client / "student").resolve() == received
+
+
+@pytest.fixture(scope="module")
+def month_two(month_one, tmp_path_factory):
+    root = shutil.copytree(month_one[0], tmp_path_factory.mktemp("second") / "copy", symlinks=True)
+    parent = server_run(root, month_one[1])
+    return root / "clients/a", parent, run_job(root, retrain(root, parent, *PLAIN))
+
+
+def test_fetch_reads_private_data_only_after_its_last_request(month_two, monkeypatch):
+    """The server withholds the parent's second seed, so that the client might ask again."""
+    client, parent, run = month_two
+    (student,) = download(client, run)
+    second = shutil.copytree(student, student.with_name(f"{run.root.parent.name}-1"))
+    monkeypatch.setattr(fetch, "fetch_students", lambda *_: [student, second])
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    order = []
+    monkeypatch.setattr(
+        "fedkd.app.deploy.students.comparison._compare", lambda *_: order.append("private")
+    )
+    with serve(parent, edit=lambda _: order.append("request")):
+        commands.fetch(client)
+    assert order == ["request", "private"]
+    assert (client / "model").is_dir()
+
+
+@pytest.mark.parametrize("word", ["budget", "agreement"])
+def test_card_without_dp_or_a_test_set_claims_no_budget_and_no_score(month_two, first, word):
+    *_, run = month_two
+    results = [read_result(run)]
+    write_model_cards(results, summarize(results))
+    card = (run.root / "student/README.md").read_text()
+    assert first.id in card and word not in card.lower()
 
 
 @pytest.mark.parametrize("setting", ["seeds=[1]", "labels.keep=['well', 'ill']"])

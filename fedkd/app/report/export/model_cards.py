@@ -17,7 +17,7 @@ from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import SeedResult, read_result
 from fedkd.app.report.sections.client_evaluation import federated_headline
 from fedkd.app.report.sites_text import describe_folds
-from fedkd.app.report.summary import AGREEMENT_CAVEAT, Summary
+from fedkd.app.report.summary import Summary
 from fedkd.app.scenario.sharing import PathMask
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import LedgerError, ReleaseError
@@ -102,7 +102,6 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
                     "lead": lead,
                     "folds": _fold_notes(result),
                     "metrics": metrics,
-                    "caveat": AGREEMENT_CAVEAT,
                 },
                 "Privacy": {
                     "totals": totals,
