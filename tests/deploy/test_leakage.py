@@ -67,12 +67,23 @@ def test_limit_binds_operator_and_standing_policy(tmp_path):
     assert not (client / "state" / job.id / "0").exists()
 
 
+def test_only_an_operators_command_attacks_the_data(tmp_path, monkeypatch):
+    attacked = []
+    monkeypatch.setattr("fedkd.app.deploy.approval.leakage._attack", attacked.append)
+    client = deploy(root := tmp_path / "d", LIMIT)
+    job = submit(root)
+    assert not receive_job(client, job.to_bytes())
+    assert not attacked
+    review_job(client, job.id)
+    assert attacked
+
+
 @pytest.mark.slow
-def test_job_that_reveals_nothing_is_within_the_limit_unless_it_is_partly_measured(tmp_path):
+def test_job_that_reveals_nothing_is_within_the_limit(tmp_path):
     """All words are too rare to be learned, so this is also a control for the attacks."""
     policy = f"min_document_frequency = 1000\nallow = ['defaults', 'codistillation']\n{LIMIT}"
     client = deploy(root := tmp_path / "d", policy)
-    assert receive_job(client, submit(root).to_bytes())
+    approve(client)
     rounds = submit(root, "rounds={count=2, protocol='consensus'}")
     assert not receive_job(client, rounds.to_bytes())
     approve(client, rounds)
@@ -89,7 +100,7 @@ def test_harmless_first_seed_does_not_get_the_others_approved(tmp_path, monkeypa
         approve_job(client, job.id, automatic=True)
     # The limit does not rely on that rule.
     monkeypatch.setattr("fedkd.app.deploy.approval.decisions.job_scope", lambda *_, **__: None)
-    with raises(PolicyError, code="partly_measured"):
+    with raises(PolicyError, code="needs_operator"):
         approve_job(client, job.id, automatic=True)
 
 

@@ -21,10 +21,15 @@ from fedkd._utils.files import (
 from fedkd.app.deploy.approval.classes import check_routine_classes
 from fedkd.app.deploy.approval.client_check import check_setup
 from fedkd.app.deploy.approval.combination import describe_combinations, job_scope
-from fedkd.app.deploy.approval.consent import find_consent
+from fedkd.app.deploy.approval.consent import find_consent, missing_consent_reason
 from fedkd.app.deploy.approval.data_version import current_version, load_settings
 from fedkd.app.deploy.approval.job_checks import parse_job, student_models
-from fedkd.app.deploy.approval.leakage import check_leakage, describe_leakage, measure_leakage
+from fedkd.app.deploy.approval.leakage import (
+    check_leakage,
+    describe_leakage,
+    measure_leakage,
+    refuse_unattended_attack,
+)
 from fedkd.app.deploy.approval.ledger_entries import (
     BY_OPERATOR,
     BY_POLICY,
@@ -91,6 +96,11 @@ def receive_job(folder: Path, data: bytes) -> bool:
             approve_job(folder, job.id, by=by, reason="Consented when joining.", in_advance=True)
         elif is_open and read_client_policy(folder).approval.automatic:
             approve_job(folder, job.id, automatic=True)
+        elif is_open:
+            reason = missing_consent_reason(folder, job)
+            logger.warning(
+                "Job %s waits for `fedkd deploy review` and `approve`. %s", job.id, reason
+            )
     except Exception as error:  # A crafted job must not stop the node.
         if is_disk_error(error):  # The node tries again once there is space.
             raise
@@ -199,7 +209,9 @@ def approve_job(
             if in_advance and find_consent(folder, job) is None:  # The operator has just decided.
                 return []
             with coarse_approval_time(folder) if in_advance else nullcontext():
-                plan, decision["scope"] = _prepare_job(folder, job, automatic=automatic)
+                plan, decision["scope"] = _prepare_job(
+                    folder, job, automatic=automatic, in_advance=in_advance
+                )
             policy = plan.policy_text
             _record_policy_change(folder, policy)
             decision["policy_sha256"] = hashlib.sha256((policy or "").encode()).hexdigest()
@@ -257,7 +269,9 @@ def check_client(folder: Path) -> list[str]:
     ]
 
 
-def _prepare_job(folder: Path, job: Job, *, automatic: bool) -> tuple[JobPlan, JobScope]:
+def _prepare_job(
+    folder: Path, job: Job, *, automatic: bool, in_advance: bool
+) -> tuple[JobPlan, JobScope]:
     """Check a job and write its directories, which are not served yet. Hold the client's lock."""
     # Waiting any later would not help: the server can poll the job, or time the lock.
     with coarse_approval_time(folder) if automatic else nullcontext():
@@ -272,7 +286,9 @@ def _prepare_job(folder: Path, job: Job, *, automatic: bool) -> tuple[JobPlan, J
             _check_routine(plan)
             check_routine_classes(plan.unknown_classes)
         if plan.own_policy.approval.max_membership_auc:
-            check_leakage(plan, measure_leakage(plan), automatic=automatic)
+            if automatic or in_advance:
+                refuse_unattended_attack(plan)
+            check_leakage(plan, measure_leakage(plan))
         plan.write()
     return plan, scope
 

@@ -67,7 +67,23 @@ def measure_leakage(plan: JobPlan) -> Leakage | None:
     return Leakage(results, "" if results else reason, tuple(gaps))
 
 
-def check_leakage(plan: JobPlan, leakage: Leakage | None, *, automatic: bool = False) -> None:
+def refuse_unattended_attack(plan: JobPlan) -> None:
+    """Raise :class:`PolicyError` if checking the limit would attack the job in the service.
+
+    The attacks run the job's models and queries on private data. The server would see how long
+    they took and what they decided, without any release in the ledger.
+    """
+    if not plan.mechanism.unit:
+        raise PolicyError(
+            "$key is $value, so only an operator can approve a job without DP.",
+            key=LIMIT_KEY,
+            value=plan.own_policy.approval.max_membership_auc,
+            code="needs_operator",
+            hint="Run `fedkd deploy review DIR JOB`, and then `approve`.",
+        )
+
+
+def check_leakage(plan: JobPlan, leakage: Leakage | None) -> None:
     """Raise :class:`PolicyError` unless a job is shown to be within the policy's limit, if any.
 
     The error is recorded in the ledger, so it contains no measurement.
@@ -75,7 +91,6 @@ def check_leakage(plan: JobPlan, leakage: Leakage | None, *, automatic: bool = F
     Args:
         plan: The job.
         leakage: The result of :func:`measure_leakage`.
-        automatic: Whether no operator will read which releases were not attacked.
     """
     limit = plan.own_policy.approval.max_membership_auc
     if limit is None:
@@ -98,9 +113,6 @@ def check_leakage(plan: JobPlan, leakage: Leakage | None, *, automatic: bool = F
         hint = "Ask for a job that reveals less, or replace the limit with a budget in `epsilon`."
         message = f"$key is $value. {finding}."
         raise PolicyError(message, key=LIMIT_KEY, value=limit, code="exposed", hint=hint)
-    if automatic and leakage and leakage.gaps:
-        message = f"$key does not cover {', '.join(leakage.gaps)}, so an operator must approve."
-        raise PolicyError(message, key=LIMIT_KEY, value=limit, code="partly_measured")
 
 
 def describe_leakage(plan: JobPlan, leakage: Leakage | None) -> Iterator[str]:
