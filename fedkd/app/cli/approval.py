@@ -83,11 +83,25 @@ def refresh(
 
     if new_budget:
         typer.echo(start_new_budget(folder, reason, confirm, by))
+        _update_application(folder)
         return
     if yes or by or reason:
         raise typer.BadParameter("--yes, --by and --reason need --new-budget.")
     typer.echo(f"Started data version {refresh_data(folder)}. The next job trains a new teacher.")
     typer.echo("Without DP, it could reveal the changed records together with an earlier job.")
+    _update_application(folder)
+
+
+def _update_application(folder: Path) -> None:
+    from fedkd.app.deploy.approval.client_check import application_size
+    from fedkd.app.deploy.approval.data_version import load_settings
+    from fedkd.app.deploy.enrollment import update_application
+    from fedkd.federation.privacy.policy import read_client_policy
+
+    size = application_size(folder, load_settings(folder), read_client_policy(folder))
+    file = update_application(folder, size) if size else None
+    if file:
+        typer.echo(f"Your size is now {size:,}. Send {file} to the coordinator to admit it.")
 
 
 def print_review(lines: Iterable[str]) -> None:

@@ -260,11 +260,23 @@ def rotate_key(folder: Path, invitation: str = "") -> Path:
     return _apply(folder / _NEW_KEY_FILE, read_client_settings(folder).name, invitation)
 
 
+def update_application(folder: Path, num_samples: int) -> Path | None:
+    """Sign a client's application again if it declares another size, and then return its path."""
+    file = folder / APPLICATION_FILE
+    key = folder / NODE_KEY_FILE
+    if not (file.is_file() and key.is_file()):
+        return None
+    application = Application.read(file)
+    if application.num_samples in (None, num_samples):
+        return None
+    return _apply(key, application.name, application.invitation, num_samples)
+
+
 def admit(folder: Path, file: Path, num_samples: int | None = None) -> Roster:
     """Add an application's key to the roster and retire the client's previous key.
 
-    Admitting a client's current key again only changes its agreed size. That defaults to its
-    present one, or else to the size in the application.
+    Admitting a client's current key again only changes its agreed size. That defaults to the size
+    in the application, and for a member's new key or without one, to the present size.
 
     Raises:
         DeployError: If neither a valid invitation nor the client's current key backs the
@@ -275,6 +287,9 @@ def admit(folder: Path, file: Path, num_samples: int | None = None) -> Roster:
     key = application.key
     with _edit_roster(folder) as members:
         current = next((m for m in members if m.name == name and not m.retired), None)
+        if current and current.key == key and num_samples is None:
+            _check_application(folder, application, current)
+            num_samples = application.num_samples
         num_samples = num_samples or (current or application).num_samples
         if num_samples is None:
             message = "The application of $value declares no size."

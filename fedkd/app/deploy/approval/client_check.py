@@ -33,6 +33,22 @@ def public_size(count: int) -> int:
     return max(10, round(count, min(-1, 2 - len(str(count)))))
 
 
+def application_size(folder: Path, settings: ClientSettings, own: ClientPolicy) -> int | None:
+    """Return the size to tell the coordinator, or None if there is none that it may learn.
+
+    That is the declared size. Only a client that has waived DP counts its samples instead.
+    """
+    data = settings.data
+    counts_people = data.group_column and own.unit in (None, "person")
+    declared = (data.num_people if counts_people else None) or data.num_samples
+    if declared or own.epsilon or own.protected_unit or not own.allow_without_dp:
+        return declared
+    try:
+        return _read(PrivateFile.find(folder, "data.path", data.path), settings, uses_dp=False)[0]
+    except DataError:  # The operator may have erased the data. `fedkd check` reports other causes.
+        return None
+
+
 def check_declarations(data: ClientDataConfig, policy: PrivacyPolicy, *, labeled: bool) -> None:
     """Raise :class:`DataError` unless ``client.toml`` declares the facts that DP treats as public.
 
