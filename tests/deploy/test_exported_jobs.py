@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import shutil
 import tomllib
 from pathlib import Path
+from unittest import mock
 
 import pandas as pd
 import pytest
@@ -31,13 +33,16 @@ from fedkd.errors import (
     PolicyError,
     ScenarioError,
 )
+from fedkd.federation.privacy.accountant import compute_epsilon
+from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.policy import read_client_policy
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.roster import read_roster
 from server.run import run_seed
 from tests.deploy.jobs import deployed_client_app, details, server_run
+from tests.deploy.students import download, edit_json
 from tests.errors import events, raises
-from tests.patients import patients
+from tests.patients import PATIENT_SCHEMA, patients
 
 SITES = {name: patients(253, seed) for seed, name in enumerate(("east", "north", "south"))}
 EAST = Path("clients/east")
@@ -222,7 +227,8 @@ def test_own_policy_is_kept_and_its_site_is_named_for_ending_secure_rounds():
         ("", "waive\nno", DeployError, {"code": "no_consent"}),
         (f"{CONSENT} --data absent.csv", None, DeployError, {"key": "--data"}),
         (f"{CONSENT} --data narrow.csv", None, DataError, {}),
-        ("--epsilon 1 --yes --data narrow.csv", None, DataError, {}),
+        ("--epsilon 3 --yes", None, PolicyError, {"key": "--epsilon", "code": "job_without_dp"}),
+        ("", "3\nyes", PolicyError, {"key": "--epsilon", "code": "job_without_dp"}),
     ],
 )
 def test_join_leaves_nothing_without_a_decision_consent_and_valid_data(
@@ -233,6 +239,72 @@ def test_join_leaves_nothing_without_a_decision_consent_and_valid_data(
     with raises(error, **fields):
         join(options, answers)
     assert not list(Path().glob("clients/*"))
+
+
+def test_join_with_a_budget_needs_the_columns_of_the_job():
+    invite("privacy.epsilon=1", "rounds={}")
+    pd.read_csv("east.csv").iloc[:, [0, -1]].to_csv("narrow.csv", index=False)
+    with raises(DataError):
+        join("--epsilon 1 --yes --data narrow.csv")
+    assert not list(Path().glob("clients/*"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("secure", [False, True])
+def test_sites_with_any_budget_complete_a_job_that_is_exported_again_with_dp(secure):
+    invite()
+    with raises(PolicyError, code="job_without_dp"):
+        join("--epsilon 3 --yes")
+    settings = {"data.transfer.max_samples": 400, "student.epochs": 15, "run.baselines": False}
+    if secure:
+        settings |= {"privacy.secure_aggregation": True, "privacy.spare_clients": 0}
+    private = fedkd.fit(SITES, "outcome", epsilon=3, schema=PATIENT_SCHEMA, overrides=settings)
+    shutil.rmtree("job")
+    private.export_job("job")
+    invite()
+    for name, epsilon in zip(SITES, (1, 3, 8), strict=True):
+        collusion = "--max-unmasked-epsilon 20" if secure else ""
+        join(f"--epsilon {epsilon} {collusion} --yes", name=name)
+        cli(f"deploy admit server clients/{name}/application.json")
+    for name in SITES:
+        trust(name)
+    run = deploy(submit())
+    assert not describe_shortfall({"0": run.warnings()})
+    limits = (1, 1, 1) if secure else (1, 3, 3)  # A secure sum has the strictest site's noise.
+    for name, limit in zip(SITES, limits, strict=True):
+        client = Path("clients", name)
+        spent = compute_epsilon(open_budget(client / "state", "").ledger.events, 1e-5)
+        assert 0.9 * limit < spent <= limit
+        assert "votes" in read_client_policy(client).allow
+        assert download(client, run)
+
+
+def test_consent_covers_a_start_from_an_earlier_student_unless_it_predates_that_rule():
+    enroll()
+    job = Job(**dict(submit()) | {"ancestors": ("0" * 16,)}).to_bytes()
+    assert receive_job(EAST, job)
+    north = Path("clients/north")
+    edit_json(north / "state/consent.json", lambda consent: consent.pop("any_parent"))
+    assert not receive_job(north, job)
+
+
+def test_log_says_why_the_consent_does_not_cover_a_job():
+    enroll()
+    with mock.patch("fedkd.app.deploy.approval.decisions.logger") as logger:
+        assert not receive_job(EAST, submit("rounds.count=3").to_bytes())
+    assert logger.warning.call_args.args[-1].code == "other_job"
+
+
+@pytest.mark.parametrize(("options", "size"), [(CONSENT, 317), ("--epsilon 1 --yes", 250)])
+def test_refreshed_application_has_the_new_size_unless_that_is_private(options, size):
+    enroll(*(() if options == CONSENT else ("privacy.epsilon=1", "rounds={}")), east=options)
+    patients(317).to_csv("east.csv", index=False)
+    cli(f"deploy refresh {EAST}")
+    cli(f"deploy admit server {EAST}/application.json")
+    assert read_roster(Path("server")).active["east"].num_samples == size
+    edit_json(EAST / "application.json", lambda values: values.update(num_samples=9999))
+    with raises(DeployError, code="not_invited"):
+        cli(f"deploy admit server {EAST}/application.json")
 
 
 def test_only_the_operator_sets_the_budget_and_accepts_collusion():

@@ -129,6 +129,8 @@ def set_up_client(
         hint = "Ask the coordinator for a new invitation."
         raise DeployError(message, value=invitation.name, code="malformed_job", hint=hint)
     scenario = parse_job(job, folder)
+    if choices.epsilon is not None:
+        _check_job_has_dp(scenario, invitation.name, choices.epsilon)
     values = _client_settings(invitation, job, scenario, choices)
     is_pinned = _pin_label_format(folder, values, invitation)
     _write_settings(folder, values)
@@ -152,6 +154,25 @@ def set_up_client(
         raise DeployError(message, code="no_consent", hint="In a script, consent with --yes.")
     record_consent(folder, job, choices.by)
     return size or None
+
+
+def _check_job_has_dp(scenario: AnyScenario, name: str, epsilon: float) -> None:
+    """Raise :class:`PolicyError` if the job asks a client with a budget for exact releases.
+
+    A job with DP has other steps, which one client cannot choose for the federation. The client
+    would enroll and consent, and then decline the statistics and rounds that the job needs.
+    """
+    if scenario.plan.privacy.for_client(-1, name).protected_unit:
+        return
+    hint = "Topic models have no DP. To take part anyway, join with --without-dp."
+    if isinstance(scenario, Scenario):
+        hint = (
+            f"Ask the coordinator to simulate with `privacy.epsilon = {epsilon:g}` (a table then "
+            "needs a public `schema`), export that job and invite all sites to it. To waive DP "
+            "instead, join with --without-dp."
+        )
+    message = "$key is $value, but the invitation's job has no DP for this client."
+    raise PolicyError(message, key="--epsilon", value=epsilon, code="job_without_dp", hint=hint)
 
 
 def _client_settings(
@@ -324,6 +345,7 @@ def _describe_client(plan: JobPlan, values: Table, size: int) -> Iterator[str]:
         yield "  No job is approved automatically."
     yield f"Your application tells the coordinator your public key and your size, {size:,}."
     yield (
-        "Your consent covers one run of this job with these participants. It takes effect only "
-        "after you have compared the roster with them and started the client."
+        "Your consent covers one run of this job with these participants, which may start from an "
+        "earlier job's student. It takes effect only after you have compared the roster with them "
+        "and started the client."
     )

@@ -159,7 +159,7 @@ def no_statistics_error(clients: Sequence[str]) -> PolicyError:
     return PolicyError(
         f"All {len(clients)} clients decline to send the statistics of a synthetic transfer set.",
         code="no_statistics",
-        hint="Set `privacy.epsilon` if they require DP, or else 'exact_statistics' in `allow` in "
-        "their policies. You can also provide public data, or sample table rows with "
-        "`data.transfer.from = 'schema'`.",
+        hint="If they require DP, set `privacy.epsilon`, and have them list 'votes' in `allow` in "
+        "their policies for its rounds. Otherwise they need 'exact_statistics' there. You can also "
+        "provide public data, or sample table rows with `data.transfer.from = 'schema'`.",
     )
