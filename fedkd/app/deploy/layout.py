@@ -16,7 +16,6 @@ import numpy as np
 from fedkd._utils.files import write_json, write_text
 from fedkd.app.deploy.settings import STATE_DIR, WORK_DIR
 from fedkd.app.deploy.status import JobStatus, describe_disclosure
-from fedkd.app.deploy.students.architecture import check_classifier, require_approved
 from fedkd.app.deploy.students.parent import ParentJob
 from fedkd.app.experiment.prepare import write_scenario, write_server_files
 from fedkd.app.scenario.bound import check_bound_choice
@@ -147,13 +146,16 @@ def _check_warm_start(scenario: Scenario, transfer: Inputs) -> None:
     server = scenario.server
     if not (server and server.warm_start and server.model_path):
         return
+    # This imports scikit-learn and the topic models, which approving a job does not need.
+    from fedkd.app.deploy.students import architecture  # noqa: PLC0415
+
     folder = Path(server.model_path)
     model = parse_model(scenario.student, "student")
     with rescope_error_key("folder", "server.model_path"):
         saved = load_classifier(folder)
     try:
-        require_approved("model", read_metadata(folder).kind, model.model)
-        check_classifier(folder, saved, model, transfer)
+        architecture.require_approved("model", read_metadata(folder).kind, model.model)
+        architecture.check_classifier(folder, saved, model, transfer)
     except ReleaseError as error:
         raise ModelError(
             f"$key is $value, and clients would refuse a student that starts from it. {error}",

@@ -159,7 +159,8 @@ def no_statistics_error(clients: Sequence[str]) -> PolicyError:
     return PolicyError(
         f"All {len(clients)} clients decline to send the statistics of a synthetic transfer set.",
         code="no_statistics",
-        hint="If they require DP, set `privacy.epsilon`, and have them list 'votes' in `allow` in "
-        "their policies for its rounds. Otherwise they need 'exact_statistics' there. You can also "
-        "provide public data, or sample table rows with `data.transfer.from = 'schema'`.",
+        hint="If they require DP, set `privacy.epsilon`. `fedkd deploy review` then shows them "
+        "what to add to `allow` in their policies. Otherwise they need 'exact_statistics' there. "
+        "You can also provide public data, or sample table rows with "
+        "`data.transfer.from = 'schema'`.",
     )

@@ -70,7 +70,7 @@ def check_student(folder: Path, job: ApprovedJob | None) -> None:
             if job:
                 _check_task(student, job)
                 _check_model(folder, student, job)
-        elif job:
+        elif job and not isinstance(job.scenario, Scenario):
             check_topic_model(folder, resolve_student(job.scenario.plan.topics))
     except Exception as error:  # Crafted files can make a loader raise anything.
         if isinstance(error, ReleaseError) or is_disk_error(error):
