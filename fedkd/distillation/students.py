@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 from torch import nn
 
@@ -15,7 +15,13 @@ from fedkd.distillation.inputs import read_inputs, read_typed
 from fedkd.errors import ArgumentError, ArgumentTypeError, ModelError, rescope_error_key
 from fedkd.models import MODELS, Classifier, TrainableModel
 from fedkd.models.base import LearningRate, Patience
-from fedkd.models.modules.adapter import TRANSFORMER_STUDENT, ModuleClassifier, eval_logits
+from fedkd.models.modules.adapter import (
+    TRANSFORMER_STUDENT,
+    ModuleClassifier,
+    check_registered,
+    eval_logits,
+)
+from fedkd.models.modules.copying import copy_module
 from fedkd.pipeline.fitting import min_epochs
 
 
@@ -40,7 +46,11 @@ class ModuleConfig(TrainableModel):
     def build(self, num_classes: int, *, fit_inputs: Any, **_: Any) -> Classifier:
         """Wrap the module after checking its outputs on a few samples."""
         check_outputs(self.model, fit_inputs[:8], num_classes)
+        check_registered(self.model, fit_inputs[:8], "student")
         return ModuleClassifier(num_classes, self.model)
+
+    def __deepcopy__(self, memo: dict[int, Any] | None = None) -> Self:
+        return self.model_copy(update={"model": copy_module(self.model)})
 
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> Classifier:

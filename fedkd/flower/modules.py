@@ -51,4 +51,5 @@ def update_module(scenario: ScenarioLike, run: Path) -> None:
     if isinstance(module, nn.Module):
         folder = find_student_dir(run, None)
         num_classes = len(read_metadata(folder).class_names)
-        ModuleClassifier(num_classes, module.eval()).load_weights(read_weights(folder))
+        module.eval()
+        ModuleClassifier(num_classes, module).load_weights(read_weights(folder))

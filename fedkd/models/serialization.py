@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from safetensors import SafetensorError
+from safetensors import SafetensorError, safe_open
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
@@ -196,10 +196,18 @@ def read_metadata(folder: Path) -> ModelMetadata:
     return ModelMetadata(str(kind), class_names, content)
 
 
-def write_weights(folder: Path, tensors: Mapping[str, Tensor]) -> None:
-    """Write named tensors of any shapes to ``model.safetensors``."""
+def write_weights(
+    folder: Path, tensors: Mapping[str, Tensor], header: dict[str, str] | None = None
+) -> None:
+    """Write named tensors of any shapes, and any ``header`` texts, to ``model.safetensors``."""
     plain = {name: tensor.detach().cpu().contiguous() for name, tensor in tensors.items()}
-    save_file(plain, folder / WEIGHTS_FILE)
+    save_file(plain, folder / WEIGHTS_FILE, header)
+
+
+def read_weights_header(folder: Path) -> dict[str, str]:
+    """Return the ``header`` of a ``model.safetensors`` that :func:`read_weights` accepts."""
+    with safe_open(folder / WEIGHTS_FILE, "pt") as file:
+        return dict(file.metadata() or {})
 
 
 def read_weights(folder: Path) -> dict[str, Tensor]:

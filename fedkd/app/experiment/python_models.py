@@ -18,7 +18,7 @@ from fedkd._utils.session import SESSION_MODULE, Session
 from fedkd._utils.user_code import Function, find_function, register, serialize, short_name
 from fedkd.errors import ArgumentError, ArgumentTypeError, ScenarioError
 from fedkd.models.determinism import fork_rng
-from fedkd.models.modules.adapter import copy_module
+from fedkd.models.modules.copying import copy_module
 from fedkd.models.modules.model import FACTORY_ARGUMENTS, call_factory
 from fedkd.models.tabular.estimator import ESTIMATORS, describe_estimator
 

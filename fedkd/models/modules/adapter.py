@@ -4,27 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from copy import deepcopy
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
 from safetensors.torch import save_model
 from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
 
 from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd._utils.files import write_json
 from fedkd.errors import ArgumentError, ArgumentTypeError
 from fedkd.models.determinism import fork_rng
 from fedkd.models.inputs import LazyRows
+from fedkd.models.modules.copying import copy_module, isolated
 from fedkd.models.runtime import module_device
 from fedkd.models.serialization import METADATA_FILE, WEIGHTS_FILE
 from fedkd.models.training.trainer import EVAL_BATCH_SIZE
 
-ModuleT = TypeVar("ModuleT", bound=nn.Module)
-MAX_COPIED_WEIGHTS = 2**20  # per parameter, since a large one is too slow to copy for each record
 TRANSFORMER_STUDENT = "`{'model': 'transformer', 'name': DIRECTORY_OR_HUB_ID}`"
 TOLERANCE = 1e-5
 
@@ -47,34 +46,6 @@ class RawInputs:
         """
         values = self.values
         return [values[i] for i in indices] if isinstance(values, list) else values[indices]
-
-
-def copy_module(module: ModuleT, shared: Sequence[Tensor] = ()) -> ModuleT:
-    """Copy a module, even with lazy buffers or derived weights, which ``deepcopy`` refuses.
-
-    Args:
-        module: The module.
-        shared: Its tensors, of any shape, that both modules will use.
-    """
-    copies: dict[int, Any] = {id(tensor): tensor for tensor in shared}
-    for layer in module.modules():
-        for value in (*vars(layer).values(), *layer.buffers(recurse=False)):
-            if isinstance(value, nn.UninitializedBuffer):
-                copies[id(value)] = nn.UninitializedBuffer()
-            elif isinstance(value, Tensor) and not value.is_leaf:
-                copies[id(value)] = value.detach().clone()
-    return deepcopy(module, copies)
-
-
-@contextmanager
-def isolated(module: ModuleT) -> Iterator[ModuleT]:
-    """Yield a copy for one private record, which then cannot affect the outputs for later ones.
-
-    Even in evaluation mode, ``forward`` may update running statistics or draw random numbers.
-    """
-    large = [weight for weight in module.parameters() if weight.numel() > MAX_COPIED_WEIGHTS]
-    with fork_rng(0, module_device(module)):
-        yield copy_module(module, shared=large)
 
 
 def to_batch(module: nn.Module, batch: Any, key: str) -> Any:
@@ -112,17 +83,65 @@ def forward(module: nn.Module, batch: Any, key: str) -> Tensor:
 def eval_logits(module: nn.Module, inputs: Any, key: str) -> Tensor:
     """Return a module's logits in evaluation mode, and refuse outputs that are probabilities."""
     batches = (inputs[i : i + EVAL_BATCH_SIZE] for i in range(0, len(inputs), EVAL_BATCH_SIZE))
-    modes = {child: child.training for child in module.modules()}
-    try:
-        with torch.no_grad():
-            logits = torch.cat([forward(module.eval(), b, key).cpu().double() for b in batches])
-    finally:
-        for child, mode in modes.items():
-            child.training = mode
+    with _evaluation_mode(module), torch.no_grad():
+        logits = torch.cat([forward(module, batch, key).cpu().double() for batch in batches])
     if logits.min() >= 0 and (logits.sum(dim=1) - 1).abs().max() < 5e-3:
         message = "$key must return logits, but it returns probabilities. Remove its softmax."
         raise ArgumentError(message, key=key, code="not_logits")
     return logits
+
+
+@contextmanager
+def _evaluation_mode(module: nn.Module) -> Iterator[None]:
+    modes = {child: child.training for child in module.modules()}
+    module.eval()
+    try:
+        yield
+    finally:
+        for child, mode in modes.items():
+            child.training = mode
+
+
+def check_registered(module: nn.Module, batch: Any, key: str) -> None:
+    """Raise :class:`ArgumentError` if the logits depend on weights that no optimizer would get."""
+    with _evaluation_mode(module), fork_rng(0, module_device(module)), torch.enable_grad():
+        # A tensor that each call creates anew, such as an LSTM's initial state, is not a weight.
+        first, second = (_gradient_leaves(forward(module, batch, key)) for _ in range(2))
+    unregistered = (first & second) - {*module.parameters(), *module.buffers()}
+    if unregistered:
+        raise ArgumentError(
+            "$key uses weights of the shapes $value that are not among the module's "
+            "`parameters()`, so they would be neither trained nor saved.",
+            key=key,
+            value=sorted(tuple(weight.shape) for weight in unregistered),
+            code="unregistered_weights",
+            hint="Reach every layer through `self`, and use `nn.ModuleList`, `nn.ModuleDict` or "
+            "`nn.Parameter` instead of a list, dict or tensor. Call `requires_grad_(False)` on "
+            "those that should stay fixed.",
+        )
+
+
+def _gradient_leaves(output: Tensor) -> set[Tensor]:
+    """Return the tensors in which a backward pass from ``output`` would accumulate gradients."""
+    nodes = set()
+    pending = [output.grad_fn]
+    while pending:
+        node = pending.pop()
+        if node is not None and node not in nodes:
+            nodes.add(node)
+            pending += [parent for parent, _ in node.next_functions]
+    return {node.variable for node in nodes if hasattr(node, "variable")}
+
+
+def _freeze_statistics(module: nn.Module) -> None:
+    """Stop the updates of running statistics in each submodule whose parameters are all frozen."""
+    if any(weight.requires_grad for weight in module.parameters()):
+        for child in module.children():
+            _freeze_statistics(child)
+    elif list(module.parameters()):
+        for layer in module.modules():
+            if isinstance(layer, _NormBase):
+                layer.eval()
 
 
 @dataclass(frozen=True)
@@ -144,21 +163,35 @@ class ModuleClassifier:
         return weights
 
     def load_weights(self, weights: Mapping[str, Tensor]) -> None:
-        """Overwrite :attr:`weights` with tensors of the same names and shapes."""
+        """Overwrite :attr:`weights` with tensors of the same shapes, and end in evaluation mode."""
         for name, tensor in self.weights.items():
             tensor.copy_(weights[name])
+        # Some layers, such as LeViT's attention, cache values of the old weights until `train()`.
+        self.module.train()
+        self.module.eval()
 
     def logits(self, inputs: RawInputs, indices: Int64Array) -> Tensor:
         """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
-        self.allow_batch_size(len(indices))
+        self.set_normalization_modes(len(indices))
         return forward(self.module, inputs.batch(indices), "student")
 
-    def allow_batch_size(self, size: int) -> None:
-        """Use running statistics for one sample, on which batch normalization cannot train."""
-        if self.module.training:
-            for child in self.module.modules():
-                if isinstance(child, nn.modules.batchnorm._BatchNorm):
-                    child.train(size > 1)
+    def set_normalization_modes(self, batch_size: int) -> None:
+        """In training, make the normalization layers that cannot train use running statistics.
+
+        These are the frozen ones, and batch normalization on a single sample. A layer that the
+        module's own ``train()`` keeps in evaluation mode stays there.
+        """
+        if not self.module.training:
+            return
+        layers = [layer for layer in self.module.modules() if isinstance(layer, _NormBase)]
+        if any(layer.training for layer in layers):
+            _freeze_statistics(self.module)
+        for layer in layers:
+            if vars(layer).pop("skipped_last_batch", False):
+                layer.train()
+            if batch_size == 1 and layer.training and isinstance(layer, _BatchNorm):
+                layer.eval()
+                vars(layer)["skipped_last_batch"] = True
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the weights for ``safetensors.torch.load_model``, and the class names."""
@@ -216,23 +249,36 @@ def find_head(module: nn.Module, samples: Any) -> nn.Sequential | None:
 
 @torch.no_grad()
 def find_row_mixing(module: nn.Module, samples: Any) -> list[str]:
-    """Name the layers, or else "forward", through which one sample affects another's logits."""
+    """Name the layers, or else "forward", through which samples affect each other in training.
+
+    Privacy does not rest on this, since DP-SGD passes each record alone through an ``isolated``
+    copy. But such a module would then not compute what it was designed to.
+    """
+    module = copy_module(module)
+    module.train()
+    _freeze_statistics(module)
     names = [
         f"{name} ({type(layer).__name__})"
         for name, layer in module.named_modules()
-        if isinstance(layer, nn.modules.batchnorm._BatchNorm)
-        or getattr(layer, "track_running_stats", False)
+        if _uses_batch_statistics(layer)
     ]
 
     def first_logits(batch: Any) -> Tensor:
         with fork_rng(0, next(module.parameters()).device):  # the same dropout masks
-            return forward(copy_module(module).train(), batch, "forward")[0]
+            return forward(copy_module(module), batch, "forward")[0]
 
     repeated = samples.copy()
     repeated[1] = samples[0]
     if names or _is_close(first_logits(samples), first_logits(repeated)):
         return names
     return ["forward"]
+
+
+def _uses_batch_statistics(layer: nn.Module) -> bool:
+    """Whether a layer, in its current mode, normalizes by or keeps the statistics of a batch."""
+    if isinstance(layer, _BatchNorm):
+        return layer.training or layer.running_mean is None
+    return layer.training and bool(vars(layer).get("track_running_stats"))
 
 
 def _is_plain(layer: nn.Linear) -> bool:

@@ -19,6 +19,14 @@ from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.models.vision.classifier import MAX_IMAGE_SIZE, PixelInputs
 
 MAX_SAMPLE_SIZE = 2**26  # values, so that a saved model cannot demand any amount of memory
+# Saved modules hold their outputs on the probes, so a change to these would make them fail to load.
+PROBE_SCALES = (0.25, 0.5, 1.0, 2.0)
+PROBE_TEXTS = (
+    ("This is a very good example, and I like it.", "not what we had hoped for"),
+    ("What time does the train leave on Monday?", "Prices rose by 12% in 2020."),
+    ("The patient has no history of pain.", "please play some new music"),
+    ("It was the worst film of the year!", "They won their first game at home."),
+)
 
 
 class ScaledPixels(PixelInputs):
@@ -88,3 +96,24 @@ class BatchFormat(BaseModel, frozen=True):
         if math.prod(self.shape) > MAX_SAMPLE_SIZE or np.dtype(self.dtype).kind not in "biuf":
             raise ValueError(f"Samples cannot be {self.dtype} arrays of shape {self.shape}.")
         return np.random.default_rng(0).uniform(0, 2, (2, *self.shape)).astype(self.dtype)
+
+    def probes(self) -> list[Any]:
+        """Return made-up batches, the same on every machine, on which to compare two modules.
+
+        Numbers lie in the range of :meth:`example`, which a module has accepted when it was built.
+        Token IDs are thus 0 or 1, which every vocabulary has.
+        """
+        if self.input_type == "pair":
+            return [[texts, texts[::-1]] for texts in PROBE_TEXTS]
+        if not self.shape:
+            return [list(texts) for texts in PROBE_TEXTS]
+        rng = np.random.RandomState(0)  # Unlike a Generator's, its stream is the same in any NumPy.
+        size = (2, *self.shape)
+        if np.dtype(self.dtype).kind == "f":
+            return [rng.uniform(0, scale, size).astype(self.dtype) for scale in PROBE_SCALES]
+        has_pixels = self.dtype == "uint8" and len(self.shape) > 1  # Ones would be almost black.
+        limit = 256 if has_pixels else 2
+        batches = [rng.uniform(0, limit, size).astype(self.dtype) for _ in PROBE_SCALES]
+        for batch in batches:
+            batch[:, 0] = 1  # A sequence must not consist of padding alone.
+        return batches

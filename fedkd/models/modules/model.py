@@ -29,19 +29,28 @@ from fedkd.models.head import capture_inputs, output_layer
 from fedkd.models.inputs import ModelInputs
 from fedkd.models.modules.adapter import (
     ModuleClassifier,
-    copy_module,
+    check_registered,
     eval_logits,
     find_head,
     find_row_mixing,
     forward,
-    isolated,
     to_batch,
 )
 from fedkd.models.modules.batches import BatchFormat
-from fedkd.models.runtime import unwrap
-from fedkd.models.serialization import read_metadata, read_weights, save_classifier
+from fedkd.models.modules.copying import copy_module, isolated
+from fedkd.models.modules.outputs import RecordedOutputs
+from fedkd.models.runtime import module_device, unwrap
+from fedkd.models.serialization import (
+    read_metadata,
+    read_weights,
+    read_weights_header,
+    save_classifier,
+    write_weights,
+)
 from fedkd.models.shallow import DenseNetwork
 
+OUTPUTS_KEY = "fedkd.outputs"  # in the header of the weights file
+TRIAL_WEIGHT_NOISE = 0.01
 FACTORY_ARGUMENTS = ("num_classes", "num_features")
 
 _first_layers: dict[object, object] = {}  # by fingerprinted factory and its arguments
@@ -118,6 +127,9 @@ class ModuleModel(TrainableModel):
             rows = np.arange(len(samples))
             classifier.logits(inputs, rows)
             eval_logits(classifier.module, inputs.batch(rows), "forward")
+            check_registered(classifier.module, inputs.batch(rows), "forward")
+            trial = "of saving and loading"
+            self._check_reloading(classifier, inputs.batch(rows))
             if step := self.step_config.training_step:
                 trial = "call with `(module, inputs, loss_fn)`"
                 key = f"{key}.training_step"
@@ -134,6 +146,30 @@ class ModuleModel(TrainableModel):
                 hint=str(error) if is_ours else f"{type(error).__name__}: {error}",
             ) from error
 
+    @torch.no_grad()
+    def _check_reloading(self, classifier: FactoryClassifier, public_batch: Any) -> None:
+        """Imitate training, and raise ``ModelError`` unless the weights then restore the module."""
+        module = classifier.module
+        with fork_rng(0, module_device(module)):
+            module.train()
+            for weight in module.parameters():  # A layer that starts at zero would hide its inputs.
+                if weight.requires_grad and not nn.parameter.is_lazy(weight):
+                    weight.add_(torch.randn_like(weight), alpha=TRIAL_WEIGHT_NOISE)
+            if self.training_step is None:  # A step may pass other arguments in training mode.
+                classifier.set_normalization_modes(len(public_batch))
+                module(to_batch(module, public_batch, "forward"))
+            module.eval()
+            loaded = self._build(classifier.num_classes, classifier.format)
+        loaded.restore(classifier.weights, classifier.layer_types)
+        outputs = RecordedOutputs.record(module, [public_batch], portable=False)
+        if outputs and not outputs.matches(loaded.module, [public_batch]):
+            raise ModelError(
+                "A new module with the same `state_dict` computes other outputs.",
+                code="unsaved_state",
+                hint="Store every random or updated value with a persistent `register_buffer`, "
+                "and lists of layers in an `nn.ModuleList`.",
+            )
+
     def check_dp_sgd(self, samples: Sequence[Any]) -> list[str]:
         """Warn of layers that DP-SGD leaves frozen, or raise ``ModelError`` with all obstacles."""
         classifier = self.build(2, seed=0, public_inputs=samples)
@@ -147,7 +183,10 @@ class ModuleModel(TrainableModel):
             errors.append(ModelError(message, key="teacher.training_step", value=step, hint=hint))
         if layers := find_row_mixing(classifier.module, classifier.format.example()):
             message = f"DP-SGD cannot train the $key {name!r}, which mixes samples in $value."
-            hint = f"Use GroupNorm or LayerNorm, {other}"
+            hint = (
+                "Use GroupNorm or LayerNorm, freeze a pretrained BatchNorm that has running "
+                f"statistics with `requires_grad_(False)`, {other}"
+            )
             errors.append(ModelError(message, key="teacher", value=layers, hint=hint))
         if not isinstance(classifier, LinearHeadClassifier):
             message = "DP-SGD trains the final linear layers, but the $key $value has none."
@@ -196,16 +235,8 @@ class ModuleModel(TrainableModel):
         saved = read_metadata(folder)
         config = cls(factory=saved.values["factory"])
         classifier = config._build(len(saved.class_names), BatchFormat(**saved.values["format"]))
-        weights = read_weights(folder)
-        has_same_layers = classifier.layer_types == saved.values["layers"]
-        if not has_same_layers or _shapes(weights) != _shapes(classifier.weights):
-            raise ModelError(
-                "The $key $value builds other layers than the saved model has.",
-                key="factory",
-                value=short_name(config.factory),
-                hint="Register the version with which it was trained.",
-            )
-        classifier.load_weights(weights)
+        classifier.restore(read_weights(folder), saved.values["layers"])
+        classifier.check_outputs(read_weights_header(folder).get(OUTPUTS_KEY))
         return classifier
 
     @property
@@ -219,9 +250,23 @@ class ModuleModel(TrainableModel):
     def _build(self, num_classes: int, batches: BatchFormat) -> FactoryClassifier:
         example = batches.example()
         sizes = {"num_features": math.prod(batches.shape)} if batches.shape else {}
-        # Layers that a factory reuses would otherwise carry one client's training to the next.
-        module = copy_module(call_factory(self._factory, num_classes=num_classes, **sizes))
-        head = find_head(module.eval(), example)  # This also initializes lazy layers.
+        factory = self._factory
+        try:
+            # Layers that a factory reuses would otherwise carry one client's training to the next.
+            module = copy_module(call_factory(factory, num_classes=num_classes, **sizes))
+        except StructuredError:
+            raise
+        except Exception as error:  # The user's code can raise anything.
+            raise ModelError(
+                f"The $key $value failed to build a module ({type(error).__name__}: {error}).",
+                key="factory",
+                value=short_name(self.factory),
+                code="module_failed",
+                hint="If you have redefined it since the run, as in a notebook, pass it to fedkd "
+                "again. Write `super().__init__()` without arguments, which survives that.",
+            ) from error
+        module.eval()  # An overridden `train()` often returns None, so calls are never chained.
+        head = find_head(module, example)  # This also initializes lazy layers.
         parts = (num_classes, module.to(default_device()), self.factory, batches)
         return FactoryClassifier(*parts) if head is None else LinearHeadClassifier(*parts, head)
 
@@ -273,9 +318,51 @@ class FactoryClassifier(ModuleClassifier):
         """Save the class names and every tensor, even those that layers share."""
         weights = {name: tensor.clone() for name, tensor in self.weights.items()}
         values = {"format": self.format.model_dump(), "layers": self.layer_types}
-        save_classifier(
-            self, folder, class_names, "module", weights, factory=self.factory, **values
-        )
+        save_classifier(self, folder, class_names, "module", None, factory=self.factory, **values)
+        # The header is no part of the architecture hash. Clients also drop it from the weights that
+        # they receive in a round, so a coordinator cannot use it to make them fail.
+        outputs = self.record_outputs()
+        write_weights(folder, weights, {OUTPUTS_KEY: outputs} if outputs else None)
+
+    def restore(self, weights: dict[str, Tensor], layer_types: list[str]) -> None:
+        """Load the weights of a saved module, or raise ``ModelError`` if it has other layers."""
+        if layer_types != self.layer_types or _shapes(weights) != _shapes(self.weights):
+            raise ModelError(
+                "The $key $value builds other layers than the saved model has.",
+                key="factory",
+                value=short_name(self.factory),
+                hint="Register the version with which it was trained.",
+            )
+        self.load_weights(weights)
+
+    def record_outputs(self) -> str | None:
+        """Return the outputs on made-up inputs as JSON, or None if they are not repeatable."""
+        outputs = RecordedOutputs.record(self.module, self.format.probes(), portable=True)
+        return outputs.model_dump_json() if outputs else None
+
+    def check_outputs(self, recorded: str | None) -> None:
+        """Raise ``ModelError`` if the outputs have changed since :meth:`record_outputs`."""
+        if recorded is None:
+            return
+        outputs = RecordedOutputs.model_validate_json(recorded)
+        if not outputs.matches(self.module, self.format.probes()):
+            raise ModelError(
+                "The module of the $key $value computes other outputs than when it was saved.",
+                key="factory",
+                value=short_name(self.factory),
+                code="changed_outputs",
+                hint="Restore the code and the variables with which it was trained. If it has "
+                "random values, store them with `register_buffer` and train it again.",
+            )
+
+    def __getstate__(self) -> dict[str, Any]:
+        # A pickle only names the module's class, whose code and global variables can change too.
+        return vars(self) | {OUTPUTS_KEY: self.record_outputs()}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        recorded = state.pop(OUTPUTS_KEY, None)
+        vars(self).update(state)
+        self.check_outputs(recorded)
 
 
 @dataclass(frozen=True)
@@ -311,7 +398,7 @@ def _custom_loss(
     """Call a user's training step with the loss of the current phase, as a function of logits."""
     inner = unwrap(classifier)
     assert isinstance(inner, FactoryClassifier), "only this model type has the setting"
-    inner.allow_batch_size(len(indices))
+    inner.set_normalization_modes(len(indices))
     layer = output_layer(inner.module)
     losses = []
     with ExitStack() as stack:

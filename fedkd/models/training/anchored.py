@@ -54,7 +54,8 @@ def _train_without_noise(module: nn.Module) -> None:
     for child in module.modules():
         # Neither cuDNN's backward pass nor gradient checkpointing runs in evaluation mode.
         is_checkpointed = bool(getattr(child, "gradient_checkpointing", False))
-        child.training = isinstance(child, nn.RNNBase) or is_checkpointed
+        uses_cudnn = isinstance(child, nn.RNNBase) and module_device(child).type == "cuda"
+        child.training = uses_cudnn or is_checkpointed
 
 
 @dataclass(frozen=True)
@@ -121,13 +122,18 @@ class AnchoredTask:
             cache_dir=cache_dir,
         )
         layer = output_layer(correction.module)
-        for weight in () if layer is None else layer.parameters():
-            weight.detach().zero_()
+        head = [] if layer is None else list(layer.parameters())
         inputs = self._featurize(correction)
         anchor = offsets[: len(self.queries)]
+        # The correction must start at zero. A frozen layer of zeros would block every gradient.
+        if all(weight.requires_grad for weight in head):
+            for weight in head:
+                weight.detach().zero_()
+        else:
+            offsets = offsets - predict_logits(correction, inputs)
         self._fit(correction, inputs, settings, anchor, offsets)
         change = predict_logits(correction, self._queries(inputs))
-        return softmax(anchor + change, ANCHOR_TEMPERATURE)
+        return softmax(offsets[: len(self.queries)] + change, ANCHOR_TEMPERATURE)
 
     def _newton_step(self, offsets: Float64Array, settings: EstimatorModel) -> Float64Array:
         """Regress each class's working response, as in LogitBoost (Friedman et al., 2000).

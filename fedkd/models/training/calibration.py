@@ -25,6 +25,7 @@ from fedkd.models.base import Classifier
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
 from fedkd.models.head import output_layer_among
 from fedkd.models.inputs import ModelInputs
+from fedkd.models.modules.adapter import ModuleClassifier
 from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training import trainer
@@ -101,8 +102,8 @@ def apply_calibration(
         for parameter, original in zip(parameters, originals, strict=True):
             parameter.detach().copy_(original)
         raise ModelError(
-            "The student ($value) cannot be calibrated, because it does not end in a linear layer "
-            "with a bias.",
+            "The student ($value) cannot be calibrated, because it does not end in a trainable "
+            "linear layer with a bias.",
             key="student",
             value=type(classifier).__name__,
             hint="Use another model, or set the method's `calibration` to 'none'.",
@@ -130,7 +131,7 @@ def fold_calibration(classifier: Classifier, calibration: Calibration) -> Classi
 
 
 def _output_layer(classifier: Classifier) -> nn.Linear | SparseEmbeddingBag | None:
-    """Return the last layer that has as many outputs as the network."""
+    """Return the last layer that has as many outputs as the network, unless the user froze it."""
     if isinstance(classifier, MarginalizedClassifier):
         classifier = classifier.inner
     layers = [
@@ -139,7 +140,9 @@ def _output_layer(classifier: Classifier) -> nn.Linear | SparseEmbeddingBag | No
         if (isinstance(layer, nn.Linear) and layer.out_features == classifier.num_classes)
         or (isinstance(layer, SparseEmbeddingBag) and len(layer.bias) == classifier.num_classes)
     ]
-    return output_layer_among(layers)
+    last = output_layer_among(layers)
+    is_frozen = last is not None and not all(p.requires_grad for p in last.parameters())
+    return None if is_frozen and isinstance(classifier, ModuleClassifier) else last
 
 
 def _output_offsets(intercepts: tuple[float, ...], layout: OutputLayout) -> torch.Tensor:

@@ -169,7 +169,11 @@ class ProximalSGD(Optimizer):
             weights: The global weights, with the names and shapes of ``self.weights``.
             mu: Strength μ of FedProx's proximal term. 0 gives plain SGD.
         """
-        loaded = [value.copy_(weights[name]) for name, value in self.weights.items()]
+        loaded = self.weights.values()
+        for name, value in self.weights.items():
+            # The average of an integer buffer, such as position IDs, can be just below the integer.
+            would_truncate = weights[name].is_floating_point() and not value.is_floating_point()
+            value.copy_(weights[name].round() if would_truncate else weights[name])
         self._anchors = [(w, w.clone()) for w in loaded if mu and w.is_floating_point()]
         self._shrinkage = 1 - 1 / (1 + self._learning_rate * mu)
 

@@ -257,7 +257,8 @@ def evaluating(classifier: Classifier) -> Iterator[int]:
     """Switch to evaluation mode without gradients, and yield the evaluation batch size."""
     size = classifier_option(classifier, "eval_batch_size")
     key = "model.eval_batch_size" if size else "model"
-    with use_hardware(classifier.module.eval(), key), torch.no_grad():
+    classifier.module.eval()
+    with use_hardware(classifier.module, key), torch.no_grad():
         yield size or EVAL_BATCH_SIZE
 
 

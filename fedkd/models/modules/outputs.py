@@ -1,0 +1,115 @@
+"""Recorded outputs, which show whether a loaded module still computes the same function.
+
+Only a module's ``state_dict`` is saved. Its outputs also depend on its code, on the variables that
+this reads and on its other attributes, any of which can differ when it is loaded.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, Self
+
+import numpy as np
+import torch
+from pydantic import BaseModel
+from torch import nn
+
+from fedkd._utils.arrays import Float64Array
+from fedkd.models.determinism import fork_rng
+from fedkd.models.modules.adapter import forward
+from fedkd.models.modules.copying import isolated
+from fedkd.models.runtime import module_device
+
+# Tolerances are fractions of the largest logit.
+LOCAL_TOLERANCE = 1e-5
+PORTABLE_TOLERANCE = 1e-2  # GPUs convolve float32 in TensorFloat-32, whose epsilon is 1e-3.
+HALF_PRECISION_EPSILONS = 10  # the same margin, for modules in float16 or bfloat16
+MIN_SCALE = 0.1  # Logits near zero are differences of larger terms, and have their rounding errors.
+MAX_CHANGED_FRACTION = 0.25  # Rounding can flip a sample's hard decision, such as a top-k routing.
+
+
+class RecordedOutputs(BaseModel, frozen=True):
+    """A module's logits in evaluation mode, on inputs that must not be private.
+
+    Attributes:
+        logits: One list per sample.
+        tolerance: The rounding error to allow, as a fraction of the largest logit.
+    """
+
+    logits: list[list[float]]
+    tolerance: float
+
+    @classmethod
+    def record(cls, module: nn.Module, batches: Sequence[Any], *, portable: bool) -> Self | None:
+        """Record the outputs, or return None if the module itself cannot repeat them.
+
+        This raises no error, since that could depend on weights from private samples.
+
+        Args:
+            module: The module, which is not changed.
+            batches: Arguments of its ``forward``.
+            portable: Whether they must hold on other machines. Those round differently, and draw
+                other random numbers from the same seed, as for Monte Carlo dropout.
+        """
+        try:
+            with isolated(module) as copy:
+                first = _logits(copy, batches, seed=0)
+                second = _logits(copy, batches, seed=1 if portable else 0)
+        except Exception:  # The user's code may reject made-up inputs in any way.
+            return None
+        tolerance = PORTABLE_TOLERANCE if portable else LOCAL_TOLERANCE
+        is_repeatable = (_relative_errors(second, first) <= tolerance / 100).all()
+        if not is_repeatable:
+            return None
+        return cls(logits=first.tolist(), tolerance=max(tolerance, _rounding_error(module)))
+
+    def matches(self, module: nn.Module, batches: Sequence[Any]) -> bool:
+        """Return whether a module computes these outputs from the same batches."""
+        with isolated(module) as copy:
+            logits = _logits(copy, batches, seed=0)
+        expected = np.array(self.logits)
+        if logits.shape != expected.shape:
+            return False
+        tolerance = max(self.tolerance, _rounding_error(module))
+        is_close = _relative_errors(logits, expected) <= tolerance
+        return bool(np.mean(~is_close) <= MAX_CHANGED_FRACTION)
+
+
+def _logits(module: nn.Module, batches: Sequence[Any], *, seed: int) -> Float64Array:
+    """Return the logits of all batches without autocast, shape (num_samples, num_classes)."""
+    device = module_device(module)
+    module.eval()
+    no_autocast = torch.autocast(device.type if device.type != "meta" else "cpu", enabled=False)
+    with _seeded(seed, device), no_autocast, torch.no_grad():
+        logits = torch.cat([forward(module, batch, "forward").cpu() for batch in batches])
+    return logits.double().numpy()
+
+
+@contextmanager
+def _seeded(seed: int, device: torch.device) -> Iterator[None]:
+    """Seed the global generators of PyTorch, NumPy and Python, and restore them on exit."""
+    python_state = random.getstate()
+    numpy_state = np.random.get_state()
+    random.seed(seed)
+    np.random.seed(seed)
+    try:
+        with fork_rng(seed, device):
+            yield
+    finally:
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)
+
+
+def _relative_errors(logits: Float64Array, expected: Float64Array) -> Float64Array:
+    """Return each sample's largest error, shape (num_samples,), or NaN for non-finite logits."""
+    scale = max(np.abs(expected).max(), MIN_SCALE)
+    with np.errstate(all="ignore"):
+        return np.asarray(np.abs(logits - expected).max(axis=1) / scale)
+
+
+def _rounding_error(module: nn.Module) -> float:
+    """Return the tolerance that the least precise of a module's parameters needs."""
+    dtypes = {weight.dtype for weight in module.parameters() if weight.is_floating_point()}
+    return HALF_PRECISION_EPSILONS * max((torch.finfo(dtype).eps for dtype in dtypes), default=0)
