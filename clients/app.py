@@ -41,6 +41,7 @@ from fedkd.federation.protocol.request_fields import CheckedFields
 from fedkd.federation.releases.steps import StatisticSums
 from fedkd.federation.requests import request_kind
 from fedkd.federation.schedule import Step
+from fedkd.models.modules.outputs import only_log_changed_outputs
 from fedkd.models.training.checkpoints import checkpointing
 
 from .client import Client, load_client
@@ -140,6 +141,7 @@ def _handle(handler: Handler, client: Client, fields: Fields) -> Release | Recor
     with (
         bypass_memory_caches() if hides_timing else nullcontext(),
         use_runtime(client.config.runtime),
+        only_log_changed_outputs(enabled=client.config.deployed),
         checkpointing(client.folder, inputs),
         rescope_error_key("model", "teacher"),
     ):

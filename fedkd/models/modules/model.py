@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -38,7 +38,7 @@ from fedkd.models.modules.adapter import (
 )
 from fedkd.models.modules.batches import BatchFormat
 from fedkd.models.modules.copying import copy_module, isolated
-from fedkd.models.modules.outputs import RecordedOutputs
+from fedkd.models.modules.outputs import RecordedOutputs, report_changed_outputs
 from fedkd.models.runtime import module_device, unwrap
 from fedkd.models.serialization import (
     read_metadata,
@@ -127,9 +127,9 @@ class ModuleModel(TrainableModel):
             rows = np.arange(len(samples))
             classifier.logits(inputs, rows)
             eval_logits(classifier.module, inputs.batch(rows), "forward")
-            check_registered(classifier.module, inputs.batch(rows), "forward")
+            check_registered(classifier.module, classifier.format.example(), "forward")
             trial = "of saving and loading"
-            self._check_reloading(classifier, inputs.batch(rows))
+            self._check_reloading(classifier)
             if step := self.step_config.training_step:
                 trial = "call with `(module, inputs, loss_fn)`"
                 key = f"{key}.training_step"
@@ -147,28 +147,30 @@ class ModuleModel(TrainableModel):
             ) from error
 
     @torch.no_grad()
-    def _check_reloading(self, classifier: FactoryClassifier, public_batch: Any) -> None:
+    def _check_reloading(self, classifier: FactoryClassifier) -> None:
         """Imitate training, and raise ``ModelError`` unless the weights then restore the module."""
         module = classifier.module
+        example = classifier.format.example()
         with fork_rng(0, module_device(module)):
             module.train()
             for weight in module.parameters():  # A layer that starts at zero would hide its inputs.
                 if weight.requires_grad and not nn.parameter.is_lazy(weight):
                     weight.add_(torch.randn_like(weight), alpha=TRIAL_WEIGHT_NOISE)
-            if self.training_step is None:  # A step may pass other arguments in training mode.
-                classifier.set_normalization_modes(len(public_batch))
-                module(to_batch(module, public_batch, "forward"))
+            classifier.set_normalization_modes(len(example))
+            with suppress(Exception):  # Training may need real samples, or a step's arguments.
+                module(to_batch(module, example, "forward"))
             module.eval()
             loaded = self._build(classifier.num_classes, classifier.format)
         loaded.restore(classifier.weights, classifier.layer_types)
-        outputs = RecordedOutputs.record(module, [public_batch], portable=False)
-        if outputs and not outputs.matches(loaded.module, [public_batch]):
-            raise ModelError(
-                "A new module with the same `state_dict` computes other outputs.",
-                code="unsaved_state",
-                hint="Store every random or updated value with a persistent `register_buffer`, "
-                "and lists of layers in an `nn.ModuleList`.",
-            )
+        for batch in (example, *classifier.format.probes()):
+            outputs = RecordedOutputs.record(module, [batch], portable=False)
+            if outputs and not outputs.matches(loaded.module, [batch]):
+                raise ModelError(
+                    "A new module with the same `state_dict` computes other outputs.",
+                    code="unsaved_state",
+                    hint="Store every random or updated value with a persistent "
+                    "`register_buffer`, and lists of layers in an `nn.ModuleList`.",
+                )
 
     def check_dp_sgd(self, samples: Sequence[Any]) -> list[str]:
         """Warn of layers that DP-SGD leaves frozen, or raise ``ModelError`` with all obstacles."""
@@ -254,7 +256,7 @@ class ModuleModel(TrainableModel):
         try:
             # Layers that a factory reuses would otherwise carry one client's training to the next.
             module = copy_module(call_factory(factory, num_classes=num_classes, **sizes))
-        except StructuredError:
+        except (StructuredError, MemoryError, torch.OutOfMemoryError):
             raise
         except Exception as error:  # The user's code can raise anything.
             raise ModelError(
@@ -262,8 +264,8 @@ class ModuleModel(TrainableModel):
                 key="factory",
                 value=short_name(self.factory),
                 code="module_failed",
-                hint="If you have redefined it since the run, as in a notebook, pass it to fedkd "
-                "again. Write `super().__init__()` without arguments, which survives that.",
+                hint="Check that it runs on its own. A class that a notebook defines again must "
+                "call `super().__init__()` without arguments.",
             ) from error
         module.eval()  # An overridden `train()` often returns None, so calls are never chained.
         head = find_head(module, example)  # This also initializes lazy layers.
@@ -346,14 +348,7 @@ class FactoryClassifier(ModuleClassifier):
             return
         outputs = RecordedOutputs.model_validate_json(recorded)
         if not outputs.matches(self.module, self.format.probes()):
-            raise ModelError(
-                "The module of the $key $value computes other outputs than when it was saved.",
-                key="factory",
-                value=short_name(self.factory),
-                code="changed_outputs",
-                hint="Restore the code and the variables with which it was trained. If it has "
-                "random values, store them with `register_buffer` and train it again.",
-            )
+            report_changed_outputs(short_name(self.factory))
 
     def __getstate__(self) -> dict[str, Any]:
         # A pickle only names the module's class, whose code and global variables can change too.

@@ -6,9 +6,11 @@ this reads and on its other attributes, any of which can differ when it is loade
 
 from __future__ import annotations
 
+import logging
 import random
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any, Self
 
 import numpy as np
@@ -17,6 +19,7 @@ from pydantic import BaseModel
 from torch import nn
 
 from fedkd._utils.arrays import Float64Array
+from fedkd.errors import ModelError
 from fedkd.models.determinism import fork_rng
 from fedkd.models.modules.adapter import forward
 from fedkd.models.modules.copying import isolated
@@ -28,6 +31,37 @@ PORTABLE_TOLERANCE = 1e-2  # GPUs convolve float32 in TensorFloat-32, whose epsi
 HALF_PRECISION_EPSILONS = 10  # the same margin, for modules in float16 or bfloat16
 MIN_SCALE = 0.1  # Logits near zero are differences of larger terms, and have their rounding errors.
 MAX_CHANGED_FRACTION = 0.25  # Rounding can flip a sample's hard decision, such as a top-k routing.
+
+_only_logs_changes = ContextVar("only_logs_changes", default=False)
+
+
+@contextmanager
+def only_log_changed_outputs(*, enabled: bool) -> Iterator[None]:
+    """Let modules with changed outputs load, for a deployed client that answers a request.
+
+    One private sample can change a value that a teacher does not save, such as a running maximum.
+    The coordinator would learn of that sample if the teacher then failed to load.
+    """
+    token = _only_logs_changes.set(enabled)
+    try:
+        yield
+    finally:
+        _only_logs_changes.reset(token)
+
+
+def report_changed_outputs(factory: str) -> None:
+    """Raise ``ModelError`` for a factory's module, except in :func:`only_log_changed_outputs`."""
+    error = ModelError(
+        "The module of the $key $value computes other outputs than when it was saved.",
+        key="factory",
+        value=factory,
+        code="changed_outputs",
+        hint="Restore the code and the variables with which it was trained. If it has random or "
+        "updated values, store them with `register_buffer` and train it again.",
+    )
+    if not _only_logs_changes.get():
+        raise error
+    logging.getLogger(__name__).warning("%s", error)
 
 
 class RecordedOutputs(BaseModel, frozen=True):
@@ -67,8 +101,13 @@ class RecordedOutputs(BaseModel, frozen=True):
 
     def matches(self, module: nn.Module, batches: Sequence[Any]) -> bool:
         """Return whether a module computes these outputs from the same batches."""
-        with isolated(module) as copy:
-            logits = _logits(copy, batches, seed=0)
+        try:
+            with isolated(module) as copy:
+                logits = _logits(copy, batches, seed=0)
+        except (MemoryError, torch.OutOfMemoryError):
+            raise
+        except Exception:  # The recorded module accepted these batches.
+            return False
         expected = np.array(self.logits)
         if logits.shape != expected.shape:
             return False
@@ -81,7 +120,8 @@ def _logits(module: nn.Module, batches: Sequence[Any], *, seed: int) -> Float64A
     """Return the logits of all batches without autocast, shape (num_samples, num_classes)."""
     device = module_device(module)
     module.eval()
-    no_autocast = torch.autocast(device.type if device.type != "meta" else "cpu", enabled=False)
+    has_autocast = torch.amp.autocast_mode.is_autocast_available(device.type)
+    no_autocast = torch.autocast(device.type if has_autocast else "cpu", enabled=False)
     with _seeded(seed, device), no_autocast, torch.no_grad():
         logits = torch.cat([forward(module, batch, "forward").cpu() for batch in batches])
     return logits.double().numpy()
