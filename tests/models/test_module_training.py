@@ -84,6 +84,12 @@ def test_layer_behind_a_closure_is_trained_in_the_copy_only(kind):
     assert shared.hidden.weight.grad is None
 
 
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_torchscript_module_trains_exactly_its_trainable_layers():
+    layers = nn.Sequential(nn.BatchNorm1d(2).requires_grad_(False), nn.Flatten(), nn.Linear(10, 2))
+    assert changed_by_training(lambda: torch.jit.script(layers)) == {"2"}
+
+
 def test_tuning_trial_gets_its_own_closures():
     trial = deepcopy(ModuleConfig(model=indirect("self"))).model
     trial(torch.tensor(X)).sum().backward()

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from safetensors.torch import save_model
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
+from torch.nn.modules.batchnorm import _BatchNorm
 
 from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd._utils.files import write_json
@@ -139,9 +139,13 @@ def _freeze_statistics(module: nn.Module) -> None:
         for child in module.children():
             _freeze_statistics(child)
     elif list(module.parameters()):
-        for layer in module.modules():
-            if isinstance(layer, _NormBase):
-                layer.eval()
+        for layer in _normalization_layers(module):
+            layer.eval()
+
+
+def _normalization_layers(module: nn.Module) -> list[nn.Module]:
+    """Return the batch and instance normalization layers, even those in TorchScript."""
+    return [layer for layer in module.modules() if "running_mean" in layer._buffers]
 
 
 @dataclass(frozen=True)
@@ -183,7 +187,7 @@ class ModuleClassifier:
         """
         if not self.module.training:
             return
-        layers = [layer for layer in self.module.modules() if isinstance(layer, _NormBase)]
+        layers = _normalization_layers(self.module)
         if any(layer.training for layer in layers):
             _freeze_statistics(self.module)
         for layer in layers:

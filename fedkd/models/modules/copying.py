@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from functools import partial
+from operator import attrgetter
 from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any, TypeVar
 
@@ -41,6 +42,9 @@ def copy_module(module: ModuleT, shared: Sequence[Tensor] = ()) -> ModuleT:
     if functions:
         _copy_functions(functions, module, copies)
     copied = deepcopy(module, copies)
+    for name, weight in copied.named_parameters():
+        if not isinstance(weight, nn.Parameter):  # TorchScript's clones would get no gradients.
+            weight.detach_().requires_grad_(attrgetter(name)(module).requires_grad)
     # `deepcopy` binds a method, such as a replaced `forward`, to the copy but keeps its function.
     for layer in copied.modules():
         for name, value in vars(layer).items():

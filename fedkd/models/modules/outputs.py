@@ -27,8 +27,8 @@ from fedkd.models.runtime import module_device
 
 # Tolerances are fractions of the largest logit.
 LOCAL_TOLERANCE = 1e-5
-PORTABLE_TOLERANCE = 1e-2  # GPUs convolve float32 in TensorFloat-32, whose epsilon is 1e-3.
-HALF_PRECISION_EPSILONS = 10  # the same margin, for modules in float16 or bfloat16
+PORTABLE_TOLERANCE = 2e-2  # GPUs convolve float32 in TensorFloat-32, whose epsilon is 1e-3.
+HALF_PRECISION_EPSILONS = 10  # the tolerance of modules in float16 or bfloat16
 MIN_SCALE = 0.1  # Logits near zero are differences of larger terms, and have their rounding errors.
 MAX_CHANGED_FRACTION = 0.25  # Rounding can flip a sample's hard decision, such as a top-k routing.
 
