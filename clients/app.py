@@ -41,6 +41,7 @@ from fedkd.federation.protocol.request_fields import CheckedFields
 from fedkd.federation.releases.steps import StatisticSums
 from fedkd.federation.requests import request_kind
 from fedkd.federation.schedule import Step
+from fedkd.models.modules.outputs import only_log_changed_outputs
 from fedkd.models.training.checkpoints import checkpointing
 from fedkd.models.training.divergence import tolerate_divergence
 
@@ -142,6 +143,7 @@ def _handle(handler: Handler, client: Client, fields: Fields) -> Release | Recor
         bypass_memory_caches() if hides_timing else nullcontext(),
         tolerate_divergence() if client.config.deployed else nullcontext(),
         use_runtime(client.config.runtime),
+        only_log_changed_outputs(enabled=client.config.deployed),
         checkpointing(client.folder, inputs),
         rescope_error_key("model", "teacher"),
     ):
