@@ -18,6 +18,8 @@ import pyarrow.parquet as pq
 from fedkd._utils.files import hash_file, write_secret
 from fedkd._utils.frames import is_dataframe, to_pandas, with_index_columns
 from fedkd._utils.imports import import_optional
+from fedkd.data.datasets.conversion import ClassColumn, class_column
+from fedkd.data.datasets.items import is_arrow_dataset
 from fedkd.data.partition import numbered_clients
 from fedkd.data.schema import DataSchema
 from fedkd.errors import ArgumentError, ArgumentTypeError
@@ -25,8 +27,7 @@ from fedkd.errors import ArgumentError, ArgumentTypeError
 
 def is_frame(value: Any) -> bool:
     """Return whether ``value`` is a pandas, polars or Arrow table or a Hugging Face Dataset."""
-    is_dataset = hasattr(value, "features") and hasattr(value, "num_rows")  # avoids a slow import
-    return is_dataset or is_dataframe(value)
+    return is_arrow_dataset(value) or is_dataframe(value)
 
 
 def client_frames(source: Any) -> dict[str, Any]:
@@ -42,6 +43,8 @@ def client_frames(source: Any) -> dict[str, Any]:
 @dataclass
 class FrameWriter:
     """Saves datasets under a hash of their content, so that changed data start a new run.
+
+    A Dataset must have been through ``read_dataset``, since only its stored cells are saved.
 
     Attributes:
         root: Directory of all snapshots.
@@ -117,7 +120,8 @@ class FrameWriter:
         frame = with_index_columns(to_pandas(frame), self.index_columns)
         if is_dataframe(frame):
             columns = list(frame.items())
-            metadata = None
+            classes = class_column(frame)
+            metadata = _class_label_metadata(classes) if classes else None
         else:
             embed_images = import_optional("datasets.table").embed_table_storage
             table = embed_images(frame.with_format("arrow")[:])
@@ -134,6 +138,12 @@ class FrameWriter:
         buffer = pa.BufferOutputStream()
         pq.write_table(table.combine_chunks(), buffer)
         return bytes(buffer.getvalue())
+
+
+def _class_label_metadata(classes: ClassColumn) -> dict[str, str]:
+    """Return the Parquet metadata with which Hugging Face declares a ``ClassLabel``."""
+    features = {classes.column: {"_type": "ClassLabel", "names": classes.names}}
+    return {"huggingface": json.dumps({"info": {"features": features}})}
 
 
 def _to_arrow(column: Any, name: str, key: str, *, is_table: bool) -> Any:

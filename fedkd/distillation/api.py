@@ -35,6 +35,7 @@ from fedkd.data.coverage.findings import Summary
 from fedkd.data.labels import LabelSpec, pos_label_index
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.base import Inputs
+from fedkd.data.types.spec import column_names
 from fedkd.distillation.augmentation import (
     AugmentedSet,
     augment,
@@ -445,7 +446,7 @@ def _generator_inputs(generator: Generator | None, transfer: Any, samples: Any) 
     schema = getattr(generator and generator.kind, "schema", None)
     if schema is None or isinstance(transfer, Inputs):
         return transfer if isinstance(transfer, Inputs | np.ndarray) else samples
-    if not isinstance(transfer, pd.DataFrame):
+    if column_names(transfer) is None:
         transfer = pd.DataFrame(np.asarray(transfer), columns=schema.names)
     return read_declared(transfer, list(schema.names), schema, "transfer")
 

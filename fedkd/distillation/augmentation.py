@@ -11,10 +11,9 @@ import numpy as np
 import pandas as pd
 import torch
 
-from fedkd._utils.frames import to_pandas
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
-from fedkd.distillation.inputs import default_columns, read_inputs
+from fedkd.distillation.inputs import default_columns, read_inputs, read_transfer
 from fedkd.errors import ArgumentError
 from fedkd.methods.transfer import augmented_samples
 
@@ -73,7 +72,7 @@ def augment(
         raise ArgumentError(message, key="num_augmented", value=num_augmented)
     if num_augmented == 0:
         return AugmentedSet(transfer, 0)
-    transfer = to_pandas(transfer)
+    transfer = read_transfer(transfer)
     result = _try_augment(transfer, num_augmented, default_columns(transfer, input_column), seed)
     if result is None:
         hint = "Use texts, table rows or PIL images."
@@ -85,7 +84,7 @@ def unwrap(transfer: Any) -> tuple[Any, int]:
     """Return all samples of a plain or augmented transfer set, and the number of augmented ones."""
     if isinstance(transfer, AugmentedSet):
         return transfer.samples, transfer.num_augmented
-    return to_pandas(transfer), 0
+    return read_transfer(transfer), 0
 
 
 def _try_augment(

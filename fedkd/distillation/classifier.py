@@ -23,10 +23,11 @@ from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
 from fedkd.calibration.decisions import DecisionRule, RuleName
 from fedkd.data.bins import Bins
 from fedkd.data.coverage.findings import Summary
+from fedkd.data.datasets.items import read_dataset
 from fedkd.data.labels import LabelSpec, pos_label_index
 from fedkd.data.types.base import Inputs, single_sample_error
 from fedkd.data.types.spec import InputSpec, select_samples
-from fedkd.distillation.inputs import read_inputs, read_labels
+from fedkd.distillation.inputs import match_labels, read_inputs, read_labels
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice
 from fedkd.metrics.scores import expected_values
 from fedkd.models import Classifier
@@ -173,14 +174,16 @@ class TrainedClassifier:
 
         Args:
             inputs: Raw samples, as in :meth:`predict`.
-            y: True labels, shape (num_samples,).
+            y: True labels, shape (num_samples,). A Dataset's own are matched by their class names.
             sample_weight: Weights of the samples, shape (num_samples,). They are equal by default.
 
         Raises:
             ValueError: If ``y`` has another shape, or only one of ``y`` and ``classes_`` is text.
         """
-        y = read_labels(y)
-        if len(y) and isinstance(y.flat[0], str) != (self.classes_.dtype == object):
+        inputs = read_dataset(inputs, "inputs", allow_random=True)
+        y = match_labels(read_labels(y), inputs, self.labels, self.class_names)
+        has_text_classes = self.classes_.dtype == object
+        if len(y) and all(isinstance(label, str) != has_text_classes for label in y.flat):
             message = "$key must have labels of the same type as `classes_`, which is $value."
             raise ArgumentError(message, key="y", value=self.classes_.tolist())
         predicted = self.predict(inputs)

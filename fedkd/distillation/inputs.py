@@ -9,11 +9,14 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
-from torch import Tensor
+from torch import Tensor, from_numpy
 
 from fedkd._utils.array_checks import as_array
 from fedkd._utils.arrays import AnyArray
-from fedkd._utils.frames import has_categoricals
+from fedkd._utils.frames import has_categoricals, to_pandas
+from fedkd.data.datasets.classes import match_known_classes, trace_labels
+from fedkd.data.datasets.items import Items, from_tensor, is_arrow_dataset, read_dataset
+from fedkd.data.labels import LabelSpec
 from fedkd.data.readers.conforming import describe_inferred_types
 from fedkd.data.schema import DataSchema, report_findings
 from fedkd.data.types import to_inputs
@@ -49,11 +52,49 @@ def read_inputs(data: Any, columns: Sequence[str], key: str) -> Any:
 
 def read_labels(y: Any) -> AnyArray:
     """Return labels as an object array, with intervals and dates as the names of their classes."""
-    labels = np.array(y, object)
+    labels = np.array(from_tensor(y), object)
     for index, label in np.ndenumerate(labels):
         if isinstance(label, pd.Interval | pd.Period | date):
             labels[index] = str(label)
     return labels
+
+
+def match_labels(y: AnyArray, data: Any, spec: LabelSpec, class_names: Sequence[str]) -> AnyArray:
+    """Translate a Dataset's own labels to a student's, which may number the classes differently.
+
+    Args:
+        y: The result of :func:`read_labels`, shape (num_samples,).
+        data: The result of ``read_dataset`` for the samples.
+        spec: The student's label column and labels.
+        class_names: The student's classes.
+
+    Returns:
+        The student's label for each sample, or the name of a class that it lacks. If ``y`` is not
+        the Dataset's labels, or the student knows none of their names, this is ``y``.
+
+    Raises:
+        ValueError: If the Dataset's numbers may stand for other classes than the student's.
+    """
+    is_dataset = isinstance(data, Items) or is_arrow_dataset(data)
+    own = trace_labels(data, spec.column) if is_dataset else None
+    if own is None or y.ravel().tolist() != own.values:
+        return y
+    labels = spec.decode(class_names).tolist()
+    names = match_known_classes(own, dict(zip(labels, class_names, strict=True)), "inputs")
+    if names is None:
+        return y
+    by_name: dict[str | None, Any] = dict(zip(class_names, labels, strict=True))
+    return np.array([by_name.get(name, name) for name in names], object).reshape(y.shape)
+
+
+def read_transfer(data: Any) -> Any:
+    """Read a Dataset once, with ``(x, y)`` items as a batch of ``x``. Convert tables to pandas."""
+    data = read_dataset(data, "transfer")
+    if not isinstance(data, Items) or data.is_named:
+        return to_pandas(data)
+    samples = data.inputs(())
+    has_tensors = isinstance(samples, np.ndarray) and isinstance(data.columns["x"][0], Tensor)
+    return from_numpy(samples) if has_tensors else samples  # as a teacher function expects
 
 
 def read_typed(data: Any, columns: list[str], key: str) -> tuple[Inputs, InputSpec]:

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 
 from fedkd._utils.arrays import Float32Array
+from fedkd.data.datasets.items import read_dataset
 from fedkd.distillation.augmentation import unwrap
 from fedkd.distillation.inputs import default_columns, read_typed
 from fedkd.distillation.students import ModuleConfig, parse_student
@@ -63,7 +64,7 @@ def open_set_odds(
     transfer, _ = unwrap(transfer)
     input_column = default_columns(transfer, input_column)
     config, public, spec = parse_student(model, transfer, input_column)
-    own, _ = read_typed(private, input_column, "private")
+    own, _ = read_typed(read_dataset(private, "private"), input_column, "private")
     if isinstance(config, ModuleConfig) or not config.uses_gradients:
         raise ArgumentTypeError("$key must be a built-in network such as 'mlp'.", key="model")
     if not (own and public) or own.name != public.name:

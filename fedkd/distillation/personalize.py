@@ -10,12 +10,13 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import FloatArray, Int64Array
+from fedkd._utils.arrays import AnyArray, FloatArray, Int64Array
 from fedkd._utils.files import check_writable, write_json
+from fedkd.data.datasets.items import read_dataset
 from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
 from fedkd.distillation.classifier import TrainedClassifier
-from fedkd.distillation.inputs import read_labels
+from fedkd.distillation.inputs import match_labels, read_labels
 from fedkd.errors import ArgumentError, Notice
 from fedkd.models import parse_teacher
 from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
@@ -80,7 +81,7 @@ def personalize(
     Args:
         student: The result of ``fedkd.load_student`` or ``fedkd.distill``.
         inputs: The site's samples, in any form that ``student.predict`` accepts.
-        y: Their labels, shape (num_samples,).
+        y: Their labels, shape (num_samples,). A Dataset's own are matched by their class names.
         teacher: The site's own model, as a name or the settings of a ``[teacher]`` table. "auto"
             is the default model of the input type, and None fits only the intercept. On a small
             table, logistic regression or boosting replaces it if that cross-validates better.
@@ -102,7 +103,9 @@ def personalize(
         >>> local.predict_proba(["fine"]).round(1)
         array([[0.9, 0.1]])
     """
+    inputs = read_dataset(inputs, "inputs")
     samples = student.spec.read(inputs, "inputs")
+    y = match_labels(read_labels(y), inputs, student.labels, student.class_names)
     labels = _class_indices(student, y)
     ids = [] if groups is None else list(map(str, groups))
     for key, values in {"y": labels, "groups": ids or labels}.items():
@@ -175,12 +178,12 @@ def distill_blend(
     return recipe.distill(data, queries, soft_labels)
 
 
-def _class_indices(student: TrainedClassifier, y: Any) -> Int64Array:
+def _class_indices(student: TrainedClassifier, y: AnyArray) -> Int64Array:
     """Convert labels, in their original type or as class names, to the model's output indices."""
     names = student.class_names
     indices = {name: index for index, name in enumerate(names)}
     indices |= {label: index for index, label in enumerate(student.labels.decode(names).tolist())}
-    labels = read_labels(y).ravel().tolist()
+    labels = y.ravel().tolist()
     unknown = sorted({str(label) for label in labels if label not in indices})
     if unknown:
         message = f"$key has the labels $value, but the student's classes are {', '.join(names)}."

@@ -26,8 +26,8 @@ from fedkd.app.experiment.python_models import bind_modules, bind_teachers
 from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.data.catalog.recipes import bundled_schema
 from fedkd.data.config import ReaderConfig
+from fedkd.data.datasets.conversion import to_client_frame
 from fedkd.data.frames import FrameWriter
-from fedkd.data.tensors import has_tensors, to_frame
 from fedkd.errors import ArgumentError, DataError, DeployError, PolicyError
 from fedkd.federation.privacy.policy import POLICY_FILE
 from fedkd.federation.protocol.client_config import check_agreement
@@ -200,7 +200,7 @@ class NodeDirectory:
         writer = FrameWriter(self.root / _PRIVATE_DIR, None, is_table=True)
         for key, argument, frame in (("path", "data", node.data), ("test", "test", node.test)):
             if frame is not None:
-                rows = to_frame(frame, argument) if has_tensors(frame) else frame
+                rows = to_client_frame(frame, argument, data)
                 data[key] = f"{writer.save(rows, argument)}/train.parquet"
         for file in writer.root.rglob("*.parquet"):
             if str(file) not in writer.keys:  # It may have records that were deleted since.

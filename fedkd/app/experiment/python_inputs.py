@@ -32,10 +32,19 @@ from fedkd.app.scenario.load import parse_scenario, read_values, resolve_plugins
 from fedkd.app.scenario.paths import resolve_paths, unresolve_paths
 from fedkd.app.scenario.settings import flatten_keys
 from fedkd.data.config import DataConfig
+from fedkd.data.datasets.conversion import (
+    class_column,
+    converted_type,
+    is_batch,
+    is_labeled_batch,
+    read_items,
+    to_frame,
+    to_frames,
+)
+from fedkd.data.datasets.items import Items, is_dataset
 from fedkd.data.frames import FrameWriter, client_frames, is_frame
 from fedkd.data.partition import apply_partitioner
 from fedkd.data.schema import DataSchema
-from fedkd.data.tensors import converted_type, has_tensors, is_batch, to_frame
 from fedkd.data.types.text import TextPairs
 from fedkd.errors import ArgumentError, ArgumentTypeError, DataError, ModelError
 from fedkd.methods import METHODS, Method
@@ -112,33 +121,37 @@ def merge_settings(source: ScenarioLike, overrides: Mapping[str, Any] | None) ->
         values = read_values(source)[0]
         source = {}
     elif isinstance(source, AnyScenario):
-        source = unresolve_paths(_copy(source), source.run.input_dir)
-    overrides = _copy(overrides)
-    for key, value in (*_copy(source).items(), *_copy(overrides).items()):
+        source = unresolve_paths(copy_settings(source), source.run.input_dir)
+    overrides = copy_settings(overrides)
+    for key, value in (*copy_settings(source).items(), *copy_settings(overrides).items()):
         set_value(values, str(key), value)
         _expand_shorthands(values)  # now, so that later overrides can address their keys
     keys = [key for key, value in flatten_keys(overrides) if not isinstance(value, dict)]
     return resolve_paths(values, folder, partial(is_overridden, overrides=keys))
 
 
-def _copy(value: Any, name: str = "") -> Any:
-    """Copy nested settings to plain dicts and lists, leaving datasets and code as they are."""
+def copy_settings(value: Any, key: str = "") -> Any:
+    """Copy nested settings to plain dicts and lists, and read their Datasets.
+
+    DataFrames and code stay as they are. ``key`` is the dotted path of ``value``.
+    """
     if isinstance(value, DataSchema):
         return value
-    is_dataset = name.rpartition(".")[2] in ("data", "source", "transfer")
-    if has_tensors(value) or (is_dataset and is_batch(value)):
-        return to_frame(value, name or "data.source")
-    classes = find_labels(value) if name.removeprefix("labels.") in _BY_CLASS else None
+    name = key.rpartition(".")[2]
+    holds_samples = name in ("data", "source", "transfer")
+    if is_dataset(value) or is_labeled_batch(value) or (holds_samples and is_batch(value)):
+        return read_items(value, key)
+    classes = find_labels(value) if name in _BY_CLASS else None
     if classes is not None:
-        value = dict(zip(map(str, classes), align(name, value, classes), strict=True))
+        value = dict(zip(map(str, classes), align(key, value, classes), strict=True))
     if isinstance(value, BaseModel) and not isinstance(value, Method):
         # A model or mechanism declares its type as a default value.
         kind = {key: getattr(value, key) for key in ("model", "name") if getattr(value, key, None)}
         value = kind | value.model_dump(by_alias=True, exclude_unset=True)
     if isinstance(value, Mapping):
-        return {key: _copy(item, str(key)) for key, item in value.items()}
+        return {k: copy_settings(v, f"{key}.{k}".removeprefix(".")) for k, v in value.items()}
     if isinstance(value, list | tuple | range):
-        return [_copy(item) for item in value]
+        return [copy_settings(item, f"{key}.{index}") for index, item in enumerate(value)]
     if hasattr(type(value), "tolist"):  # NumPy and pandas arrays and scalars
         return value.tolist()
     return str(value) if isinstance(value, Path) else value
@@ -160,7 +173,8 @@ def _expand_shorthands(values: Table) -> None:
         value: Any = parent.get(key)
         # A dict of splits or clients, as opposed to a table with a `source` key.
         is_group = isinstance(value, dict) and not value.keys() & {"source", "transfer", "pool"}
-        if isinstance(value, list) or any(map(is_frame, value.values() if is_group else [value])):
+        parts = value.values() if is_group else [value]
+        if isinstance(value, list) or any(is_frame(p) or isinstance(p, Items) for p in parts):
             parent[key] = {"source": value}
 
 
@@ -235,6 +249,7 @@ def save_frames(values: Table) -> dict[str, str]:
         schema = DataSchema.from_dict(schema)
     if isinstance(schema, DataSchema) and schema.fields:
         data.setdefault("input_type", "table")
+    _convert_items(values)
     if converted := converted_type(data.get("source")):
         data.setdefault("input_type", input_type_for(converted, values))
     columns = _columns(data)
@@ -270,6 +285,39 @@ def save_frames(values: Table) -> dict[str, str]:
         if table and not all(isinstance(part, str | list | None) for part in parts):
             table["source"] = writer.save(source, f"{key}.source")
     return writer.keys
+
+
+def _convert_items(values: Table) -> None:
+    """Replace items with DataFrames. Those of the clients and the server share their classes."""
+    data = subtable(values, "data")
+    transfer = subtable(data, "transfer")
+    for parent, slot, _ in _find_tables(transfer, "source", "data.transfer.source"):
+        parent[slot] = to_frame(parent[slot], data)
+    places = [
+        place
+        for name in ("data", "server")
+        if isinstance(values.get(name), dict)
+        for place in _find_tables(values[name], "source", f"{name}.source")
+    ]
+    parts = {key: parent[slot] for parent, slot, key in places}
+    frames = to_frames(parts, data)
+    for parent, slot, key in places:
+        parent[slot] = frames[key]
+        classes = class_column(frames[key])
+        has_pairs = isinstance(parts[key], Items) and not parts[key].is_named
+        if classes and has_pairs and key.startswith("data.") and "topics" not in values:
+            # The student of `(x, y)` items predicts labels like `y`, rather than their names.
+            subtable(values, "labels").setdefault("original", dict(classes.original))
+
+
+def _find_tables(parent: Any, slot: Any, key: str) -> Iterator[tuple[Any, Any, str]]:
+    """Yield the container, slot and dotted key of each in-memory dataset in ``parent[slot]``."""
+    value = parent.get(slot) if isinstance(parent, dict) else parent[slot]
+    if isinstance(value, dict | list):
+        for inner in value if isinstance(value, dict) else range(len(value)):
+            yield from _find_tables(value, inner, f"{key}.{inner}")
+    elif isinstance(value, Items) or is_frame(value):
+        yield parent, slot, key
 
 
 def input_type_for(converted: str, values: Table) -> str:

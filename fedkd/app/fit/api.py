@@ -15,6 +15,7 @@ import numpy as np
 from fedkd.app.api import run
 from fedkd.app.experiment.profile import ColumnRoles
 from fedkd.app.experiment.python_inputs import (
+    copy_settings,
     input_type_for,
     merge_settings,
     open_scenario,
@@ -109,6 +110,7 @@ def fit(
     )
     paths: dict[str, str] = {}  # the argument behind each saved file
     with reword_errors(paths):
+        overrides = copy_settings(overrides)  # so that their Datasets are not read at each use
         # Inference must know about the overrides that replace its decisions.
         changes = merge_settings({}, overrides)
         data = subtable(changes, "data")
@@ -116,9 +118,11 @@ def fit(
         declared = _read_schema(data.get("schema", schema))
         binning = _read_bins(labels.get("bins", bins))
         writer = FrameWriter(snapshot_dir(changes), None, is_table=True, keys=paths)
-        parts, label, notices = read_sites(sites, _column(data.get("label_column", label), "label"))
-        check_num_teachers(teachers, len(parts))
+        label = _column(data.get("label_column", label), "label")
         given = _given_roles(data, declared, label=label, text=text, group=group)
+        parts, label, notices = read_sites(sites, label, _column_settings(data, given))
+        given = replace(given, label=label)
+        check_num_teachers(teachers, len(parts))
         if kind := parts[0].tensor_type:
             unused = {"schema": schema, "text": text, "group": group, "bins": bins}
             inferred = tensor_scenario(parts, str(label), input_type_for(kind, changes), unused)
@@ -195,6 +199,12 @@ def _given_roles(
         raise ArgumentError(message, key="text", value=text, hint="Texts need no `schema`.")
     is_table = features or data.get("input_type") == "table"
     return ColumnRoles("" if is_table else text, label, "", features, group=group)
+
+
+def _column_settings(data: Mapping[str, Any], given: ColumnRoles) -> dict[str, Any]:
+    """Return the ``[data]`` table as far as it is known before inference."""
+    columns = {"text_column": given.text, "input_columns": given.features}
+    return {**data, **{key: value for key, value in columns.items() if value}}
 
 
 def _column(name: Any, key: str) -> str | None:

@@ -20,6 +20,7 @@ from fedkd.app.fit.classes import check_classes
 from fedkd.app.fit.declarations import declared_order, label_dtypes
 from fedkd.app.fit.sites import Site
 from fedkd.data.bins import Bins
+from fedkd.data.datasets.conversion import class_column
 from fedkd.data.labels import LabelSpec, label_type
 from fedkd.data.readers.cleaning import sort_class_names, to_label
 from fedkd.data.readers.sources import ResolvedSource
@@ -213,8 +214,12 @@ def _original_labels(
         if isinstance(site.data, ResolvedSource):
             if site.data.files["train"][0].suffix.lower() in (".csv", ".tsv"):
                 continue  # Their cells have no type.
+        elif classes := class_column(site.data["train"]):
+            return dict(classes.original)
         elif names := _declared_classes(site.data["train"], label):
-            return {name: index for index, name in enumerate(names)}
+            if set(class_names) <= set(names):
+                return {name: index for index, name in enumerate(names)}
+            continue  # Its indices leave no room for the classes that it lacks.
         own = {to_label(cell): cell for cell in cells[site.key]}
         # One missing label turns a site's integers into floats, so other sites take precedence.
         original = own | original if label_type(own.values()) == "float" else original | own

@@ -15,13 +15,24 @@ from pandas.api.typing import DataFrameGroupBy
 from fedkd._utils.files import suggest_path
 from fedkd._utils.frames import index_names, to_pandas, with_index_columns
 from fedkd.app.fit.declarations import find_string_codes, split_groups
+from fedkd.data.datasets.conversion import (
+    converted_type,
+    is_batch,
+    is_labeled_batch,
+    read_items,
+    to_frame,
+    to_frames,
+    wanted_columns,
+)
+from fedkd.data.datasets.items import Items, is_dataset, read_dataset
 from fedkd.data.frames import FrameWriter, is_frame
 from fedkd.data.readers.sources import ResolvedSource, find_client_files, resolve_sources
-from fedkd.data.tensors import converted_type, has_tensors, is_batch, is_torch_dataset, to_frame
+from fedkd.data.samples import format_truncated
 from fedkd.data.types.spec import column_names
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice, rescope_error_key
 
 _SPLITS = {"train", "validation", "test"}
+_LABEL_NAMES = ("label", "labels", "target", "y")
 _SPLIT_HINT = (
     "Pass a list or dict with one entry per site, such as `[df1, df2]` or `[(X1, y1), (X2, y2)]`. "
     "To split one DataFrame by a column, pass `df.groupby('hospital')`."
@@ -48,10 +59,14 @@ class Site:
     index: tuple[str, ...] = ()
 
     @property
+    def splits(self) -> Mapping[str, Any]:
+        """Its data in memory by split."""
+        return {} if isinstance(self.data, ResolvedSource) else self.data
+
+    @property
     def frames(self) -> dict[str, pd.DataFrame]:
         """Its DataFrames by split."""
-        splits = {} if isinstance(self.data, ResolvedSource) else self.data
-        return {split: part for split, part in splits.items() if isinstance(part, pd.DataFrame)}
+        return {name: part for name, part in self.splits.items() if isinstance(part, pd.DataFrame)}
 
     @property
     def tensor_type(self) -> str | None:
@@ -75,8 +90,15 @@ class Site:
         return writer.link(links, self.key, self.name)
 
 
-def read_sites(sites: Any, label: str | None) -> tuple[list[Site], str | None, list[Notice]]:
+def read_sites(
+    sites: Any, label: str | None, settings: Mapping[str, Any]
+) -> tuple[list[Site], str | None, list[Notice]]:
     """Check and name the sites.
+
+    Args:
+        sites: The argument of ``fit``.
+        label: The name of the label column, if it was given.
+        settings: The keys of the ``[data]`` table that were given.
 
     Returns:
         The sites, the name of the label column unless it remains to be inferred, and warnings.
@@ -93,13 +115,17 @@ def read_sites(sites: Any, label: str | None) -> tuple[list[Site], str | None, l
     if pairs and label is None:
         name = getattr(pairs[0][1], "name", None)
         label = name if name and isinstance(name, str) else "label"
-    if label is None and any(map(_has_tensors, entries.values())):
-        label = "label"
     names = list(map(str, sites)) if isinstance(sites, Mapping) else _default_names(entries)
     result = [
         _read_site(name, f"sites[{index!r}]", data, str(label))
         for name, (index, data) in zip(names, entries.items(), strict=True)
     ]
+    items = [part for site in result for part in site.splits.values() if isinstance(part, Items)]
+    if items and label is None:
+        label = _find_label(items[0])
+    settings = {**settings, "label_column": label or "label"}
+    result = _convert_sites(result, settings)
+    notices += _find_unused_columns(items, settings)
     _check_shapes(result)
     if any(_is_reordered(X, y) for X, y in pairs):
         text = (
@@ -113,9 +139,8 @@ def read_sites(sites: Any, label: str | None) -> tuple[list[Site], str | None, l
 def count_unused_splits(sites: Sequence[Site], read: Collection[str]) -> Iterator[Notice]:
     """Count the rows of the splits in memory other than "train" and those ``read``."""
     for site in sites:
-        splits = {} if isinstance(site.data, ResolvedSource) else site.data
-        for split in sorted(splits.keys() - {"train", *read}):
-            count = len(splits[split])
+        for split in sorted(site.splits.keys() - {"train", *read}):
+            count = len(site.splits[split])
             text = f"Left out the {count} rows of `{site.key}[{split!r}]`. Add them to 'train'."
             yield Notice(text, code="unused_rows", count=count)
 
@@ -147,7 +172,8 @@ def _list_entries(sites: Any) -> dict[Any, Any]:
     """Return each site's data by its key or position."""
     if isinstance(sites, str | os.PathLike):
         sites = find_client_files(_existing_path(sites, "sites")) or [sites]
-    if is_frame(sites) or isinstance(sites, np.ndarray) or not isinstance(sites, Iterable):
+    is_one_site = is_frame(sites) or is_dataset(sites) or isinstance(sites, np.ndarray)
+    if is_one_site or not isinstance(sites, Iterable):
         message = "$key must hold several sites, but it is a single $value."
         raise ArgumentTypeError(message, key="sites", value=type(sites).__name__, hint=_SPLIT_HINT)
     entries = dict(sites) if isinstance(sites, Mapping) else dict(enumerate(sites))
@@ -186,36 +212,91 @@ def _read_site(name: str, key: str, data: Any, label: str) -> Site:
         with rescope_error_key("data.source", key):
             (source,) = resolve_sources(str(_existing_path(data, key)))
         return Site(name, key, source)
-    if _has_tensors(data):
-        return _read_tensors(name, key, data, label)
     shape = None
     if _is_pair(data):
-        inputs, shape = _read_inputs(data[0], key)
-        data = _add_labels(inputs, data[1], label, key)
+        data, shape = _read_pair(data[0], data[1], label, key)
     splits = data if isinstance(data, Mapping) and "train" in data else {"train": data}
-    frames = {split: _check_frame(part, key) for split, part in splits.items()}
-    index = tuple(index_names(frames["train"]))
-    frames = {split: with_index_columns(frame, index) for split, frame in frames.items()}
-    return Site(name, key, frames, shape, index)
+    parts = {}
+    for split, part in splits.items():
+        has_items = is_dataset(part) or is_labeled_batch(part)
+        read = read_items(part, _split_key(key, split)) if has_items else part
+        parts[split] = read if isinstance(read, Items) else _check_frame(read, key)
+    index = tuple(index_names(parts["train"]))
+    parts = {split: with_index_columns(part, index) for split, part in parts.items()}
+    return Site(name, key, parts, shape, index)
 
 
-def _has_tensors(data: Any) -> bool:
-    """Whether a site or its splits are torch data, or arrays with more axes than a table."""
-    if isinstance(data, Mapping):
-        return "train" in data and all(map(has_tensors, data.values()))
-    if _is_pair(data) and is_batch(data[0]):
-        return data[0].ndim > 2 or not isinstance(data[0], np.ndarray)
-    return is_torch_dataset(data)
+def _split_key(site_key: str, split: str) -> str:
+    return site_key if split == "train" else f"{site_key}[{split!r}]"
 
 
-def _read_tensors(name: str, key: str, data: Any, label: str) -> Site:
-    data = tuple(data) if _is_pair(data) else data
-    splits = data if isinstance(data, Mapping) else {"train": data}
-    frames = {split: to_frame(part, key, label) for split, part in splits.items()}
-    if label not in frames["train"]:
-        raise ArgumentError("$key has no labels.", key=key, hint="Its items must be `(x, y)`.")
-    shapes = {"text": (), "table": (frames["train"].shape[1] - 1,)}
-    return Site(name, key, frames, shapes.get(str(converted_type(frames))))
+def _read_pair(X: Any, y: Any, label: str, key: str) -> tuple[Any, tuple[int, ...] | None]:
+    """Return ``(X, y)`` as items or a DataFrame, and the latter's :attr:`Site.unnamed_shape`.
+
+    Args:
+        X: The samples.
+        y: Their labels, shape (num_samples,).
+        label: The name of the label column.
+        key: The name of the site in errors.
+    """
+    if is_dataset(y):
+        hint = "Pass splits as `{'train': train, 'test': test}`."
+        raise ArgumentTypeError("y of $key is a Dataset, rather than labels.", key=key, hint=hint)
+    X = read_dataset(X, key)
+    if isinstance(X, Items):
+        column = X.sample_column(["text"])
+        if column is not None:
+            return Items({"x": X.columns[column], "y": y}, key, dataset=X.dataset), None
+        X = to_frame(X, {})
+    elif is_batch(X) and (X.ndim > 2 or not isinstance(X, np.ndarray)):
+        return read_items((X, y), key), None
+    inputs, shape = _read_inputs(X, key)
+    return _add_labels(inputs, y, label, key), shape
+
+
+def _find_label(items: Items) -> str:
+    """Return the name of the label column, which is needed to match the sites' classes."""
+    for name in _LABEL_NAMES:
+        if not items.is_named or name in items.columns:
+            return name
+    raise ArgumentError(
+        f"Cannot tell which column is the label. The items of `{items.key}` have $value.",
+        key="label",
+        value=list(items.columns),
+        code="undetected_column",
+        hint="Name it with `label=`.",
+    )
+
+
+def _convert_sites(sites: Sequence[Site], settings: Mapping[str, Any]) -> list[Site]:
+    """Convert the items of all sites to DataFrames that share their classes."""
+    label = settings["label_column"]
+    parts = {_split_key(s.key, split): part for s in sites for split, part in s.splits.items()}
+    frames = to_frames(parts, settings)
+
+    def convert(site: Site) -> Site:
+        own = {split: frames[_split_key(site.key, split)] for split in site.splits}
+        if not isinstance(site.splits.get("train"), Items):
+            return replace(site, data=own or site.data)
+        if label not in own["train"]:
+            hint = f"Its items must be `(x, y)`, or dicts with the key {label!r}."
+            raise ArgumentError("$key has no labels.", key=site.key, hint=hint)
+        shapes = {"text": (), "table": (own["train"].shape[1] - 1,)}
+        return replace(site, data=own, unnamed_shape=shapes.get(str(converted_type(own))))
+
+    return list(map(convert, sites))
+
+
+def _find_unused_columns(parts: Sequence[Items], settings: Mapping[str, Any]) -> list[Notice]:
+    """Name the columns of dicts that are left out because a tensor is the sample."""
+    roles = [name for key, name in settings.items() if key.endswith("_column")]
+    for items in parts:
+        column = items.sample_column(wanted_columns(settings))
+        unused = [repr(name) for name in items.columns if name not in (column, *roles)]
+        if items.is_named and column and unused:
+            text = f"Left out {format_truncated(unused)}: the input is the tensor {column!r}."
+            return [Notice(text, "unused_columns")]
+    return []
 
 
 def _check_frame(data: Any, key: str) -> Any:

@@ -199,6 +199,9 @@ def read_source(
     names = names or (recipe.labels if recipe else None)
     if names and classes and len(names) == len(classes):  # the same classes, spelled differently
         raw = {split: replace(table, classes=names) for split, table in raw.items()}
+    elif classes:  # A site's test split may have a class that only other sites train on.
+        others = (name for table in raw.values() for name in table.classes or ())
+        classes = tuple(dict.fromkeys([*classes, *others]))
     tables, warnings = clean_tables(raw, origins, columns, names or classes)
     values, points = (recipe.points, recipe.coordinates) if recipe else (None, None)
     return Source(resolved.name, tables, names or classes, values, points, warnings, available)

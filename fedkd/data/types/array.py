@@ -6,7 +6,7 @@ import hashlib
 import io
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, BinaryIO, Self
@@ -14,6 +14,8 @@ from typing import Any, BinaryIO, Self
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Int64Array
+from fedkd.data.coverage.arrays import check_arrays, summarize_arrays
+from fedkd.data.coverage.findings import Finding, Labels, Summary
 from fedkd.data.types.base import Inputs, Schema
 from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError
@@ -28,7 +30,7 @@ def encode_cell(sample: AnyArray) -> bytes:
 
 def decode_cell(cell: Any) -> Any:
     """Invert :func:`encode_cell`, and return any other cell as it is."""
-    if isinstance(cell, bytes | memoryview) and cell[:6] == np.lib.format.MAGIC_PREFIX:
+    if isinstance(cell, bytes | memoryview) and bytes(cell[:6]) == np.lib.format.MAGIC_PREFIX:
         return np.load(io.BytesIO(cell), allow_pickle=False)
     return cell
 
@@ -83,6 +85,17 @@ class Arrays(Inputs):
         """Find the samples that are not finite."""
         rows = np.flatnonzero(~np.isfinite(self._flat).all(axis=1))
         return dict.fromkeys(rows.tolist(), "NaN or infinity")
+
+    def summarize(self) -> Summary:
+        """Measure the range of the values."""
+        return summarize_arrays(self.values)
+
+    @classmethod
+    def check_coverage(
+        cls, reference: Summary, datasets: Mapping[str, Self], labels: Labels
+    ) -> Iterator[Finding]:
+        """Find datasets that are scaled or normalized differently from the transfer set."""
+        return check_arrays(reference, {name: part.values for name, part in datasets.items()})
 
     def sample(self, index: int) -> AnyArray:
         """Return one sample, of the shape in :attr:`schema`."""

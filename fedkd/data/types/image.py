@@ -310,9 +310,9 @@ def _hash(data: AnyArray) -> str:
 
 
 def _parse_cell(cell: Any, origin: str, root: Path | None) -> str | AnyArray:
-    cell = decode_cell(cell)
     if isinstance(cell, Mapping):  # the storage of `datasets.Image`
         cell = cell.get("bytes") or cell.get("path")
+    cell = decode_cell(cell)
     if isinstance(cell, str | Path):
         if root is not None:  # Only the data file is hashed, so edited images would go unnoticed.
             hint = "Name it metadata.csv, with a column `file_name`, and pass its directory."

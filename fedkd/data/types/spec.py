@@ -12,7 +12,7 @@ import numpy as np
 from fedkd._utils.columns import to_cells
 from fedkd._utils.files import read_json, write_json
 from fedkd._utils.frames import to_pandas, with_index_columns
-from fedkd.data.tensors import is_torch_dataset, read_dataset
+from fedkd.data.datasets.items import Items, from_tensor, is_dataset, is_tensor, read_dataset
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs, Schema
 from fedkd.data.types.embedded import Embedded
@@ -70,10 +70,7 @@ class InputSpec:
         if isinstance(data, Inputs):
             return self.conform(data, key)
         kind = get_input_type(self.input_type)
-        if is_torch_dataset(data):
-            data = read_dataset(data, key)[0]
-            data = np.stack(data) if kind is TableRows else data
-        data = to_pandas(data)
+        data = to_pandas(dataset_inputs(data, self.columns, key))
         names = self.columns or kind.default_columns(column_names(data) or ())
         data = select_samples(data, names, key, columnar=kind is TableRows and len(names) > 1)
         # Unlike the cells of a file, a caller's texts are neither stripped nor converted.
@@ -89,10 +86,25 @@ class InputSpec:
         return self.conform(inputs, key)
 
 
+def dataset_inputs(data: Any, columns: Sequence[str], key: str) -> Any:
+    """Return the samples or columns of a Dataset or its ``Items``, and other data unchanged.
+
+    Raises:
+        ValueError: If ``data`` is a dict of Datasets, or its items have an unsupported form.
+    """
+    if isinstance(data, Mapping) and any(map(is_dataset, data.values())):
+        hint = "Pass one of them."
+        raise ArgumentError("$key has the splits $value.", key=key, value=list(data), hint=hint)
+    data = read_dataset(data, key, allow_random=True)
+    return data.inputs(columns) if isinstance(data, Items) else data
+
+
 def column_names(data: Any) -> list[Any] | None:
     """Return the columns of a DataFrame, Dataset or mapping, or None for any other type."""
     if isinstance(data, Mapping):
         return list(data)
+    if isinstance(data, Items):
+        return list(data.columns) if data.is_named else None
     names = getattr(data, "column_names", getattr(data, "columns", None))
     return None if names is None or isinstance(data, Inputs) else list(names)
 
@@ -110,7 +122,7 @@ def select_samples(data: Any, columns: Sequence[str], key: str, *, columnar: boo
         ValueError: If a column is missing or occurs twice.
         TypeError: If ``data`` is sparse, or not a collection of samples.
     """
-    data = with_index_columns(to_pandas(data), columns)
+    data = with_index_columns(to_pandas(dataset_inputs(data, columns, key)), columns)
     if hasattr(data, "toarray"):
         message = "$key is a sparse $value, but must be dense."
         hint = "Convert it with `.toarray()`."
@@ -137,7 +149,10 @@ def select_samples(data: Any, columns: Sequence[str], key: str, *, columnar: boo
         message = "$key must be a list of samples, an array, a DataFrame or a Dataset, not $value."
         hint = "For one sample, pass a list of one."
         raise ArgumentTypeError(message, key=key, value=type(data).__name__, hint=hint)
-    return data if getattr(data, "ndim", 1) > 1 else list(data)
+    if getattr(data, "ndim", 1) > 1:
+        return from_tensor(data)
+    samples = list(from_tensor(data))
+    return list(map(from_tensor, samples)) if samples and is_tensor(samples[0]) else samples
 
 
 def as_rows(data: Any) -> Any:

@@ -101,6 +101,10 @@ def forward(module: nn.Module, batch: Any, key: str) -> Tensor:
         by_name = TRANSFORMER_STUDENT if key == "student" else "its pipeline, directory or Hub ID"
         hint = f"For texts, tokenize in `forward`. For a Transformers model, pass {by_name}."
         hint = hint if isinstance(batch, list) else f"The batch is {batch.dtype}, {batch.shape}."
+        has_floats = isinstance(batch, Tensor) and batch.is_floating_point()
+        embeds = any(isinstance(part, nn.Embedding | nn.EmbeddingBag) for part in module.modules())
+        if has_floats and embeds:
+            hint += " Pass token IDs as an integer `torch.tensor`: NumPy rows are read as a table."
         raise ArgumentTypeError("$key failed: $value.", key=key, value=error, hint=hint) from error
     logits = getattr(output, "logits", output)
     if not isinstance(logits, Tensor) or logits.shape[:-1] != (len(batch),):
