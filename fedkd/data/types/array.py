@@ -57,7 +57,8 @@ class Arrays(Inputs):
             return cls(values if values.dtype.kind in "biu" else values.astype(np.float32))
         except (ValueError, TypeError) as error:
             message = f"The samples of {origin} must be numeric arrays of one shape."
-            raise DataError(message, code="bad_array", hint="Pad or resize them.") from error
+            hint = "Pad or resize them, and give all Datasets the same transform."
+            raise DataError(message, code="bad_array", hint=hint) from error
 
     def __len__(self) -> int:
         return len(self.values)
