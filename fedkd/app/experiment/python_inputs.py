@@ -41,7 +41,7 @@ from fedkd.data.datasets.conversion import (
     to_frame,
     to_frames,
 )
-from fedkd.data.datasets.items import Items, is_dataset
+from fedkd.data.datasets.items import Items, is_dataset, read_dataset
 from fedkd.data.frames import FrameWriter, client_frames, is_frame
 from fedkd.data.partition import apply_partitioner
 from fedkd.data.schema import DataSchema
@@ -121,25 +121,25 @@ def merge_settings(source: ScenarioLike, overrides: Mapping[str, Any] | None) ->
         values = read_values(source)[0]
         source = {}
     elif isinstance(source, AnyScenario):
-        source = unresolve_paths(copy_settings(source), source.run.input_dir)
-    overrides = copy_settings(overrides)
-    for key, value in (*copy_settings(source).items(), *copy_settings(overrides).items()):
+        source = unresolve_paths(_copy(source), source.run.input_dir)
+    overrides = _copy(overrides)
+    for key, value in (*_copy(source).items(), *_copy(overrides).items()):
         set_value(values, str(key), value)
         _expand_shorthands(values)  # now, so that later overrides can address their keys
     keys = [key for key, value in flatten_keys(overrides) if not isinstance(value, dict)]
     return resolve_paths(values, folder, partial(is_overridden, overrides=keys))
 
 
-def copy_settings(value: Any, key: str = "") -> Any:
-    """Copy nested settings to plain dicts and lists, and read their Datasets.
+def _copy(value: Any, key: str = "") -> Any:
+    """Copy nested settings to plain dicts and lists, leaving datasets and code as they are.
 
-    DataFrames and code stay as they are. ``key`` is the dotted path of ``value``.
+    ``key`` is the dotted path of ``value``, for errors.
     """
-    if isinstance(value, DataSchema):
+    if isinstance(value, DataSchema) or is_dataset(value):
         return value
     name = key.rpartition(".")[2]
     holds_samples = name in ("data", "source", "transfer")
-    if is_dataset(value) or is_labeled_batch(value) or (holds_samples and is_batch(value)):
+    if is_labeled_batch(value) or (holds_samples and is_batch(value)):
         return read_items(value, key)
     classes = find_labels(value) if name in _BY_CLASS else None
     if classes is not None:
@@ -149,9 +149,9 @@ def copy_settings(value: Any, key: str = "") -> Any:
         kind = {key: getattr(value, key) for key in ("model", "name") if getattr(value, key, None)}
         value = kind | value.model_dump(by_alias=True, exclude_unset=True)
     if isinstance(value, Mapping):
-        return {k: copy_settings(v, f"{key}.{k}".removeprefix(".")) for k, v in value.items()}
+        return {k: _copy(v, f"{key}.{k}".removeprefix(".")) for k, v in value.items()}
     if isinstance(value, list | tuple | range):
-        return [copy_settings(item, f"{key}.{index}") for index, item in enumerate(value)]
+        return [_copy(item, f"{key}.{index}") for index, item in enumerate(value)]
     if hasattr(type(value), "tolist"):  # NumPy and pandas arrays and scalars
         return value.tolist()
     return str(value) if isinstance(value, Path) else value
@@ -174,7 +174,7 @@ def _expand_shorthands(values: Table) -> None:
         # A dict of splits or clients, as opposed to a table with a `source` key.
         is_group = isinstance(value, dict) and not value.keys() & {"source", "transfer", "pool"}
         parts = value.values() if is_group else [value]
-        if isinstance(value, list) or any(is_frame(p) or isinstance(p, Items) for p in parts):
+        if isinstance(value, list) or any(map(_is_in_memory, parts)):
             parent[key] = {"source": value}
 
 
@@ -288,18 +288,15 @@ def save_frames(values: Table) -> dict[str, str]:
 
 
 def _convert_items(values: Table) -> None:
-    """Replace items with DataFrames. Those of the clients and the server share their classes."""
+    """Read Datasets and convert arrays. The clients' and the server's share their classes."""
     data = subtable(values, "data")
-    transfer = subtable(data, "transfer")
-    for parent, slot, _ in _find_tables(transfer, "source", "data.transfer.source"):
-        parent[slot] = to_frame(parent[slot], data)
     places = [
         place
         for name in ("data", "server")
         if isinstance(values.get(name), dict)
         for place in _find_tables(values[name], "source", f"{name}.source")
     ]
-    parts = {key: parent[slot] for parent, slot, key in places}
+    parts = {key: read_dataset(parent[slot], key) for parent, slot, key in places}
     frames = to_frames(parts, data)
     for parent, slot, key in places:
         parent[slot] = frames[key]
@@ -308,6 +305,12 @@ def _convert_items(values: Table) -> None:
         if classes and has_pairs and key.startswith("data.") and "topics" not in values:
             # The student of `(x, y)` items predicts labels like `y`, rather than their names.
             subtable(values, "labels").setdefault("original", dict(classes.original))
+    for parent, slot, key in _find_tables(subtable(data, "transfer"), "source", "data.transfer"):
+        parent[slot] = to_frame(read_dataset(parent[slot], key), data)
+
+
+def _is_in_memory(value: Any) -> bool:
+    return is_frame(value) or is_dataset(value) or isinstance(value, Items)
 
 
 def _find_tables(parent: Any, slot: Any, key: str) -> Iterator[tuple[Any, Any, str]]:
@@ -316,7 +319,7 @@ def _find_tables(parent: Any, slot: Any, key: str) -> Iterator[tuple[Any, Any, s
     if isinstance(value, dict | list):
         for inner in value if isinstance(value, dict) else range(len(value)):
             yield from _find_tables(value, inner, f"{key}.{inner}")
-    elif isinstance(value, Items) or is_frame(value):
+    elif _is_in_memory(value):
         yield parent, slot, key
 
 

@@ -15,7 +15,6 @@ import numpy as np
 from fedkd.app.api import run
 from fedkd.app.experiment.profile import ColumnRoles
 from fedkd.app.experiment.python_inputs import (
-    copy_settings,
     input_type_for,
     merge_settings,
     open_scenario,
@@ -31,6 +30,7 @@ from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.callbacks import Callback
 from fedkd.data.bins import Bins
+from fedkd.data.datasets.items import read_dataset
 from fedkd.data.frames import FrameWriter
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.schema import DataSchema
@@ -110,7 +110,6 @@ def fit(
     )
     paths: dict[str, str] = {}  # the argument behind each saved file
     with reword_errors(paths):
-        overrides = copy_settings(overrides)  # so that their Datasets are not read at each use
         # Inference must know about the overrides that replace its decisions.
         changes = merge_settings({}, overrides)
         data = subtable(changes, "data")
@@ -122,6 +121,7 @@ def fit(
         given = _given_roles(data, declared, label=label, text=text, group=group)
         parts, label, notices = read_sites(sites, label, _column_settings(data, given))
         given = replace(given, label=label)
+        overrides = {key: _read_datasets(value, key) for key, value in (overrides or {}).items()}
         check_num_teachers(teachers, len(parts))
         if kind := parts[0].tensor_type:
             unused = {"schema": schema, "text": text, "group": group, "bins": bins}
@@ -152,6 +152,13 @@ def fit(
     warnings = [w for w in warnings if not (isinstance(w, Notice) and w.code in repeated)]
     reworded = (reword_warning(warning, paths) for warning in (*warnings, *results.warnings))
     return results.with_warnings(tuple(dict.fromkeys(reworded)))
+
+
+def _read_datasets(value: Any, key: str) -> Any:
+    """Read the Datasets in an override now, rather than each time that the scenario is opened."""
+    if isinstance(value, Mapping):
+        return {name: _read_datasets(item, f"{key}.{name}") for name, item in value.items()}
+    return read_dataset(value, key)
 
 
 def _infer(

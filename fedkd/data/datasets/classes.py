@@ -207,7 +207,7 @@ def _trace(
     for part, stop in zip(dataset.datasets, dataset.cumulative_sizes, strict=True):
         start = stop - len(part)
         inside = np.flatnonzero((start <= rows) & (rows < stop))
-        own = [values[index] for index in inside]
+        own = [values[index] for index in inside.tolist()]
         parts.append(_trace(part, rows[inside] - start, own, column, is_wrapped=is_wrapped))
         names[inside] = parts[-1].stored_names
     numberings = [numbering for part in parts for numbering in part.numberings]

@@ -157,7 +157,7 @@ def to_frame(items: Any, settings: Mapping[str, Any]) -> Any:
     label = settings.get("label_column", "label")
     if items.labels(label) is not None:
         frame[label] = _stack_labels(items.labels(label), len(frame), items.key)
-    for name in map(settings.get, ("group_column", "domain_column")):
+    for name in (settings.get("group_column", ""), settings.get("domain_column", "")):
         if items.is_named and name in items.columns:
             frame[name] = items.columns[name]
     return frame
