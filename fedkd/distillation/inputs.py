@@ -15,7 +15,7 @@ from fedkd._utils.array_checks import as_array
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.frames import has_categoricals, to_pandas
 from fedkd.data.datasets.classes import match_known_classes, trace_labels
-from fedkd.data.datasets.items import Items, from_tensor, is_arrow_dataset, read_dataset
+from fedkd.data.datasets.items import Items, from_tensor, is_array, is_arrow_dataset, read_dataset
 from fedkd.data.labels import LabelSpec
 from fedkd.data.readers.conforming import describe_inferred_types
 from fedkd.data.schema import DataSchema, report_findings
@@ -90,8 +90,11 @@ def match_labels(y: AnyArray, data: Any, spec: LabelSpec, class_names: Sequence[
 def read_transfer(data: Any) -> Any:
     """Read a Dataset once, with ``(x, y)`` items as a batch of ``x``. Convert tables to pandas."""
     data = read_dataset(data, "transfer")
-    if not isinstance(data, Items) or data.is_named:
+    if not isinstance(data, Items):
         return to_pandas(data)
+    if data.is_named:  # Whether a tensor is the sample depends on `input_column`.
+        has_arrays = any(is_array(cells[0]) for cells in data.columns.values())
+        return data if has_arrays else data.columns
     samples = data.inputs(())
     has_tensors = isinstance(samples, np.ndarray) and isinstance(data.columns["x"][0], Tensor)
     return from_numpy(samples) if has_tensors else samples  # as a teacher function expects

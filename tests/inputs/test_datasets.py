@@ -286,6 +286,13 @@ def test_distill_reads_datasets(form):
     assert student.predict(transfer).tolist() == NAMES * 20
 
 
+def test_distill_reads_a_column_that_a_transform_adds():
+    transfer = reviews().with_transform(lambda rows: {"start": [x[:11] for x in rows["text"]]})
+    probs = np.tile(np.eye(2), (20, 1))
+    student = fedkd.distill([probs], transfer, input_column="start", class_names=["bad", "good"])
+    assert student.predict(transfer).tolist() == ["bad", "good"] * 20
+
+
 @pytest.mark.parametrize(("kind", "shape"), [("torch", (1, 3, 6)), ("numpy", (3, 6))])
 def test_format_turns_images_into_arrays(kind, shape):
     scenario = scenario_of([hub(c).with_format(kind) for c in (NAMES, NAMES[1:])])
