@@ -32,6 +32,7 @@ from fedkd.app.scenario.load import resolve_plugins
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.callbacks import Callback
 from fedkd.data.bins import Bins
+from fedkd.data.datasets.items import read_dataset
 from fedkd.data.frames import FrameWriter
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.schema import DataSchema
@@ -118,9 +119,12 @@ def fit(
         declared = _read_schema(data.get("schema", schema))
         binning = _read_bins(labels.get("bins", bins))
         writer = FrameWriter(snapshot_dir(changes), None, is_table=True, keys=paths)
-        parts, label, notices = read_sites(sites, _column(data.get("label_column", label), "label"))
-        check_num_teachers(teachers, len(parts))
+        label = _column(data.get("label_column", label), "label")
         given = _given_roles(data, declared, label=label, text=text, group=group)
+        parts, label, notices = read_sites(sites, label, _column_settings(data, given))
+        given = replace(given, label=label)
+        overrides = {key: _read_datasets(value, key) for key, value in (overrides or {}).items()}
+        check_num_teachers(teachers, len(parts))
         if kind := parts[0].tensor_type:
             unused = {"schema": schema, "text": text, "group": group, "bins": bins}
             inferred = tensor_scenario(parts, str(label), input_type_for(kind, changes), unused)
@@ -151,6 +155,13 @@ def fit(
     warnings = [w for w in warnings if not (isinstance(w, Notice) and w.code in repeated)]
     reworded = (reword_warning(warning, paths) for warning in (*warnings, *results.warnings))
     return results.with_warnings(tuple(dict.fromkeys(reworded)))
+
+
+def _read_datasets(value: Any, key: str) -> Any:
+    """Read the Datasets in an override now, rather than each time that the scenario is opened."""
+    if isinstance(value, Mapping):
+        return {name: _read_datasets(item, f"{key}.{name}") for name, item in value.items()}
+    return read_dataset(value, key)
 
 
 def _infer(
@@ -219,6 +230,12 @@ def _given_roles(
         raise ArgumentError(message, key="text", value=text, hint="Texts need no `schema`.")
     is_table = features or data.get("input_type") == "table"
     return ColumnRoles("" if is_table else text, label, "", features, group=group)
+
+
+def _column_settings(data: Mapping[str, Any], given: ColumnRoles) -> dict[str, Any]:
+    """Return the ``[data]`` table as far as it is known before inference."""
+    columns = {"text_column": given.text, "input_columns": given.features}
+    return {**data, **{key: value for key, value in columns.items() if value}}
 
 
 def _column(name: Any, key: str) -> str | None:
