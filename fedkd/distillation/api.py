@@ -68,6 +68,7 @@ from fedkd.models.modules.adapter import ModuleClassifier
 from fedkd.models.serialization import save_calibration
 from fedkd.models.standalone import make_standalone
 from fedkd.models.subclass_head import LAYOUT_FILE
+from fedkd.models.teachers.columns import needed_columns
 from fedkd.models.training.trainer import History
 from fedkd.pipeline.fitting import StudentSetup
 from fedkd.pipeline.queries import Queries
@@ -491,7 +492,7 @@ def _augment(
         hint = "Call `fedkd.augment` first, compute these for its `samples`, and pass its result."
         raise ArgumentError(message, key="num_augmented", value=count, hint=hint)
     for teacher in teachers.values():
-        features = getattr(teacher, "feature_names_in_", ())
+        features = needed_columns(teacher, columns)
         missing = [name for name in features if name not in columns]
         if missing and isinstance(transfer, pd.DataFrame):
             message = f"$key only generates the input columns, but a teacher also reads {missing}."

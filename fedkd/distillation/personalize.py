@@ -109,6 +109,11 @@ def personalize(
         if len(values) != len(samples):
             message = f"$key has $value values, but there are {len(samples)} samples."
             raise ArgumentError(message, key=key, value=len(values))
+    if not isinstance(teacher, str | Mapping | None):
+        message = "$key must name a model to train for cross-validation, but it is a $value."
+        hint = "Register a function that returns your estimator with `fedkd.register`, and pass "
+        hint += "{'model': 'sklearn', 'estimator': its_name}."
+        raise ArgumentError(message, key="teacher", value=type(teacher).__name__, hint=hint)
     recipe = None
     if teacher is not None:
         name = samples.default_model if teacher == "auto" else teacher

@@ -20,12 +20,13 @@ from fedkd._utils.alignment import (
 )
 from fedkd._utils.array_checks import as_array, check_distributions
 from fedkd._utils.arrays import AnyArray, Float32Array
+from fedkd._utils.frames import to_pandas
 from fedkd._utils.registry import parse_config
 from fedkd.aggregation.label_sets import as_groups
 from fedkd.data.label_sets import LabelSetConfig
 from fedkd.data.labels import LabelType, label_type
 from fedkd.data.samples import format_truncated
-from fedkd.data.types.spec import InputSpec
+from fedkd.data.types.spec import InputSpec, column_names
 from fedkd.data.types.text import is_pair
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice, rescope_error_key
@@ -33,6 +34,12 @@ from fedkd.models.modules.adapter import eval_logits
 from fedkd.models.serialization import METADATA_FILE
 from fedkd.models.teachers.base import parse_predictions
 from fedkd.models.teachers.class_names import match_spellings
+from fedkd.models.teachers.columns import (
+    fitted_columns,
+    model_behind,
+    needed_columns,
+    select_columns,
+)
 from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -73,7 +80,9 @@ def find_label_type(class_names: Any, teachers: Iterable[Any]) -> LabelType:
     labels: list[Any] = []
     for teacher in map(_unwrap, teachers):
         is_frame = isinstance(teacher, pd.DataFrame)
-        labels.extend(teacher.columns if is_frame else getattr(teacher, "classes_", ()))
+        labels.extend(
+            teacher.columns if is_frame else getattr(model_behind(teacher), "classes_", ())
+        )
     return label_type(labels)
 
 
@@ -107,11 +116,10 @@ def predict_teacher(teacher: Any, inputs: Any, transfer: Any, key: str) -> Named
         by_name = isinstance(transfer, pd.DataFrame) and len(teacher.spec.columns) > 1
         names = teacher.class_names
         probs = teacher.output_probabilities(transfer if by_name else inputs)
-    elif hasattr(teacher, "predict_proba"):
-        by_name = isinstance(transfer, pd.DataFrame) and hasattr(teacher, "feature_names_in_")
-        features = _select_features(transfer, teacher.feature_names_in_, key) if by_name else inputs
-        names, probs = _parse(teacher.predict_proba(features), key)
-        names = names or getattr(teacher, "classes_", None)
+    elif hasattr(teacher, "predict_proba") or _is_fitted_method(teacher):
+        predict = getattr(teacher, "predict_proba", teacher)
+        names, probs = _parse(predict(_features(teacher, inputs, transfer, key)), key)
+        names = names or getattr(model_behind(teacher), "classes_", None)
     elif callable(teacher):
         copy = transfer.clone() if isinstance(transfer, Tensor) else inputs.copy()
         with torch.no_grad():
@@ -129,17 +137,20 @@ def predict_teacher(teacher: Any, inputs: Any, transfer: Any, key: str) -> Named
     return None if names is None else as_names(names, key), probs
 
 
-def _select_features(frame: pd.DataFrame, names: Iterable[str], key: str) -> pd.DataFrame:
-    """Select an estimator's columns in its order, given that LightGBM renames "a b" to "a_b"."""
-    columns = {re.sub(r"\s", "_", str(name)): name for name in frame.columns}
-    columns |= {str(name): name for name in frame.columns}
-    names = list(map(str, names))
-    if names == [f"Column_{index}" for index in range(frame.shape[1])]:  # LightGBM on an array
-        return frame
-    if missing := [name for name in names if name not in columns]:
+def _is_fitted_method(teacher: Any) -> bool:
+    return callable(teacher) and bool(fitted_columns(teacher))
+
+
+def _features(teacher: Any, inputs: Any, transfer: Any, key: str) -> Any:
+    """Return an estimator's columns of ``transfer`` if both have names, and else ``inputs``."""
+    table = to_pandas(transfer) if column_names(transfer) else inputs
+    if not (column_names(table) and fitted_columns(teacher)):
+        return inputs
+    features, missing = select_columns(teacher, pd.DataFrame(table))
+    if missing:
         message = "$key needs the columns $value, which `transfer` lacks."
         raise ArgumentError(message, key=key, value=missing, code="missing_columns")
-    return frame[[columns[name] for name in names]]
+    return features
 
 
 def check_columns(
@@ -156,8 +167,8 @@ def _find_unread_columns(
     teachers: Mapping[Any, Any], transfer: Any, columns: Iterable[str]
 ) -> list[Notice]:
     """Warn about the varying columns of a DataFrame that teachers read, but not the student."""
-    used = {name for t in teachers.values() for name in getattr(t, "feature_names_in_", ())}
-    unread = sorted(used.intersection(transfer.columns).difference(columns))
+    used = {name for t in teachers.values() for name in needed_columns(t, list(transfer))}
+    unread = [name for name in sorted(used & set(transfer), key=str) if str(name) not in columns]
     if not (unread := [name for name in unread if transfer[name].astype(str).nunique() > 1]):
         return []
     text = f"Teachers use the columns {format_truncated(unread)}, which the student cannot see."
@@ -172,8 +183,8 @@ def _find_unlearnable_columns(
         return []
     notices = []
     frame = transfer.rename(columns=str)
-    features = [getattr(teacher, "feature_names_in_", columns) for teacher in teachers.values()]
-    # A teacher that renames columns, as LightGBM does with spaces, may read any of them.
+    features = [needed_columns(teacher, list(frame)) or columns for teacher in teachers.values()]
+    # A saved text model names a column that the frame need not have.
     features = [names if set(names) <= set(frame.columns) else columns for names in features]
     if unused := [name for name in columns if not any(name in names for names in features)]:
         text = f"The student reads the columns {format_truncated(unused)}, which no teacher uses. "

@@ -16,6 +16,7 @@ from fedkd._utils.session import SESSION_MODULE, current_session
 from fedkd.data.types import to_inputs
 from fedkd.errors import ModelError
 from fedkd.models.teachers.base import LabelMappedTeacher, parse_predictions
+from fedkd.models.teachers.columns import model_behind, select_columns
 
 
 class CallableTeacher(LabelMappedTeacher):
@@ -45,10 +46,20 @@ class CallableTeacher(LabelMappedTeacher):
         """Call the function and return its class names, if any, and probabilities.
 
         Raises:
-            ModelError: If the function does not return a two-dimensional array.
+            ModelError: If a table lacks a column that the model was fitted on, or the function
+                does not return a two-dimensional array.
         """
         function = self._function()
-        output = function(to_inputs(inputs).to_python())
+        samples, missing = select_columns(function, to_inputs(inputs).to_python())
+        if missing:
+            raise ModelError(
+                "$key was fitted on the columns $value, which are not among the inputs.",
+                key="teacher.function",
+                value=missing,
+                code="missing_columns",
+                hint="Add them to the data and to `data.input_columns`, or fit it without them.",
+            )
+        output = function(samples)
         if hasattr(output, "columns"):  # a DataFrame with one column per class
             output = output.to_dict("records")
         names, probs = parse_predictions(output.tolist() if isinstance(output, Tensor) else output)
@@ -57,8 +68,7 @@ class CallableTeacher(LabelMappedTeacher):
             raise ModelError(
                 message, key="teacher.function", value=probs.shape, code="invalid_predictions"
             )
-        estimator = getattr(function, "__self__", None)  # set for a bound method
-        classes = getattr(estimator, "classes_", ())  # scikit-learn
+        classes = getattr(model_behind(function), "classes_", ())  # scikit-learn
         return names or tuple(map(str, classes)) or None, probs
 
     def _function(self) -> Callable[..., Any]:
