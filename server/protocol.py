@@ -11,6 +11,7 @@ from typing import TypeVar
 from flwr.app import RecordDict
 
 from fedkd._utils.files import read_json_or_none
+from fedkd._utils.logs import is_plain_text
 from fedkd.errors import Notice, ReleaseError
 from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.protocol.inputs import chunk_bytes, iter_chunks
@@ -224,6 +225,9 @@ def _check_description(fields: dict[str, Scalar], label_id: str) -> None:
     if not {"client", "num_samples", "label_id", "teacher"} <= set(fields):
         message = "$key must contain client, num_samples, label_id and teacher, got $value."
         raise ReleaseError(message, key="description", value=sorted(fields))
+    for name, value in fields.items():
+        if not is_plain_text(str(value)):
+            raise ReleaseError("$key must be plain text, without tags or links.", key=name)
     size = fields["num_samples"]
     if not isinstance(size, int) or not 0 <= size <= MAX_SAMPLES:
         message = f"$key must be an integer between 0 and {MAX_SAMPLES:,}, got $value."

@@ -233,7 +233,9 @@ class RequestDispatcher:
         if failure.error == BudgetError.__name__ and request.client not in self.out_of_budget:
             self.out_of_budget.add(request.client)
             self._log_failure("budget exhausted", request, failure)
-            self.folder.warn(Notice(f"{request.client} {failure.reason}", code="budget_exhausted"))
+            # Reports show this warning, so it must not quote the client.
+            text = f"{request.client} has exhausted its privacy budget. See events.jsonl."
+            self.folder.warn(Notice(text, code="budget_exhausted"))
         return failure.error in (BudgetError.__name__, PolicyError.__name__)
 
     def _reachable_clients(self) -> set[str]:

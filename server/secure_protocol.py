@@ -18,7 +18,6 @@ from typing import Any
 from flwr.app import RecordDict
 
 from fedkd._utils.files import read_json, read_json_or_none, write_json
-from fedkd._utils.logs import printable
 from fedkd.errors import Notice, QuorumError, ReleaseError
 from fedkd.federation.privacy.secure_aggregation import masking
 from fedkd.federation.privacy.secure_aggregation.masking import SECRET_BYTES, TAG_BYTES
@@ -293,14 +292,14 @@ class SecureProtocol:
     def _request(self, step: str, fields: Reply, parse: Parser) -> Reply:
         """Send each client its fields as JSON; return the parsed replies sorted by client."""
         replies: Reply = {}
-        rejected = {}
+        rejected = set()
         terms = self.terms.model_dump_json()
 
         def accept(request: Request, content: RecordDict) -> None:
             try:
                 replies[request.client] = parse(request.client, parse_description(content))
-            except ReleaseError as error:
-                rejected[request.client] = str(error)
+            except ReleaseError:  # It may quote the client, so it stays out of the report.
+                rejected.add(request.client)
                 raise
 
         requests = [
@@ -315,14 +314,14 @@ class SecureProtocol:
         ]
         if requests:
             self.dispatcher.send(requests, accept, f"secure aggregation: {step}")
-        for client in sorted(rejected.keys() - replies.keys()):
-            self._exclude(client, step, rejected[client])
+        for client in sorted(rejected - replies.keys()):
+            self._exclude(client, step, "See events.jsonl.")
         return dict(sorted(replies.items()))
 
     def _exclude(self, client: str, step: str, reason: str) -> None:
         write_json(self.folder / "invalid.json", sorted({*self.invalid_clients, client}))
         text = f"{client} sent an invalid {step!r} message in secure aggregation: "
-        notice = Notice(text + printable(reason), code="secagg_invalid", client=client, step=step)
+        notice = Notice(text + reason, code="secagg_invalid", client=client, step=step)
         self.dispatcher.folder.warn(notice)
 
 

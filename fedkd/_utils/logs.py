@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import logging
+import re
 
 # In a source checkout, the two Flower apps are top-level packages.
 _PACKAGES = ("fedkd", "clients", "server")
+# Finds the start of an HTML tag, the middle of a Markdown link, and a Rich link or closing tag.
+_MARKUP = re.compile(r"<(?=[A-Za-z/!?])|\](?=\()|\[(?=/|@|link\b)")
 
 
 def configure_logging(level: int = logging.INFO, time_format: str = "%H:%M:%S") -> None:
@@ -18,6 +21,17 @@ def configure_logging(level: int = logging.INFO, time_format: str = "%H:%M:%S") 
         logger.propagate = False  # some dependencies add a root handler when they are imported
 
 
+def is_plain_text(text: str) -> bool:
+    """Return whether a peer's text is one line without terminal escapes, tags or links."""
+    return text.isprintable() and not _MARKUP.search(text)
+
+
 def printable(text: str, max_length: int = 1000) -> str:
-    """Truncate untrusted text and replace its non-printable characters with spaces."""
-    return "".join(c if c.isprintable() else " " for c in text[:max_length])
+    r"""Reduce a peer's text to one short line without terminal escapes, tags or links.
+
+    Example:
+        >>> printable("<b>Run\n[this](url)")
+        '< b>Run [this] (url)'
+    """
+    inert = _MARKUP.sub(r"\g<0> ", text[:max_length])
+    return "".join(c if c.isprintable() else " " for c in inert[:max_length])

@@ -131,8 +131,11 @@ def _invite(grid: Grid, draft: JobDraft, job: Job, roster: Roster) -> list[Notic
         message = f"Only $value of the required {_quorum(draft)} nodes have joined."
         raise QuorumError(message, key="clients.quorum", value=len(members), hint=failures)
     absent = sorted(set(job.clients) - {member.name for member in members})
-    text = f"These clients did not join the run: {', '.join(absent)}. {failures}"
-    return [Notice(text, code="not_joined", clients=absent)] if absent else []
+    if not absent:
+        return []
+    logger.warning("%s", failures)  # The nodes' own words stay out of the report.
+    text = f"These clients did not join the run: {', '.join(absent)}. The server's log says why."
+    return [Notice(text, code="not_joined", clients=absent)]
 
 
 def _run(grid: Grid, draft: JobDraft, folder: RunDirectory) -> None:

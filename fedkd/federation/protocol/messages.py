@@ -9,12 +9,15 @@ from __future__ import annotations
 import json
 import math
 import re
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass
+from typing import Any
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from pydantic import TypeAdapter
 
+from fedkd._utils.logs import is_plain_text
 from fedkd.errors import (
     DeployError,
     FedkdError,
@@ -232,9 +235,25 @@ def _parse_cost(text: str) -> PrivacyCost:
         values = json.loads(text)
         json.dumps(values, allow_nan=False)
         _COST_ADAPTER.validate_python(values)
-        return PrivacyCost(**values)
-    except (TypeError, ValueError, RecursionError) as error:
+        cost = PrivacyCost(**values)
+        _check_parameters(cost.parameters)
+    except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise malformed("privacy_cost", error) from error
+    return cost
+
+
+def _check_parameters(parameters: Mapping[str, Any]) -> None:
+    """Require numbers in the parameters that reports quote, and plain text in the others."""
+    if "num_honest" in parameters:
+        counts = map(parameters.get, ("num_honest", "num_colluding", "min_survivors"))
+        if not all(isinstance(count, int) for count in counts):
+            raise TypeError("the trust in other clients is not given as counts")
+    epsilon = parameters.get("epsilon_unmasked")
+    if epsilon is not None and not math.isfinite(epsilon):
+        raise ValueError("epsilon is not finite")
+    for name, value in parameters.items():
+        if not (name.isidentifier() and is_plain_text(str(value))):
+            raise ValueError("a parameter has markup")
 
 
 def description_content(fields: Fields) -> RecordDict:

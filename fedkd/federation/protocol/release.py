@@ -20,6 +20,8 @@ NonNegativeFloat = Annotated[float, Field(ge=0, allow_inf_nan=False, strict=True
 JsonScalar = bool | int | float | str | None
 
 SCHEMA_VERSION = 1
+# Model cards and reports show the name that a client reports, so it can hold no markup.
+MECHANISM_NAME = r"^[A-Za-z0-9]+([_-][A-Za-z0-9]+)*$"
 
 
 @dataclass(frozen=True)
@@ -35,7 +37,7 @@ class PrivacyCost:
         epsilon_spent: Cumulative ε, or None if there is no guarantee.
     """
 
-    mechanism: Annotated[str, Field(max_length=100)] = "none"
+    mechanism: Annotated[str, Field(max_length=100, pattern=MECHANISM_NAME)] = "none"
     # Must be flat: deeply nested JSON from a peer would make the ledger unreadable.
     parameters: Mapping[str, JsonScalar | Sequence[JsonScalar]] = field(default_factory=dict)
     unit: Annotated[str, Field(pattern="^(record|person|client|document)$")] | None = None

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence, Set
 
 import numpy as np
+import regex
 
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice, QuorumError
@@ -14,6 +15,10 @@ from fedkd.federation.privacy.laplace_threshold import WordNoise
 from fedkd.federation.topics.encoding import TOP_WORDS
 from fedkd.topics.config import DEFAULT_NUM_TOPICS, MAX_VOCAB_SIZE, TopicsConfig, VocabularyConfig
 from fedkd.topics.data.vocabulary import Vocabulary
+
+# Reports, charts and terminals show the topics' words. fedkd's tokenizer never returns these
+# characters, which HTML, Markdown or Matplotlib would interpret, or which reorder the text.
+_MARKUP = regex.compile(r"[<>\[\]`|*$\\\p{Bidi_Control}]|://")
 
 
 def document_frequencies(
@@ -123,7 +128,8 @@ def build_shared_vocabulary(
     """Build and validate the vocabulary shared by all clients, and return it with any warnings.
 
     If it exceeds ``MAX_VOCAB_SIZE``, words reported by only one client are dropped, so that a
-    malicious client cannot abort the run by inventing words.
+    malicious client cannot abort the run by inventing words. A client's words with markup
+    are always dropped.
 
     Args:
         counts: Document frequencies released by each client.
@@ -136,7 +142,11 @@ def build_shared_vocabulary(
     """
     # Cap the counts, or one client could remove any word by inflating it beyond the total size.
     capped = [
-        {word: min(count, sizes[client]) for word, count in words.items()}
+        {
+            word: min(count, sizes[client])
+            for word, count in words.items()
+            if not _MARKUP.search(word)
+        }
         for client, words in counts.items()
     ]
     config = topics.effective_vocabulary

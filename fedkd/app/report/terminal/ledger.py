@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from fedkd._utils.logs import printable
 from fedkd.app.report.terminal.table import print_notes, print_table, print_text
 from fedkd.federation.privacy.ledger import LedgerEntry
 from fedkd.federation.privacy.ledger_comparison import ClientTotals, LedgerComparison
@@ -24,7 +25,7 @@ def print_ledger(comparison: LedgerComparison, *, entries: bool = False) -> None
             parts = [entry["client"], entry["request"], f"{entry['wire_bytes']} bytes"]
             parts.append(entry["description"])
             if entry["processing"] not in ("none", "exact", entry["mechanism"]):
-                parts.append(entry["processing"])
+                parts.append(printable(entry["processing"]))  # signed, so stored as it came
             print_text("  ".join(parts))
     print_table(_HEADER, [_row(total) for total in comparison.totals])
     _print_caveats(comparison.totals)

@@ -37,6 +37,7 @@ Then select it in a scenario or in a client's policy::
 
 from __future__ import annotations
 
+import re
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
@@ -44,13 +45,14 @@ from pathlib import Path
 from typing import Any, ClassVar, Literal, Self
 
 import numpy as np
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.config import BaseConfig, PositiveFloat
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.keystream import NoiseKey, NoiseStream
+from fedkd.federation.protocol.release import MECHANISM_NAME
 from fedkd.federation.releases.base import Protection
 from fedkd.models import Classifier, TrainableModel, is_trainable, parse_model
 from fedkd.models.spec import ModelSpec
@@ -154,6 +156,13 @@ class Mechanism(BaseConfig):
     fits_estimators: ClassVar[bool] = False
 
     name: str
+
+    @model_validator(mode="after")
+    def _check_name(self) -> Self:
+        """Refuse a plugin's name before training, since the server would reject its releases."""
+        if not re.fullmatch(MECHANISM_NAME, self.name):
+            raise ValueError(f"the name {self.name!r} must be letters and digits, joined by - or _")
+        return self
 
     @property
     def parameters(self) -> dict[str, Any]:
