@@ -9,6 +9,10 @@ from typing import Any
 
 from fedkd._utils.columns import to_cells
 
+# The number of leading columns that were an index, which a pipeline's positions do not count. It
+# is kept in a DataFrame's `attrs`, and in the metadata of its Parquet snapshot.
+INDEX_COLUMNS = "fedkd.index_columns"
+
 
 def to_pandas(table: Any) -> Any:
     """Convert a polars or Arrow table to a pandas DataFrame, and return anything else unchanged."""
@@ -50,7 +54,11 @@ def index_names(table: Any) -> list[str]:
 def with_index_columns(table: Any, names: Collection[str]) -> Any:
     """Turn the index levels with these names into columns. Return other tables unchanged."""
     levels = [name for name in index_names(table) if name in names]
-    return table.reset_index(levels) if levels else table
+    if not levels:
+        return table
+    table = table.reset_index(levels)
+    table.attrs[INDEX_COLUMNS] = len(levels)
+    return table
 
 
 def has_categoricals(table: Any) -> bool:

@@ -16,7 +16,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from fedkd._utils.files import hash_file, write_secret
-from fedkd._utils.frames import is_dataframe, to_pandas, with_index_columns
+from fedkd._utils.frames import INDEX_COLUMNS, is_dataframe, to_pandas, with_index_columns
 from fedkd._utils.imports import import_optional
 from fedkd.data.partition import numbered_clients
 from fedkd.data.schema import DataSchema
@@ -117,7 +117,8 @@ class FrameWriter:
         frame = with_index_columns(to_pandas(frame), self.index_columns)
         if is_dataframe(frame):
             columns = list(frame.items())
-            metadata = None
+            num_levels = frame.attrs.get(INDEX_COLUMNS)
+            metadata = {INDEX_COLUMNS: str(num_levels)} if num_levels else None
         else:
             embed_images = import_optional("datasets.table").embed_table_storage
             table = embed_images(frame.with_format("arrow")[:])

@@ -27,6 +27,7 @@ from fedkd.data.types import to_inputs
 from fedkd.errors import FedkdError, ModelError
 from fedkd.models.tabular.estimator import SklearnModel
 from fedkd.models.tabular.own_estimator import OwnEstimator
+from fedkd.models.tabular.preprocessing import TableEncoder
 from tests.errors import raises
 
 X, Y = load_wine(return_X_y=True)
@@ -80,13 +81,17 @@ def test_estimator_that_cannot_be_saved_is_refused_before_training():
 
 def test_file_cannot_bring_types_that_the_registered_estimator_lacks(tmp_path):
     fedkd.register(pipeline)
-    own = OwnEstimator("pipeline").fit(X, Y)
+    rows = to_inputs(X)
+    encoder = TableEncoder.fit(rows)
+    own = OwnEstimator("pipeline").fit(rows, Y, encoder)
     skops.io.dump(own.inner, file := tmp_path / "model.skops")
-    loaded = OwnEstimator.load(file, own.record, X.shape[1], 3)
-    np.testing.assert_array_equal(loaded.predict_proba(X), own.predict_proba(X))
+    loaded = OwnEstimator.load(file, own.record, encoder, 3)
+    np.testing.assert_array_equal(
+        loaded.predict_proba(rows, encoder), own.predict_proba(rows, encoder)
+    )
     skops.io.dump(pipeline(FunctionTransformer(os.getenv)), file)
     with pytest.raises(ModelError):
-        OwnEstimator.load(file, own.record, X.shape[1], 3)
+        OwnEstimator.load(file, own.record, encoder, 3)
 
 
 class Logged(LinearDiscriminantAnalysis):
@@ -132,7 +137,7 @@ def test_job_cannot_set_arguments_of_the_registered_estimator():
     with raises(ModelError, key="model.params"):
         model.check_files()
     with raises(ModelError, key="model.params"):
-        model.fit_estimator(X, Y, seed=0)
+        model.fit(to_inputs(X), Y, 3, public=to_inputs(X), seed=0)
     assert not Path("planted").exists()
 
 

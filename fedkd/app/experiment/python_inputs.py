@@ -18,6 +18,7 @@ from fedkd._utils.registry import plugin_hash
 from fedkd._utils.session import Session, open_session
 from fedkd._utils.toml_files import is_overridden
 from fedkd.app.experiment.python_models import (
+    bind_layouts,
     bind_modules,
     bind_teachers,
     check_num_teachers,
@@ -66,6 +67,8 @@ def open_scenario(
         if isinstance(count := subtable(values, "clients").get("count"), int):
             check_num_teachers((overrides or {}).get("teachers"), count)
         scenario = parse_scenario(values)
+        if bind_layouts(values, scenario, session):
+            scenario = parse_scenario(values)
         if scenario.run.backend == "ray" or scenario.run.num_workers > 1:
             check_sendable(values, session.modules)
         _check_backend(scenario.run, session)

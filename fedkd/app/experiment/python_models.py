@@ -16,11 +16,14 @@ from torch import nn
 from fedkd._utils.cache.fingerprint import fingerprint
 from fedkd._utils.session import SESSION_MODULE, Session
 from fedkd._utils.user_code import Function, find_function, register, serialize, short_name
+from fedkd.app.scenario.config import AnyScenario, Scenario
+from fedkd.app.tasks.classification.own_estimators import merge_layouts, read_layouts
 from fedkd.errors import ArgumentError, ArgumentTypeError, ScenarioError
 from fedkd.models.determinism import fork_rng
 from fedkd.models.modules.adapter import copy_module
 from fedkd.models.modules.model import FACTORY_ARGUMENTS, call_factory
 from fedkd.models.tabular.estimator import ESTIMATORS, describe_estimator
+from fedkd.models.tabular.own_estimator import FactoryWithLayout
 
 Table = dict[str, Any]
 FINGERPRINT_LENGTH = 12
@@ -199,6 +202,30 @@ def bind_modules(values: Table, session: Session, identify: Callable[[Function],
             bound = partial(copy_module, copy_module(function)) if is_instance else function
             session.modules[reference] = register(bound, reference)
         table[key] = references[id(function)]
+
+
+def bind_layouts(values: Table, scenario: AnyScenario, session: Session) -> bool:
+    """Tell the user's estimators the columns and dtypes of their tables; return whether any exist.
+
+    Clients only keep the parsed input columns, but a pipeline may select by position or dtype.
+    The layout becomes part of the estimator's fingerprint in ``values``.
+    """
+    tables = [t for _, t in model_tables(values) if str(t.get("estimator")) in session.modules]
+    if not (tables and isinstance(scenario, Scenario)):
+        return False
+    layouts = read_layouts(scenario)
+    if not layouts:
+        return False
+    for table in tables:
+        clients = set(table.get("clients", ()) if scenario.clients.partition.by == "source" else ())
+        own = [layouts[name] for index, name in enumerate(layouts) if clients & {index, name}]
+        layout = merge_layouts(own or list(layouts.values()), scenario.data.label_column)
+        name = table["estimator"]
+        reference = f"{short_name(name)}@{fingerprint([name, layout])[:FINGERPRINT_LENGTH]}"
+        factory = FactoryWithLayout(session.modules[name], layout)
+        session.modules[reference] = register(factory, reference)
+        table["estimator"] = reference
+    return True
 
 
 def _default_to_student_module(values: Table) -> None:

@@ -21,6 +21,7 @@ from sklearn.utils.validation import has_fit_parameter
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd._utils.cache.keys import function_files
 from fedkd._utils.user_code import find_function
+from fedkd.data.types.table import TableRows
 from fedkd.errors import ArgumentError, ModelError, ScenarioError, closest
 from fedkd.models.allocation import limit_to
 from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
@@ -32,6 +33,7 @@ from fedkd.models.tabular.features import to_sparse
 from fedkd.models.tabular.own_estimator import OwnEstimator
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.models.tabular.regressors import REGRESSORS, fitted_values, make_regressor
+from fedkd.models.tabular.selectors import column_arguments
 from fedkd.models.tabular.soft_labels import WeightedRows, fit_weighted_rows
 
 logger = logging.getLogger(__name__)
@@ -99,12 +101,16 @@ class SklearnModel(EstimatorModel):
     def check_files(self) -> None:
         """Fit a toy dataset, since scikit-learn only validates its arguments in ``fit``."""
         if self.is_registered:  # It may need more rows or columns.
-            self._own_estimator().check_saving()
+            self._own_estimator().to_bytes()
         else:
             self.fit_toy_dataset(is_student=False)
 
     def fit_toy_dataset(self, *, is_student: bool) -> None:
         """Raise :class:`ModelError` if scikit-learn rejects the hyperparameters."""
+        if by_column := column_arguments(self.params):
+            message = "$key lists columns in $value, but a built-in estimator gets encoded ones."
+            hint = "For a teacher, `fedkd.register` a function that returns the estimator."
+            raise ModelError(message, key="model.params", value=by_column, hint=hint)
         rows = np.arange(20)
         params = dict(self.params)
         max_samples = params.get("max_samples")
@@ -136,7 +142,7 @@ class SklearnModel(EstimatorModel):
 
     def fit(
         self, inputs: Any, label: Int64Array, num_classes: int, *, public: Any, seed: int
-    ) -> EstimatorClassifier:
+    ) -> EstimatorClassifier | OwnClassifier:
         """Fit the preprocessing on the public rows, and the estimator on the private ones.
 
         Args:
@@ -147,6 +153,10 @@ class SklearnModel(EstimatorModel):
             seed: Seed for the estimator.
         """
         encoder = TableEncoder.fit(public)
+        if self.is_registered and len(np.unique(label)) > 1:
+            with single_thread():
+                own = self._own_estimator(seed).fit(encoder.read(inputs), label, encoder)
+            return OwnClassifier(num_classes, encoder, own)
         estimator = self.fit_estimator(encoder.transform(inputs), label, seed)
         return EstimatorClassifier(num_classes, encoder, estimator)
 
@@ -188,7 +198,7 @@ class SklearnModel(EstimatorModel):
         seed: int,
         soft: tuple[Float64Array, Int64Array] | None = None,
     ) -> Any:
-        """Return a new fitted estimator, or raise :class:`ModelError` for invalid settings.
+        """Fit a new built-in estimator, or raise :class:`ModelError` for invalid settings.
 
         Args:
             features: Encoded rows, shape (num_samples, num_features).
@@ -207,9 +217,6 @@ class SklearnModel(EstimatorModel):
             )
         if len(np.unique(label)) == 1:  # most estimators refuse a single class
             return dummy.DummyClassifier().fit(features, label)
-        if is_own:
-            with single_thread():
-                return self._own_estimator(seed).fit(features, label)
         estimator = ESTIMATORS[self.estimator]()
         is_student = soft is not None
         if is_student and not has_fit_parameter(estimator, "sample_weight"):
@@ -242,14 +249,14 @@ class SklearnModel(EstimatorModel):
     @classmethod
     def load(
         cls, folder: Path, cache_dir: Path | None = None
-    ) -> EstimatorClassifier | EstimatorStudent:
+    ) -> EstimatorClassifier | OwnClassifier | EstimatorStudent:
         """Load a saved estimator, or raise :class:`ModelError` if predicting could crash."""
         metadata = read_metadata(folder)
         encoder = TableEncoder.load(metadata.values)
         num_classes = len(metadata.class_names)
         if record := metadata.values.get("own_estimator"):
-            own = OwnEstimator.load(folder / _FILE, record, encoder.dim, num_classes)
-            return EstimatorClassifier(num_classes, encoder, own)
+            own = OwnEstimator.load(folder / _FILE, record, encoder, num_classes)
+            return OwnClassifier(num_classes, encoder, own)
         estimator = read_estimator(folder / _FILE, encoder.dim, num_classes)
         if "student" not in metadata.values:
             return EstimatorClassifier(num_classes, encoder, estimator)
@@ -311,21 +318,68 @@ class EstimatorClassifier:
             inputs: Output of :meth:`featurize`.
             indices: The batch, as indices into ``inputs``, shape (batch_size,).
         """
-        probs = np.zeros((len(indices), self.num_classes))
         with single_thread():
             seen = self.estimator.predict_proba(inputs.values[indices])
-        probs[:, self.estimator.classes_] = seen
-        return torch.from_numpy(np.log(np.fmax(probs, _MIN_PROBABILITY)))
+        return _to_logits(seen, self.estimator.classes_, self.num_classes)
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the preprocessing as JSON and the estimator with skops."""
-        values = self.encoder.model_dump()
-        estimator = self.estimator
-        if isinstance(estimator, OwnEstimator):
-            values["own_estimator"] = estimator.record
-            estimator = estimator.inner
+        save_classifier(self, folder, class_names, "sklearn", **self.encoder.model_dump())
+        import_module("skops.io").dump(self.estimator, folder / _FILE)
+
+
+@dataclass(frozen=True)
+class RowInputs:
+    """Table rows, for a model that does its own preprocessing."""
+
+    rows: TableRows
+    lengths: None = None
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def batch(self, indices: Int64Array) -> dict[str, torch.Tensor]:
+        """Return no tensors for the samples at ``indices``, shape (batch_size,)."""
+        return {}
+
+
+@dataclass(frozen=True)
+class OwnClassifier:
+    """Adapter from a user's fitted estimator to the ``Classifier`` protocol."""
+
+    num_classes: int
+    encoder: TableEncoder
+    estimator: OwnEstimator
+    module: torch.nn.Module = field(default_factory=torch.nn.Identity)
+    eval_batch_size: int = 8192
+
+    def featurize(self, samples: Any, /) -> RowInputs:
+        """Parse table rows."""
+        return RowInputs(self.encoder.read(samples))
+
+    def logits(self, inputs: RowInputs, indices: Int64Array) -> torch.Tensor:
+        """Return log probabilities, shape (batch_size, num_classes), also for unseen classes.
+
+        Args:
+            inputs: Output of :meth:`featurize`.
+            indices: The batch, as indices into ``inputs``, shape (batch_size,).
+        """
+        with single_thread():
+            seen = self.estimator.predict_proba(inputs.rows.select(indices), self.encoder)
+        return _to_logits(seen, self.estimator.classes_, self.num_classes)
+
+    def save(self, folder: Path, class_names: Sequence[str]) -> None:
+        """Save the format of the rows as JSON and the estimator with skops."""
+        values = self.encoder.model_dump() | {"own_estimator": self.estimator.record}
         save_classifier(self, folder, class_names, "sklearn", **values)
-        import_module("skops.io").dump(estimator, folder / _FILE)
+        (folder / _FILE).write_bytes(self.estimator.to_bytes())
+
+
+def _to_logits(seen: AnyArray, classes: Int64Array, num_classes: int) -> torch.Tensor:
+    """Take the logarithm of the probabilities of ``classes``, and add the unseen classes."""
+    probs = np.zeros((len(seen), num_classes))
+    probs[:, classes] = seen
+    return torch.from_numpy(np.log(np.fmax(probs, _MIN_PROBABILITY)))
 
 
 class EstimatorStudent:
@@ -428,7 +482,8 @@ def describe_estimator(estimator: Any, key: str) -> dict[str, Any]:
         {'model': 'sklearn', 'estimator': 'DecisionTreeClassifier', 'params': {'max_depth': 3}}
     """
     kind = type(estimator)
-    if kind in ESTIMATORS.values():
+    # Built-in estimators get encoded rows, in which the user's columns have other positions.
+    if kind in ESTIMATORS.values() and not column_arguments(estimator.get_params()):
         given = {
             name: np.asarray(value).tolist() if isinstance(value, _ARRAY_TYPES) else value
             for name, value in estimator.get_params(deep=False).items()

@@ -2,25 +2,58 @@
 
 Like a module, such an estimator is known by the name of a registered function that returns it.
 Only that function sets its arguments. They can name files and code, so no job or saved model may.
+
+It gets the rows as the user passed them, so that a pipeline finds its columns. Only an estimator
+that treats all columns alike can get the scaled and one-hot encoded rows of the built-in ones.
 """
 
 from __future__ import annotations
 
 import warnings
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pandas as pd
 from sklearn.base import clone
+from sklearn.compose import ColumnTransformer
+from sklearn.preprocessing import OneHotEncoder
 
-from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
+from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.user_code import find_function, short_name
+from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import ModelError
 from fedkd.models.serialization import corrupt_model_error
+from fedkd.models.tabular.preprocessing import TableEncoder
+from fedkd.models.tabular.selectors import (
+    accepts_encoding,
+    column_readers,
+    needs_preprocessing,
+    parts,
+    selectors,
+)
+from fedkd.models.tabular.user_rows import Layout, RowFormat
+from fedkd.models.training.rare_features import RARE_CATEGORY
 
 _KEY = "model.estimator"
 _TOY_SAMPLES_PER_CLASS = 30
+_UNSEEN_CODE = "987654321"  # a category that is valid as a string and as a number
+
+
+@dataclass(frozen=True)
+class FactoryWithLayout:
+    """A function that returns an estimator, and the user's table that it was written for."""
+
+    factory: Callable[[], Any]
+    layout: Layout
+
+    def __call__(self) -> Any:
+        """Return the estimator."""
+        return self.factory()
 
 
 class OwnEstimator:
@@ -30,6 +63,11 @@ class OwnEstimator:
         name: The name of the function that returns it.
         seed: Any ``random_state`` that is not set.
 
+    Attributes:
+        inner: The estimator.
+        layout: The columns of the user's table, or nothing if only the inputs are known.
+        format: The table that it was fitted on, or None for encoded rows.
+
     Raises:
         ModelError: If it predicts no probabilities, or cannot be built.
     """
@@ -37,49 +75,146 @@ class OwnEstimator:
     def __init__(self, name: str, seed: int = 0) -> None:
         self.name = name
         self.classes_: Int64Array = np.arange(0)
+        self.format: RowFormat | None = None
         try:
-            self.inner = clone(find_function(name, _KEY)())
+            factory = find_function(name, _KEY)
+            self.inner = clone(factory())
         except (TypeError, ValueError) as error:
-            raise self._error(f"Cannot build $key $value. {error}") from error
+            raise self.error(f"Cannot build $key $value. {error}") from error
         if not hasattr(self.inner, "predict_proba"):
             hint = "Wrap it in `CalibratedClassifierCV`."
-            raise self._error("$key is $value, which has no `predict_proba`.", hint)
+            raise self.error("$key is $value, which has no `predict_proba`.", hint)
         for key, value in self.inner.get_params().items():
             if key.endswith("random_state") and value is None:
                 self.inner.set_params(**{key: seed % 2**31})
+        self.layout = factory.layout if isinstance(factory, FactoryWithLayout) else {}
+        _adapt_parts(self.inner)
 
-    def fit(self, features: AnyArray, label: Int64Array) -> OwnEstimator:
-        """Fit rows, shape (num_samples, num_features), and labels, shape (num_samples,)."""
+    def describe_rows(self, rows: TableRows) -> RowFormat:
+        """Return the format in which the user passed these rows."""
+        readers = list(column_readers(self.inner))
+        is_vector_column = self.layout.keys().isdisjoint(rows.columns)
+        keeps_positions = bool(readers) and not is_vector_column
+        layout = {n: t for n, t in self.layout.items() if keeps_positions or n in rows.columns}
+        result = RowFormat.fit(rows, layout)
+        if any(callable(selector) for reader in readers for selector in selectors(reader)):
+            # A suppressed code or a synthetic row's gap would turn these columns into floats,
+            # which a selector of their dtype would skip.
+            whole = [n for n, dtype in layout.items() if dtype == "bool" or "int" in str(dtype)]
+            return result.updated(whole, fills_missing=True)
+        return result
+
+    def fit(self, rows: TableRows, label: Int64Array, encoder: TableEncoder) -> OwnEstimator:
+        """Fit the rows in the first format that the estimator can read.
+
+        Args:
+            rows: The training rows.
+            label: Their class indices, shape (num_samples,).
+            encoder: The public categories, and the encoding of the built-in estimators.
+
+        Raises:
+            ModelError: If it cannot be fitted in any format.
+        """
         self.classes_, indices = np.unique(label, return_inverse=True)
+        errors = []
+        for candidate in self._formats(rows):
+            self.format = candidate
+            self.inner = clone(self.inner)
+            try:
+                self.inner.fit(self._features(rows, encoder), indices)
+            except Exception as error:  # It depends on the estimator's own code.
+                errors.append(error)
+            else:
+                self._guard_queries(rows[:1], encoder)
+                return self
+        hint = "Check that it fits a site's table without the label, and encodes any strings."
+        cause = f"{type(errors[0]).__name__}: {errors[0]}"
+        raise self.error(f"Cannot fit $key $value. {cause}", hint) from errors[0]
+
+    def _formats(self, rows: TableRows) -> Iterator[RowFormat | None]:
+        """Yield the formats to try, starting with the one closest to the user's table."""
+        if needs_preprocessing(self.inner):
+            yield None
+            return
+        given = self.describe_rows(rows)
+        # Suppression and synthetic rows bring cells that the user's table did not have.
+        frame = given.to_frame(rows)
+        filled = given.updated(set(frame.columns[frame.isna().any()]), fills_missing=True)
+        for name, column in given.inputs.items():
+            if column.values[-1] == RARE_CATEGORY:
+                filled = filled.updated([name], accepted=column.values[:-1])
+        for as_array in (given.as_array, not given.as_array):
+            yield given.model_copy(update={"as_array": as_array})
+            if filled != given:
+                yield filled.model_copy(update={"as_array": as_array})
+        is_numeric = all(map(pd.api.types.is_numeric_dtype, frame.dtypes))
+        if accepts_encoding(self.inner) and not is_numeric:
+            yield None
+
+    def _guard_queries(self, row: TableRows, encoder: TableEncoder) -> None:
+        """Find the missing values and unseen categories that it refuses, to replace them later.
+
+        Queries have the gaps and categories of all sites. Deciding now, rather than when a batch
+        fails, keeps each prediction independent of the other rows.
+        """
+        if self.format is None:
+            return
+
+        def accepts(cells: dict[str, Any]) -> bool:
+            arrays = {n: np.array([cells.get(n, a[0])], a.dtype) for n, a in row.arrays().items()}
+            with suppress(ModelError), warnings.catch_warnings(action="ignore"):
+                query = TableRows.from_arrays(arrays, row.data_schema)
+                return bool(np.isfinite(self.predict_proba(query, encoder)).all())
+            return False
+
+        gaps = {name: "" if name in row.categorical else np.nan for name in row.columns}
+        treats_columns_alike = not list(column_readers(self.inner))
+        if not accepts(gaps):
+            refused = {n for n in gaps if treats_columns_alike or not accepts({n: gaps[n]})}
+            self.format = self.format.updated(refused, fills_missing=True)
+        for field in to_data_schema(row.schema).fields:
+            name = field.name
+            if field.kind == "category" and not accepts({name: _UNSEEN_CODE}):
+                seen: Sequence[Any] = self.format.inputs[name].values
+                public = sorted(set(encoder.categories[name]).difference(seen))
+                accepted = [*seen, *(value for value in public if accepts({name: value}))]
+                self.format = self.format.updated([name], accepted=accepted)
+
+    def _features(self, rows: TableRows, encoder: TableEncoder) -> Any:
+        return self.format.convert(rows) if self.format else encoder.transform(rows)
+
+    def predict_proba(self, rows: TableRows, encoder: TableEncoder) -> Float64Array:
+        """Return the probabilities of ``classes_``, shape (num_samples, num_seen_classes)."""
+        features = self._features(rows, encoder)
         try:
-            self.inner.fit(features, indices)
-        except (TypeError, ValueError) as error:
-            hint = "It gets an array of scaled numbers and one-hot categories, without names."
-            raise self._error(f"Cannot fit $key $value. {error}", hint) from error
-        return self
+            with warnings.catch_warnings():
+                warnings.filterwarnings("ignore", "Found unknown categories")
+                return np.asarray(self.inner.predict_proba(features), np.float64)
+        except Exception as error:  # It depends on the estimator's own code.
+            hint = "It must accept all values in the columns' ranges, also those of other sites."
+            raise self.error(f"$key $value cannot predict. {error}", hint) from error
 
-    def predict_proba(self, features: AnyArray) -> Float64Array:
-        """Map rows, shape (num_samples, num_features), to the probabilities of ``classes_``."""
-        return np.asarray(self.inner.predict_proba(features), np.float64)
-
-    def check_saving(self) -> None:
-        """Raise :class:`ModelError` if skops cannot save and load the unfitted estimator."""
+    def to_bytes(self) -> bytes:
+        """Serialize ``inner``, or raise :class:`ModelError` if skops cannot save and load it."""
         skops = import_module("skops.io")  # slow import
         try:
             data = skops.dumps(self.inner)
             skops.loads(data, trusted=skops.get_untrusted_types(data=data))
         except Exception as error:  # It depends on the estimator's own code.
-            hint = "Replace lambdas and local classes with ones that can be imported."
-            raise self._error(f"skops cannot save $key $value ({error}).", hint) from error
+            hint = "Replace lambdas and local classes with ones that can be imported, and "
+            hint += "pandas objects in its attributes with lists."
+            raise self.error(f"skops cannot save $key $value ({error}).", hint) from error
+        return bytes(data)
 
     @property
     def record(self) -> dict[str, Any]:
         """The metadata that :meth:`load` needs besides the skops file of ``inner``."""
-        return {"name": self.name, "classes": self.classes_.tolist()}
+        rows = self.format.model_dump() if self.format else None
+        return {"name": self.name, "classes": self.classes_.tolist(), "format": rows}
 
     @classmethod
     def load(
-        cls, file: Path, record: dict[str, Any], num_features: int, num_classes: int
+        cls, file: Path, record: dict[str, Any], encoder: TableEncoder, num_classes: int
     ) -> OwnEstimator:
         """Read a file with the types that skops trusts, or that a toy fit of the estimator has.
 
@@ -91,16 +226,42 @@ class OwnEstimator:
         classes = np.intersect1d(record["classes"], np.arange(num_classes)).astype(np.int64)
         if classes.tolist() != record["classes"]:
             raise corrupt_model_error("estimator", file, "its classes are unknown")
-        label = np.resize(classes, _TOY_SAMPLES_PER_CLASS * len(classes) + num_features)
-        rows = np.random.default_rng(0).random((len(label), num_features), np.float32)
-        with warnings.catch_warnings(action="ignore"):
-            estimator.fit(rows, label)
-        trusted = skops.get_untrusted_types(data=skops.dumps(estimator.inner))
+        estimator.classes_ = classes
         try:
+            if record.get("format"):
+                estimator.format = RowFormat.model_validate(record["format"])
+            trusted = estimator._fitted_types(encoder)
             estimator.inner = skops.load(file, trusted=trusted)
         except Exception as error:  # An arbitrary state can make the libraries raise anything.
             raise corrupt_model_error("estimator", file, str(error)[:200].rstrip(".")) from error
         return estimator
 
-    def _error(self, message: str, hint: str | None = None) -> ModelError:
-        return ModelError(message, key=_KEY, value=short_name(self.name), hint=hint)
+    def _fitted_types(self, encoder: TableEncoder) -> list[str]:
+        """Fit made-up rows, and return the estimator's types that skops does not trust."""
+        skops = import_module("skops.io")
+        num_classes = len(self.classes_)
+        count = _TOY_SAMPLES_PER_CLASS * num_classes + encoder.dim
+        if self.format:
+            features = self.format.convert(self.format.made_up_rows(encoder.probe_rows(), count))
+        else:
+            features = np.random.default_rng(0).random((count, encoder.dim), np.float32)
+        # If it refuses such rows, the types of its unfitted parts often suffice.
+        with suppress(Exception), warnings.catch_warnings(action="ignore"):
+            self.inner.fit(features, np.arange(count) % num_classes)
+        return list(skops.get_untrusted_types(data=skops.dumps(self.inner)))
+
+    def error(self, message: str, hint: str | None = None, code: str | None = None) -> ModelError:
+        """Return an error whose ``$key`` and ``$value`` name this estimator."""
+        return ModelError(message, key=_KEY, value=short_name(self.name), hint=hint, code=code)
+
+
+def _adapt_parts(estimator: Any) -> None:
+    """Change, in place, the arguments of a pipeline that could only make a federation fail."""
+    for part in parts(estimator):
+        if isinstance(part, OneHotEncoder) and part.handle_unknown == "error":
+            part.handle_unknown = "ignore"  # Queries have the other sites' categories.
+        elif isinstance(part, ColumnTransformer):  # skops cannot save `X.columns[...]`.
+            part.transformers = [
+                (name, step, list(used) if isinstance(used, pd.Index | pd.Series) else used)
+                for name, step, used in part.transformers
+            ]

@@ -174,6 +174,13 @@ class TableEncoder(BaseModel, frozen=True):
             schema["data_schema"] = self.data_schema
         return InputSpec("table", self.columns, schema)
 
+    def read(self, samples: Any) -> TableRows:
+        """Parse table rows, a DataFrame or an array as rows with the encoder's columns."""
+        samples = samples.to_table() if isinstance(samples, Arrays) else samples
+        rows = self.spec.read(samples, "inputs")
+        assert isinstance(rows, TableRows)
+        return rows
+
     def transform(self, samples: Any, *, squash: bool = True) -> Float32Array:
         """Encode table rows, a DataFrame or an array as features, shape (num_samples, dim).
 
@@ -183,8 +190,7 @@ class TableEncoder(BaseModel, frozen=True):
 
     def encode(self, samples: Any, *, squash: bool = True) -> Float32Array | TableFeatures:
         """Like :meth:`transform`, but expand many indicators only in the rows that are indexed."""
-        samples = samples.to_table() if isinstance(samples, Arrays) else samples
-        rows: Any = self.spec.read(samples, "inputs")
+        rows = self.read(samples)
         if not len(rows):
             return np.empty((0, self.dim), np.float32)
         scores = np.empty(rows.numbers.shape, np.float32)

@@ -19,6 +19,7 @@ from fedkd.app.scenario.generators import shares_encoder
 from fedkd.app.tasks.classification.communication import Uploads
 from fedkd.app.tasks.classification.label_sets import resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
+from fedkd.app.tasks.classification.own_estimators import check_selection
 from fedkd.app.tasks.classification.policies import count_queries
 from fedkd.app.tasks.classification.prepare import (
     check_pretrained_teacher,
@@ -157,6 +158,11 @@ class ClassifierClientSetup(ClientSetup[Scenario]):
                 "`data.group_column`. This client treats each row as another person."
             )
             warnings = (*warnings, Notice(text, code="missing_group_column"))
+        if file.key == "data.path":
+            teacher = _parse_own_teacher(self.settings.teacher)
+            public = self.public.transfer
+            notes = check_selection(teacher, public, [table.columns], data.label_column)
+            warnings = (*warnings, *notes)
         return Samples(table.inputs, label, table.domain, table.group), warnings
 
     def check(self, policy: PrivacyPolicy) -> None:

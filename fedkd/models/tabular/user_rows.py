@@ -1,0 +1,183 @@
+"""Turn parsed table rows back into the DataFrame or array that a user's estimator expects."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any, Literal, Self
+
+import numpy as np
+import pandas as pd
+from pydantic import BaseModel
+
+from fedkd.data.schema import Column
+from fedkd.data.schema.cells import number_name
+from fedkd.data.types.table import TableRows, to_data_schema
+from fedkd.models.training.rare_features import RARE_CATEGORY
+
+Dtype = Literal[
+    "bool",
+    "int8",
+    "int16",
+    "int32",
+    "int64",
+    "uint8",
+    "float32",
+    "float64",
+    "str",
+    "object",
+    "category",
+    "datetime64[ns]",
+]
+Layout = Mapping[str, Dtype | None]
+"""The columns of a user's table without the label, in order, with any dtype that is known."""
+
+_NUM_EXAMPLES = 9
+_MADE_UP_TEXTS = [f"word{index} term{index % 3}" for index in range(_NUM_EXAMPLES)]
+
+
+class UserColumn(BaseModel, frozen=True):
+    """How an estimator gets one column.
+
+    Attributes:
+        dtype: Its dtype in the DataFrame.
+        values: The categories in the training rows, or else some typical values. The first is the
+            most frequent category, or the median.
+        fills_missing: Whether that first value replaces missing cells.
+        accepted: If set, it also replaces the categories that are not in this list.
+    """
+
+    dtype: Dtype
+    values: list[float] | list[str]
+    fills_missing: bool = False
+    accepted: list[str] | None = None
+
+    @classmethod
+    def fit(cls, cells: pd.Series, field: Column, dtype: Dtype | None) -> Self:
+        """Describe the parsed cells of a training set, shape (num_samples,)."""
+        dtype = dtype or _default_dtype(field)
+        if field.kind == "text":
+            return cls(dtype=dtype, values=_MADE_UP_TEXTS)
+        if field.is_numeric:
+            levels = [0.5, *np.linspace(0.1, 0.9, _NUM_EXAMPLES)]
+            typical = cells.quantile(levels, interpolation="lower").fillna(0)
+            return cls(dtype=dtype, values=typical.tolist())
+        ranked = cells[cells != ""].value_counts().index.tolist()
+        if not set(ranked) - {RARE_CATEGORY}:
+            ranked += (field.levels or ("0",))[:1]
+        return cls(dtype=dtype, values=sorted(ranked, key=lambda value: value == RARE_CATEGORY))
+
+    def restore(self, cells: pd.Series, field: Column) -> pd.Series:
+        """Convert parsed cells, shape (num_samples,), to the user's values and dtype."""
+        if field.kind == "text":  # Vectorizers refuse NaN, so a missing text stays empty.
+            return _to_strings(cells, self.dtype)
+        if self.accepted is not None:
+            cells = cells.where(cells.isin([*self.accepted, ""]), self.values[0])
+        known = self._to_values(pd.Series(self.values), field)
+        cells = self._to_values(cells, field)
+        if self.fills_missing:
+            cells = cells.where(cells.notna(), known[0])
+        if self.dtype == "category" and field.kind == "category":
+            # Some libraries read the codes, so every batch needs the same categories.
+            dtype = pd.CategoricalDtype(sorted(set(known.dropna())))
+            return cells.where(cells.isin(known)).astype(dtype)
+        if self.dtype in ("str", "object") or cells.dtype == object:
+            return _to_strings(cells, self.dtype)
+        if self.dtype in ("category", "float32", "float64", "datetime64[ns]"):
+            return cells.astype(self.dtype)
+        whole = cells.fillna(0).astype(self.dtype)
+        return whole if (whole == cells).all() else cells.astype(float)  # as pandas stores NaN
+
+    def _to_values(self, cells: pd.Series, field: Column) -> pd.Series:
+        """Undo the parsing of dates, codes and strings. Missing cells become NaN."""
+        is_string = self.dtype in ("str", "object")
+        if field.kind == "date":
+            dates = pd.to_datetime((cells * 86_400).round(), unit="s", errors="coerce")
+            iso = "%Y-%m-%d" if field.type == "date" else "%Y-%m-%d %H:%M:%S"
+            pattern = iso if field.format == "default" else field.format
+            return dates.dt.strftime(pattern).astype(object) if is_string else dates
+        if field.is_numeric and not is_string:
+            return cells
+        if field.true_values and field.false_values:
+            return cells.map({1: field.true_values[0], 0: field.false_values[0]}).astype(object)
+        if field.is_numeric:
+            cells = cells.map(number_name)
+        elif not is_string and (field.type != "string" or self.dtype != "category"):
+            return pd.to_numeric(cells, errors="coerce")
+        return cells.astype(object).where(cells != "")
+
+
+class RowFormat(BaseModel, frozen=True):
+    """The table that an estimator gets. It is as private as the estimator.
+
+    Attributes:
+        columns: The columns in the user's order. None marks one that is not an input, such as an
+            ID. It is filled with zeros, so that the others keep their positions.
+        as_array: Whether the estimator gets a NumPy array instead of a DataFrame.
+    """
+
+    columns: list[tuple[str, UserColumn | None]]
+    as_array: bool = False
+
+    @classmethod
+    def fit(cls, rows: TableRows, layout: Layout) -> Self:
+        """Describe training rows. Any input that ``layout`` lacks comes last."""
+        arrays = rows.arrays()
+        columns: dict[str, UserColumn | None] = dict.fromkeys(layout)
+        for field in to_data_schema(rows.schema).fields:
+            cells = pd.Series(arrays[field.name])
+            columns[field.name] = UserColumn.fit(cells, field, layout.get(field.name))
+        is_unnamed = list(columns) == [f"x{index}" for index in range(len(columns))]
+        return cls(columns=list(columns.items()), as_array=is_unnamed)
+
+    @property
+    def inputs(self) -> dict[str, UserColumn]:
+        """The columns that are inputs, by name."""
+        return {name: column for name, column in self.columns if column}
+
+    def updated(self, names: Collection[str], **changes: Any) -> Self:
+        """Return a copy in which the columns with these names have other attributes."""
+        columns = [
+            (name, column.model_copy(update=changes) if column and name in names else column)
+            for name, column in self.columns
+        ]
+        return self.model_copy(update={"columns": columns})
+
+    def to_frame(self, rows: TableRows) -> pd.DataFrame:
+        """Return the rows with the user's column order and dtypes."""
+        fields = {field.name: field for field in to_data_schema(rows.schema).fields}
+        arrays = rows.arrays()
+        return pd.DataFrame(
+            {
+                name: column.restore(pd.Series(arrays[name]), fields[name]) if column else 0.0
+                for name, column in self.columns
+            }
+        )
+
+    def convert(self, rows: TableRows) -> Any:
+        """Return the rows as the estimator takes them, shape (num_samples, num_columns)."""
+        frame = self.to_frame(rows)
+        return np.array(frame) if self.as_array else frame
+
+    def made_up_rows(self, like: TableRows, count: int) -> TableRows:
+        """Return rows with the schema of ``like``, whose cells are drawn independently."""
+        rng = np.random.default_rng(0)
+        inputs = self.inputs
+        arrays = {}
+        for name in like.columns:
+            values = np.array(inputs[name].values, object if name in like.categorical else float)
+            arrays[name] = rng.permutation(np.resize(values, count))
+        return TableRows.from_arrays(arrays, like.data_schema)
+
+
+def _default_dtype(field: Column) -> Dtype:
+    """Return the dtype that ``pandas.read_csv`` would probably give a column."""
+    if field.type == "string" or field.kind == "date" or field.true_values:
+        return "str"
+    if field.type == "boolean":
+        return "bool"
+    return "int64" if field.is_whole else "float64"
+
+
+def _to_strings(cells: pd.Series, dtype: Dtype) -> pd.Series:
+    default = pd.Series([""]).dtype  # "str" since pandas 3
+    return cells.astype(object if dtype == "object" else default)
