@@ -122,6 +122,17 @@ def test_array_of_counts_arrives_unchanged(estimator):
     assert_same(teach(estimator, table), estimator, table)
 
 
+class WithEmptyClasses(GaussianNB):
+    """Like CatBoost, it has `classes_` before it is fitted."""
+
+    classes_ = ()
+
+
+def test_estimator_with_empty_classes_is_trained():
+    table = TABLE[["age", "glucose", "outcome"]]
+    assert_same(teach(WithEmptyClasses(), table), GaussianNB(), table)
+
+
 def test_pipeline_imputes_its_own_missing_values():
     table = TABLE.assign(age=TABLE.age.where(TABLE.id % 3 > 0))
     imputer = make_column_transformer((SimpleImputer(add_indicator=True), ["age"]))
@@ -168,14 +179,14 @@ def test_selection_that_cannot_work_is_refused_before_training(numbers):
 @pytest.mark.slow
 def test_positions_skip_the_index_in_teachers_and_client_models():
     table = patients(600)[["outcome", "ward", "glucose", "age"]].rename_axis("visit")
-    table["outcome"] = table.age > 55
+    table = table.assign(outcome=table.age > 55, constant="yes")
     overrides = {"run.baselines": False, "data.transfer.max_samples": 500}
     sites = [table[:200], table[200:400]]
-    result = fedkd.fit(sites, "outcome", teachers=selecting([0], [2]), overrides=overrides)
+    result = fedkd.fit(sites, "outcome", teachers=selecting([0, 3], [2]), overrides=overrides)
     assert "column_positions" in codes(result.warnings)
     result.client_models["site-0"].save("saved")
     user_code._functions.clear()
-    fedkd.register(lambda: selecting([0], [2]), "Pipeline")
+    fedkd.register(lambda: selecting([0, 3], [2]), "Pipeline")
     for model in (result.student, fedkd.load_student("saved")):
         assert model.score(table[400:], table.outcome[400:]) > 0.9
 

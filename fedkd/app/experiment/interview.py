@@ -46,6 +46,7 @@ from fedkd.errors import DataError, Notice, closest
 
 Tables = Mapping[str, Columns]  # the columns of each file, by its name
 _NUM_PROBES = 200  # cells per file and column
+IS_CONSTANT = "the same value in every row"
 NAMES_THE_SITE = "one value per file, so it only names the site"
 
 
@@ -149,7 +150,7 @@ def _choose_features(
         elif _identifies_files(name, tables):
             left_out[name] = NAMES_THE_SITE
         elif _is_constant(name, tables):
-            left_out[name] = "the same value in every row"
+            left_out[name] = IS_CONSTANT
         elif formats := _conflicting_date_formats(name, tables):
             found = format_truncated([f"{pattern} in {file}" for pattern, file in formats.items()])
             left_out[name] = f"dates in different formats ({found}); convert them to one"

@@ -90,7 +90,7 @@ def _model_table(value: Any, key: str) -> Any:
             hint="To train it, pass its class or `lambda: module`. To use it as it is, pass a "
             "function from samples to probabilities.",
         )
-    if _is_estimator(model) and (is_student or not hasattr(model, "classes_")):
+    if _is_estimator(model) and (is_student or not _is_fitted(model)):
         return table | _estimator_table(model, table, key if is_student else f"{key}.estimator")
     if _is_estimator(table.get("estimator")):
         return table | _estimator_table(table["estimator"], table, f"{key}.estimator")
@@ -104,6 +104,11 @@ def _model_table(value: Any, key: str) -> Any:
 def _is_estimator(value: object) -> bool:
     """Return whether a value follows scikit-learn's estimator API, which needs no base class."""
     return hasattr(value, "get_params")
+
+
+def _is_fitted(estimator: object) -> bool:
+    classes = getattr(estimator, "classes_", None)  # CatBoost has an empty one before fitting.
+    return classes is not None and len(classes) > 0
 
 
 def _estimator_table(estimator: Any, table: Table, key: str) -> Table:

@@ -21,7 +21,7 @@ from fedkd.app.experiment.python_inputs import (
     snapshot_dir,
     subtable,
 )
-from fedkd.app.experiment.python_models import check_num_teachers, with_models
+from fedkd.app.experiment.python_models import check_num_teachers, model_tables, with_models
 from fedkd.app.experiment.results import MAX_WARNINGS, RunResults
 from fedkd.app.fit.inference import InferredScenario, infer_scenario, tensor_scenario
 from fedkd.app.fit.messages import reword_errors, reword_warning, schema_required
@@ -123,7 +123,7 @@ def fit(
             unused = {"schema": schema, "text": text, "group": group, "bins": bins}
             inferred = tensor_scenario(parts, str(label), input_type_for(kind, changes), unused)
         else:
-            inferred = _infer(parts, writer, given, declared, binning, labels=labels)
+            inferred = _infer(parts, writer, given, declared, binning, changes=changes)
         # The inferred models' settings do not apply to the user's.
         if student is not None:
             inferred.settings.pop("student", None)
@@ -157,9 +157,11 @@ def _infer(
     schema: DataSchema | None,
     bins: int | Bins | None,
     *,
-    labels: Mapping[str, Any],
+    changes: dict[str, Any],
 ) -> InferredScenario:
     """Infer from temporary files, so that unused columns such as names do not stay on disk."""
+    models = (table for _, table in model_tables(changes))
+    has_own_teacher = any("function" in t or callable(t.get("estimator")) for t in models)
     sites, codes = keep_string_codes(sites)
     writer.root.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(dir=writer.root) as folder:
@@ -168,7 +170,14 @@ def _infer(
             if spec.startswith(folder):
                 writer.keys[spec] = site.key
         return infer_scenario(
-            sites, resolve_sources(specs), given, schema, bins, labels=labels, codes=codes
+            sites,
+            resolve_sources(specs),
+            given,
+            schema,
+            bins,
+            labels=subtable(changes, "labels"),
+            codes=codes,
+            keeps_constants=has_own_teacher,
         )
 
 

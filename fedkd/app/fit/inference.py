@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from fedkd.app.experiment import interview
-from fedkd.app.experiment.interview import NAMES_THE_SITE
+from fedkd.app.experiment.interview import IS_CONSTANT, NAMES_THE_SITE
 from fedkd.app.experiment.profile import (
     ColumnRoles,
     infer_label_order,
@@ -55,6 +55,7 @@ def infer_scenario(
     *,
     labels: Mapping[str, Any],
     codes: Mapping[str, str],
+    keeps_constants: bool,
 ) -> InferredScenario:
     """Infer the columns' roles, the classes and the schema, without asking questions.
 
@@ -66,6 +67,7 @@ def infer_scenario(
         bins: The bins of a continuous label, their number, 0 for classes, or None to infer them.
         labels: The overrides of the ``labels`` table.
         codes: An example from each column of strings that was made categorical.
+        keeps_constants: Whether constant columns stay inputs, since a user's model may need them.
 
     Raises:
         DataError: If a role is ambiguous or a file is invalid.
@@ -75,6 +77,10 @@ def infer_scenario(
     columns = list(merge_columns(list(tables.values())))
     index = [name for name in columns if any(name in site.index for site in sites)]
     roles, left_out, notices = _choose_roles(tables, columns, given, sites[0].unnamed_shape, index)
+    if keeps_constants and roles.features and not roles.text:
+        kept = {*roles.features, *(name for name in left_out if left_out[name] == IS_CONSTANT)}
+        roles = replace(roles, features=tuple(name for name in columns if name in kept))
+        left_out = {name: reason for name, reason in left_out.items() if name not in kept}
     unused_levels = (name for name in index if name not in (roles.label, roles.text, roles.group))
     left_out |= dict.fromkeys(unused_levels, "in the index; `reset_index` makes it a column")
     label = str(roles.label)

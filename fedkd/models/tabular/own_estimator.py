@@ -41,6 +41,7 @@ from fedkd.models.training.rare_features import RARE_CATEGORY
 
 _KEY = "model.estimator"
 _TOY_SAMPLES_PER_CLASS = 30
+_Cells = dict[str, Any]  # some cells of one row, by column
 _UNSEEN_CODE = "987654321"  # a category that is valid as a string and as a number
 
 
@@ -159,26 +160,39 @@ class OwnEstimator:
         """
         if self.format is None:
             return
+        gaps = {name: "" if name in row.categorical else np.nan for name in row.columns}
+        if self._refused(row, [gaps]):
+            refused = [gaps]
+            if list(column_readers(self.inner)):  # It may impute some columns but not others.
+                refused = self._refused(row, [{name: gap} for name, gap in gaps.items()])
+            self.format = self.format.updated(set().union(*refused), fills_missing=True)
+        fields = to_data_schema(row.schema).fields
+        unseen = [{field.name: _UNSEEN_CODE} for field in fields if field.kind == "category"]
+        for (name,) in self._refused(row, unseen):
+            seen = list(map(str, self.format.inputs[name].values))
+            public = sorted(set(encoder.categories[name]).difference(seen, [""]))
+            refused = self._refused(row, [{name: value} for value in public])
+            accepted = [*seen, *(value for value in public if {name: value} not in refused)]
+            self.format = self.format.updated([name], accepted=accepted)
 
-        def accepts(cells: dict[str, Any]) -> bool:
-            arrays = {n: np.array([cells.get(n, a[0])], a.dtype) for n, a in row.arrays().items()}
-            with suppress(ModelError), warnings.catch_warnings(action="ignore"):
-                query = TableRows.from_arrays(arrays, row.data_schema)
-                return bool(np.isfinite(self.predict_proba(query, encoder)).all())
+    def _refused(self, row: TableRows, changes: Sequence[_Cells]) -> list[_Cells]:
+        """Return the changes to a training row after which the estimator cannot predict it."""
+        if not (changes and self.format):
+            return []
+
+        def can_predict(queries: Any) -> bool:
+            with suppress(Exception), warnings.catch_warnings(action="ignore"):
+                return bool(np.isfinite(self.inner.predict_proba(queries.copy())).all())
             return False
 
-        gaps = {name: "" if name in row.categorical else np.nan for name in row.columns}
-        treats_columns_alike = not list(column_readers(self.inner))
-        if not accepts(gaps):
-            refused = {n for n in gaps if treats_columns_alike or not accepts({n: gaps[n]})}
-            self.format = self.format.updated(refused, fills_missing=True)
-        for field in to_data_schema(row.schema).fields:
-            name = field.name
-            if field.kind == "category" and not accepts({name: _UNSEEN_CODE}):
-                seen: Sequence[Any] = self.format.inputs[name].values
-                public = sorted(set(encoder.categories[name]).difference(seen))
-                accepted = [*seen, *(value for value in public if accepts({name: value}))]
-                self.format = self.format.updated([name], accepted=accepted)
+        arrays = {
+            name: np.array([change.get(name, cells[0]) for change in changes], cells.dtype)
+            for name, cells in row.arrays().items()
+        }
+        queries = self.format.convert(TableRows.from_arrays(arrays, row.data_schema))
+        if can_predict(queries):
+            return []
+        return [change for i, change in enumerate(changes) if not can_predict(queries[i : i + 1])]
 
     def _features(self, rows: TableRows, encoder: TableEncoder) -> Any:
         return self.format.convert(rows) if self.format else encoder.transform(rows)

@@ -72,12 +72,12 @@ class UserColumn(BaseModel, frozen=True):
             return _to_strings(cells, self.dtype)
         if self.accepted is not None:
             cells = cells.where(cells.isin([*self.accepted, ""]), self.values[0])
-        known = self._to_values(pd.Series(self.values), field)
         cells = self._to_values(cells, field)
-        if self.fills_missing:
-            cells = cells.where(cells.notna(), known[0])
+        if self.fills_missing and cells.hasnans:
+            cells = cells.where(cells.notna(), self._to_values(pd.Series(self.values), field)[0])
         if self.dtype == "category" and field.kind == "category":
             # Some libraries read the codes, so every batch needs the same categories.
+            known = self._to_values(pd.Series(self.values), field)
             dtype = pd.CategoricalDtype(sorted(set(known.dropna())))
             return cells.where(cells.isin(known)).astype(dtype)
         if self.dtype in ("str", "object") or cells.dtype == object:
