@@ -84,7 +84,7 @@ class StructuredError(Exception):
         error.file = None
         error.errors = tuple(leaf.without_paths() for leaf in self.errors)
         if isinstance(self.value, str | PurePath) and PurePath(self.value).is_absolute():
-            error.value = "<local path>"
+            error.value = "(local path)"
         return error
 
     def __str__(self) -> str:

@@ -198,7 +198,7 @@ class TableEncoder(BaseModel, frozen=True):
         for block in row_blocks(len(rows)):
             numbers = to_differences(rows.numbers[block], rows.data_schema)
             scores[block], flags[block] = self._encode_numbers(numbers, squash=squash)
-        start = scores.shape[1] + flags.shape[1]
+        start = len(self.center) + flags.shape[1]
         active = np.empty((len(rows), len(self.categories)), np.int32)
         words = []
         for index, (name, known) in enumerate(self.categories.items()):
