@@ -16,7 +16,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from fedkd._utils.files import hash_file, write_secret
-from fedkd._utils.frames import is_dataframe, to_pandas, with_index_columns
+from fedkd._utils.frames import INDEX_COLUMNS, is_dataframe, to_pandas, with_index_columns
 from fedkd._utils.imports import import_optional
 from fedkd.data.datasets.conversion import ClassColumn, class_column
 from fedkd.data.datasets.items import is_arrow_dataset
@@ -122,6 +122,8 @@ class FrameWriter:
             columns = list(frame.items())
             classes = class_column(frame)
             metadata = _class_label_metadata(classes) if classes else None
+            if num_levels := frame.attrs.get(INDEX_COLUMNS):
+                metadata = {**(metadata or {}), INDEX_COLUMNS: str(num_levels)}
         else:
             embed_images = import_optional("datasets.table").embed_table_storage
             table = embed_images(frame.with_format("arrow")[:])

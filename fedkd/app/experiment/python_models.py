@@ -16,11 +16,14 @@ from torch import nn
 from fedkd._utils.cache.fingerprint import fingerprint
 from fedkd._utils.session import SESSION_MODULE, Session
 from fedkd._utils.user_code import Function, find_function, register, serialize, short_name
+from fedkd.app.scenario.config import AnyScenario, Scenario
+from fedkd.app.tasks.classification.own_estimators import merge_layouts, read_layouts
 from fedkd.errors import ArgumentError, ArgumentTypeError, ScenarioError
 from fedkd.models.determinism import fork_rng
 from fedkd.models.modules.copying import copy_module
 from fedkd.models.modules.model import FACTORY_ARGUMENTS, call_factory
 from fedkd.models.tabular.estimator import ESTIMATORS, describe_estimator
+from fedkd.models.tabular.own_estimator import FactoryWithLayout
 
 Table = dict[str, Any]
 FINGERPRINT_LENGTH = 12
@@ -87,7 +90,7 @@ def _model_table(value: Any, key: str) -> Any:
             hint="To train it, pass its class or `lambda: module`. To use it as it is, pass a "
             "function from samples to probabilities.",
         )
-    if _is_estimator(model) and (is_student or not hasattr(model, "classes_")):
+    if _is_estimator(model) and (is_student or not _is_fitted(model)):
         return table | _estimator_table(model, table, key if is_student else f"{key}.estimator")
     if _is_estimator(table.get("estimator")):
         return table | _estimator_table(table["estimator"], table, f"{key}.estimator")
@@ -101,6 +104,11 @@ def _model_table(value: Any, key: str) -> Any:
 def _is_estimator(value: object) -> bool:
     """Return whether a value follows scikit-learn's estimator API, which needs no base class."""
     return hasattr(value, "get_params")
+
+
+def _is_fitted(estimator: object) -> bool:
+    classes = getattr(estimator, "classes_", None)  # CatBoost has an empty one before fitting.
+    return classes is not None and len(classes) > 0
 
 
 def _estimator_table(estimator: Any, table: Table, key: str) -> Table:
@@ -199,6 +207,30 @@ def bind_modules(values: Table, session: Session, identify: Callable[[Function],
             bound = partial(copy_module, copy_module(function)) if is_instance else function
             session.modules[reference] = register(bound, reference)
         table[key] = references[id(function)]
+
+
+def bind_layouts(values: Table, scenario: AnyScenario, session: Session) -> bool:
+    """Tell the user's estimators the columns and dtypes of their tables; return whether any exist.
+
+    Clients only keep the parsed input columns, but a pipeline may select by position or dtype.
+    The layout becomes part of the estimator's fingerprint in ``values``.
+    """
+    tables = [t for _, t in model_tables(values) if str(t.get("estimator")) in session.modules]
+    if not (tables and isinstance(scenario, Scenario)):
+        return False
+    layouts = read_layouts(scenario)
+    if not layouts:
+        return False
+    for table in tables:
+        clients = set(table.get("clients", ()) if scenario.clients.partition.by == "source" else ())
+        own = [layouts[name] for index, name in enumerate(layouts) if clients & {index, name}]
+        layout = merge_layouts(own or list(layouts.values()), scenario.data.label_column)
+        name = table["estimator"]
+        reference = f"{short_name(name)}@{fingerprint([name, layout])[:FINGERPRINT_LENGTH]}"
+        factory = FactoryWithLayout(session.modules[name], layout)
+        session.modules[reference] = register(factory, reference)
+        table["estimator"] = reference
+    return True
 
 
 def _default_to_student_module(values: Table) -> None:
