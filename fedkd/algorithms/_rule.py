@@ -17,6 +17,8 @@ from fedkd.errors import Notice
 from fedkd.methods.base import Method
 from fedkd.transport.ground_cost import LabelSpace
 
+VETO_RATIO = 0.5  # A client is named if it leaves the rounds less than this of their weight.
+
 Validation = Mapping[tuple[str, ...], ValidationSums]
 """The sums of each client, or of all clients in a secure sum."""
 
@@ -119,3 +121,39 @@ class Rule:
         return softmax(
             np.stack([logits.get(name, uniform) for name in clients]), ANCHOR_TEMPERATURE
         )
+
+
+def check_veto(first: Validation, last: Validation) -> Iterator[Notice]:
+    """Name a client whose validation alone has undone rounds that helped the other clients.
+
+    The final soft labels blend the last student with student 0, by the clients' summed losses. One
+    client can therefore take the last student's weight away. It is named rather than overruled,
+    because an honest client with unusual classes reports the same when the rounds have harmed it.
+
+    Args:
+        first: Each client's sums for student 0.
+        last: Each client's sums for the last student.
+    """
+    if len(last) < 2:
+        return
+
+    def others(sums: Validation, group: tuple[str, ...]) -> ValidationSums:
+        return ValidationSums.total(sums[other] for other in last if other != group)
+
+    selected = ValidationSums.total(last.values()).scales
+    ratios = {}
+    for group in last:
+        without = others(last, group)
+        if without.loss < others(first, group).loss:
+            # A client can lower the last student's scale, or dilute it by raising student 0's.
+            ratio = selected[0] / max(without.scales[0], PROB_FLOOR)
+            ratios[group] = ratio * min(1, sum(without.scales) / sum(selected))
+    if ratios and min(ratios.values()) < VETO_RATIO:
+        group = min(ratios, key=ratios.__getitem__)
+        text = (
+            f"The validation of {group[0]} alone undid most of the rounds: their student got "
+            f"{ratios[group]:.0%} of the weight that the other clients would give it. Either the "
+            "rounds harmed this client, or it reported false losses. If you do not trust it, run "
+            "again without it."
+        )
+        yield Notice(text, code="rounds_vetoed", clients=list(group))

@@ -11,6 +11,7 @@ starts from student r − 1, so the last student is validated in a further round
 
 The method combines the teachers of each round, and distills the final student from the soft labels
 that result. After cross-validation, clients hold nothing out, and the folds say when to stop.
+Bounded rounds never stop early, because one client could cause that by reporting a high loss.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.algorithms._roster import Roster, explain_roster
 from fedkd.algorithms._rounds import MultiRound
-from fedkd.algorithms._rule import Change, Rule, Validation
+from fedkd.algorithms._rule import Change, Rule, Validation, check_veto
 from fedkd.algorithms.one_shot import OneShot
 from fedkd.calibration.validation import (
     MAX_LOSS,
@@ -346,6 +347,10 @@ class _Rounds:
         if now is None or before is None:
             self._end_unanswered(teachers)
             return False
+        if self._takes_every_round:
+            self.best = index
+            self._report("kept, as every bounded round")
+            return True
         num_teachers = len(self._rule.trusted(self.roster.sizes))
         others_could_help = len(asked) < num_teachers and index < self.last
         if now < before:
@@ -366,6 +371,9 @@ class _Rounds:
         probs = softmax(best)
         if scales := self.history[self.best].scales:
             total = self._rule.total(self.validations[self.best])
+            if self._takes_every_round:
+                for notice in check_veto(self.validations[0], self.validations[self.best]):
+                    self.federation.report(notice)
             logits = blend(best, first, scales)
             # A client could claim any class sizes, and a biased one has the wrong ones.
             if not (self.settings.rounds.bounded or self._rule.follows_majority):
@@ -373,6 +381,15 @@ class _Rounds:
                 logits = logits + total.intercepts(best, first, scales, noise)
             probs = self._with_unheard_clients(softmax(logits))
         return RoundsResult(tuple(self.history), self.best, probs.astype(np.float32))
+
+    @property
+    def _takes_every_round(self) -> bool:
+        """Whether validation only blends and calibrates, and cannot stop or discard a round.
+
+        One client's bounded loss can still outweigh all that the others gain in a round. A rule
+        that follows the majority outvotes that client instead, and so may stop.
+        """
+        return bool(self.settings.rounds.bounded) and not self._rule.follows_majority
 
     @property
     def _num_anchored(self) -> int:

@@ -17,6 +17,7 @@ from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.transformer import Transformer
 from fedkd.pipeline.local_data import LocalData
 from tests.errors import raises
+from tests.tiny_bert import write_tiny_bert
 
 QUERIES = Texts(["bad", "good"])
 
@@ -102,10 +103,10 @@ def test_training_calls_draw_different_batches_reproducibly(tmp_path):
 
 
 @pytest.mark.parametrize("is_pretrained", [False, True])
-def test_added_loss_sees_each_sample_once_per_epoch(tmp_path, tiny_bert, is_pretrained):
+def test_added_loss_sees_each_sample_once_per_epoch(tmp_path, is_pretrained):
     model = make(tmp_path)
     if is_pretrained:  # Its new head is first fitted by a linear probe.
-        model = replace(model, settings=Transformer(name=tiny_bert))
+        model = replace(model, settings=Transformer(name=write_tiny_bert(tmp_path, ["bad good"])))
     assert sum(len(labels) for labels, _ in record_batches(model, epochs=2)) == 2 * 12
 
 

@@ -54,7 +54,9 @@ def test_fit_trains_client_models_without_a_student(tmp_path, data, algorithm, t
     assert len(result.client_models) == 2 and str(result)
     for model in result.client_models.values():
         if data == "continuous":
-            assert np.corrcoef(model.predict_proba(inputs).argmax(axis=1), labels)[0, 1] > 0.8
+            assert (
+                np.corrcoef(model.output_probabilities(inputs).argmax(axis=1), labels)[0, 1] > 0.8
+            )
         else:
             assert np.mean(model.predict(inputs) == np.asarray(labels)) > 0.8
 

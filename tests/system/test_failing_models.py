@@ -19,6 +19,7 @@ from tests.hub import MINILM, from_hub
 from tests.runtime.toy import toy
 from tests.system.anchored import CLIENTS, FAST, SECURE, skewed, teachers, validators, warned
 from tests.system.small import run
+from tests.tiny_bert import write_tiny_bert
 
 EXPLODING = {"learning_rate": 1e30}
 ONE_SHOT = {"protocol": "one-shot"}
@@ -49,7 +50,7 @@ def test_simulation_fails_if_no_client_can_train_from_the_student(tmp_path, monk
         run(skewed(tmp_path))
 
 
-@pytest.mark.parametrize("kind", ["drop", "garbage"])
+@pytest.mark.parametrize("kind", ["drop", "corrupt"])
 def test_simulated_faults_of_all_clients_only_end_the_rounds(tmp_path, kind):
     faults = {"rate": 0.999, "kinds": [kind], "stages": ["train"]}
     assert warned(run(skewed(tmp_path, faults=faults)), "rounds_interrupted")
@@ -89,15 +90,23 @@ def test_nan_weights_from_a_plugins_own_loop_stop_a_simulation(tmp_path, monkeyp
 def test_deployed_client_replies_as_usual_after_diverging(tmp_path):
     policy = "allow = ['defaults', 'exact_statistics', 'anchored_rounds', 'validation']\n"
     root = hospitals.deploy(tmp_path, policy, 100)
-    configure(root / "clients" / "a", teacher=FAST | EXPLODING)
-    job = submit(root, "data.transfer.max_samples=100", "rounds={count=2, bounded=false}")
+    configure(root / "clients" / "a", teacher={"model": "mlp", "max_steps": 5, **EXPLODING})
+    job = submit(
+        root,
+        "data.transfer.max_samples=100",
+        "rounds={count=2, bounded=true}",
+        "clients.evaluate_student=false",
+    )
     folder = run_job(root, job)
     assert teachers(folder, 2) == list("abcd")
     assert not events(folder, event="unusable reply")
     assert list((root / "clients" / "a").rglob("errors.log"))  # Only its operator is told.
 
 
-def test_using_a_tokenizer_that_ships_with_padding_keeps_the_architecture(tmp_path, tiny_bert):
+def test_using_a_tokenizer_that_ships_with_padding_keeps_the_architecture(
+    tmp_path, tmp_path_factory
+):
+    tiny_bert = write_tiny_bert(tmp_path_factory.mktemp("bert"), ["a b"])
     model = Transformer(name=tiny_bert).build(2, seed=0, public_inputs=["a"], fit_inputs=["a"])
     model.save(tmp_path, ["no", "yes"])
     used = architecture_hash(tmp_path)

@@ -10,6 +10,7 @@ from fedkd.federation.plan import Choice
 
 # Rounds that stop because the validation loss no longer falls are part of the plan.
 SHORTFALL_CODES = (
+    "rounds_vetoed",
     "missing_clients",
     "clients_without_model",
     "declined_steps",

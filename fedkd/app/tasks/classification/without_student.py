@@ -45,10 +45,11 @@ class TaskWithoutStudent(ClassificationTask):
         clients = (
             ClientModels(folder, has_student=False).score() if scenario.data.has_test_set else {}
         )
-        unscored = [name for name in result.clients if name not in clients]
+        names = folder.read_manifest().clients
+        unscored = [name for name in names if name not in clients]
         if clients and unscored:
             text = (
-                f"The scores cover only {len(clients)} of {len(result.clients)} clients, because "
+                f"The scores cover only {len(clients)} of {len(names)} clients, because "
                 f"the algorithm left no model at {format_truncated(unscored)}."
             )
             notice = Notice(text, code="clients_without_model", clients=unscored)
