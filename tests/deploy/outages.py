@@ -162,12 +162,12 @@ class Federation:
                 raise error
             return replace(path, target)
 
-        def failing_save(tensors, file):
+        def failing_save(tensors, file, metadata):
             if error := self._error(file):
                 file.write_bytes(b"half")
                 full = SafetensorError("I/O error: No space left on device (os error 28)")
                 raise full if isinstance(error, OSError) else error
-            save_file(tensors, file)
+            save_file(tensors, file, metadata)
 
         monkeypatch.setattr(Path, "open", failing_open)
         monkeypatch.setattr(Path, "replace", failing_replace)
