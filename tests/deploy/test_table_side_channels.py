@@ -10,7 +10,10 @@ from fedkd.app.deploy.approval.decisions import receive_job, review_job
 from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.protocol.job import Job
+from fedkd.federation.protocol.messages import read_refusal
+from fedkd.models.tabular.estimator import EstimatorClassifier
 from tests.deploy.coordinator import FIXED_NOISE, ask, observe
+from tests.deploy.jobs import approve
 from tests.deploy.reviews import configure
 from tests.deploy.wards import AGE, AUTOMATIC, DATA, WARD, deploy, offer
 
@@ -102,3 +105,13 @@ def test_hostile_schema_and_groups_leave_the_replies_unchanged(tmp_path, policy)
         assert len(seen) == 1
         transcripts.append(observed)
     assert transcripts[0] == transcripts[1]
+
+
+def test_sub_teacher_that_cannot_be_saved_abstains(tmp_path, monkeypatch):
+    client = deploy_rows(tmp_path / "d", [ROW], PATE)
+    configure(client, teacher={"model": "sklearn", "estimator": "LogisticRegression"})
+    job = offer(client)
+    approve(client, job)
+    monkeypatch.setattr(EstimatorClassifier, "save", lambda *_: 1 / 0)
+    reply = ask(client, job.runs[0], "train", transfer_id=fingerprint(job.public[0].transfer))
+    assert read_refusal(reply) is None

@@ -124,3 +124,16 @@ def test_real_checkpoint_takes_its_rounds(tmp_path):
     folder = run(skewed(tmp_path, data=data, clients={"count": 2}, teacher=model, student=model))
     assert teachers(folder, 1) == validators(folder, 1) == ["client-0", "client-1"]
     assert not events(folder, event="unusable reply")
+
+
+def test_diverged_sub_teacher_stops_a_simulation_instead_of_abstaining(tmp_path):
+    data = {
+        "source": "generated:moods",
+        "max_samples": 200,
+        "transfer": {"from": "train", "max_samples": 20},
+    }
+    privacy = {"epsilon": 8, "mechanism": {"name": "pate", "num_teachers": 2}}
+    student = {"model": "bow", "hidden_size": 4, "max_steps": 5}
+    models = {"teacher": student | EXPLODING, "student": student}
+    with raises(ModelError, code="diverged"):
+        run(skewed(tmp_path, data=data, privacy=privacy, rounds=ONE_SHOT, **models))

@@ -29,7 +29,7 @@ from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import write_text
 from fedkd.data.samples import Samples
 from fedkd.data.types import to_inputs
-from fedkd.errors import PolicyError
+from fedkd.errors import ModelError, PolicyError
 from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.mechanisms.base import OutputPerturbation, SharesBudget, TeacherSetup
@@ -38,6 +38,7 @@ from fedkd.models import Classifier, classifier, is_trainable, parse_model, pars
 from fedkd.models.base import EstimatorModel
 from fedkd.models.determinism import single_thread
 from fedkd.models.training import trainer
+from fedkd.models.training.divergence import DIVERGED
 
 ABSTAINS_FILE = "abstains"  # in the directory of a sub-teacher, instead of a model
 MAX_TEACHERS = 1000  # Vote fractions are cached in float16, which must keep the counts exact.
@@ -107,14 +108,14 @@ class PATE(OutputPerturbation, SharesBudget):
             folder = setup.folder / "teacher" / f"{index:04d}"
             shutil.rmtree(folder, ignore_errors=True)
             shard = samples.select(np.flatnonzero(shard_ids == index))
-            teacher = None
+            is_saved = False
             if len(shard):
+                # Whether an estimator can be saved depends on what it has learned from the shard.
                 with _abstaining_on_error(folder), single_thread():
-                    teacher = _fit_shard(setup, shard, public)
-            if teacher is None:
+                    _fit_shard(setup, shard, public).save(folder, setup.class_names)
+                    is_saved = True
+            if not is_saved:
                 write_text(folder / ABSTAINS_FILE, "")
-            else:
-                teacher.save(folder, setup.class_names)
         return True
 
     def validation_indices(self, setup: TeacherSetup, inputs: Sequence[Any]) -> Int64Array:
@@ -181,6 +182,8 @@ def _abstaining_on_error(folder: Path) -> Iterator[None]:
     except OSError:  # A full disk does not depend on the shard, and a retry can succeed.
         raise
     except Exception as error:  # Estimators and plugins raise any type.
+        if isinstance(error, ModelError) and error.code == DIVERGED:
+            raise  # Only a simulation checks for divergence, and there it must stop the run.
         logging.getLogger(__name__).warning("Sub-teacher %s abstains: %s", folder.name, error)
 
 
