@@ -215,3 +215,12 @@ def test_rejected_job_is_not_fetched(finished, client, run):
     reject_job(client, finished.id)
     with raises(DeployError, code="not_approved"):
         download(client, run)
+
+
+def test_server_cannot_skip_the_checks_by_inventing_the_latest_job(client, run, monkeypatch):
+    use_other_layers(run.root / "student")
+    invented = listing.list_students(run.root, completed(run)).model_copy(update={"job": "0" * 12})
+    monkeypatch.setattr(fetch, "_request_listing", lambda http, job: invented)
+    with serve(run), raises(DeployError, code="undecided_job"):
+        fetch.fetch_students(client)
+    assert not (client / "student").exists()

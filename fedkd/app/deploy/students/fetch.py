@@ -23,7 +23,7 @@ from fedkd.app.deploy.students.architecture import unapproved_error
 from fedkd.app.deploy.students.listing import LATEST, ListedFile, Listing
 from fedkd.app.deploy.students.validation import ApprovedJob, check_student
 from fedkd.app.scenario.config import Scenario
-from fedkd.errors import ReleaseError
+from fedkd.errors import DeployError, ReleaseError
 from fedkd.models import parse_model
 from fedkd.models.safe_load import MAX_STUDENT_BYTES, weights_hash
 
@@ -47,6 +47,7 @@ def fetch_students(folder: Path, job: str = LATEST, *, link: bool = True) -> lis
 
     Raises:
         DeployError: If the client has rejected the job, or the server has no student for it.
+            Also if the latest job is not one of those that the client has approved, if any.
         ReleaseError: If the server sends anything but a valid student for the job.
         PolicyError: If the standing policy approved the job, and no operator its model.
     """
@@ -57,6 +58,8 @@ def fetch_students(folder: Path, job: str = LATEST, *, link: bool = True) -> lis
         with closing(connect(folder, settings).http) as http, chdir(folder), lock:
             listing = _request_listing(http, job)
             approved = _approved_job(folder, listing.job)
+            if job == LATEST and approved is None and approved_jobs(folder):
+                raise _undecided_error(listing.job)
             _check_seeds(listing, approved)
             _check_size(folder, listing, approved, settings.max_disk_mb * 10**6)
             students = [_store(http, folder, listing, run, approved) for run in listing.students]
@@ -89,6 +92,18 @@ def _approved_job(folder: Path, job_id: str) -> ApprovedJob | None:
     if job is None:
         return None
     return ApprovedJob(parse_job(job, folder), next(iter(job.public.values())))
+
+
+def _undecided_error(job_id: str) -> DeployError:
+    """Refuse a job that the server chose, since an invented ID would skip every comparison."""
+    return DeployError(
+        "This client has not approved the latest job, $value, so it cannot check that the student "
+        "matches it.",
+        key="job",
+        value=job_id,
+        code="undecided_job",
+        hint="Name the job that you want, as in `fedkd deploy fetch DIR JOB`.",
+    )
 
 
 def _check_seeds(listing: Listing, job: ApprovedJob | None) -> None:
