@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import (
@@ -31,6 +31,8 @@ from fedkd.errors import ModelError
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
+
+    from fedkd.data.types.table import TableRows
 
 Epochs = PositiveInt | None  # None selects the model's default; see `TrainableModel.max_epochs`.
 LearningRate = Annotated[float, Field(gt=0, description="Learning rate of the AdamW optimizer.")]
@@ -127,6 +129,10 @@ class ModelConfig(BaseConfig):
             message = f"$key is $value, which does not accept {inputs.name!r} inputs."
             hint = f"Use a model such as {inputs.default_model!r}, or check `data.input_type`."
             raise ModelError(message, key=key, value=self.model, code="wrong_input_type", hint=hint)
+
+    def code_columns(self, rows: TableRows) -> Collection[str]:
+        """Return the columns of a table that the model reads as categories, even if numeric."""
+        return ()
 
     def check_packages(self) -> None:
         """Raise :class:`~fedkd.errors.ModelError` if the settings need a missing extra.

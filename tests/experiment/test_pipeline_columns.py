@@ -213,3 +213,14 @@ def test_deployed_client_refuses_a_selection_that_the_schema_would_change(
     else:
         run = run_job(root, submit(root, "rounds.count=1"))
         assert not [event for event in run.records("events") if event["event"] == "unusable reply"]
+
+
+@pytest.mark.parametrize("min_frequency", [1, 2])
+@pytest.mark.parametrize("selector", [["code"], [5]], ids=["name", "position"])
+def test_pipeline_learns_no_rare_number_that_it_encodes_as_a_category(selector, min_frequency):
+    table = TABLE.assign(code=[123, *np.resize(np.arange(100, 400, 10), len(TABLE) - 1)])
+    teacher = teach(selecting(selector, ["glucose"]), table, min_frequency=min_frequency)
+    (_, encoder, _), (_, scaler, _), *_ = teacher.estimator.inner[0].transformers_
+    assert 110 in encoder.categories_[0]
+    assert (123 in encoder.categories_[0]) == (min_frequency == 1)
+    assert scaler.mean_ == pytest.approx([table.glucose.mean()])  # Measurements are all kept.

@@ -33,7 +33,7 @@ from fedkd.models.tabular.features import to_sparse
 from fedkd.models.tabular.own_estimator import OwnEstimator
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.models.tabular.regressors import REGRESSORS, fitted_values, make_regressor
-from fedkd.models.tabular.selectors import column_arguments
+from fedkd.models.tabular.selectors import column_arguments, encoded_columns
 from fedkd.models.tabular.soft_labels import WeightedRows, fit_weighted_rows
 
 logger = logging.getLogger(__name__)
@@ -97,6 +97,13 @@ class SklearnModel(EstimatorModel):
     def can_anchor(self) -> bool:
         """Whether the estimator's family has a regressor that takes sample weights."""
         return self.estimator in REGRESSORS
+
+    def code_columns(self, rows: TableRows) -> set[str]:
+        """Return the columns that the user's own estimator encodes as categories."""
+        if not self.is_registered:
+            return set()
+        own = self._own_estimator()
+        return set(encoded_columns(own.inner, own.describe_rows(rows[:0]).to_frame(rows[:0])))
 
     def check_files(self) -> None:
         """Fit a toy dataset, since scikit-learn only validates its arguments in ``fit``."""

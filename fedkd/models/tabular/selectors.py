@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -10,7 +11,14 @@ import pandas as pd
 from sklearn.compose import ColumnTransformer
 from sklearn.naive_bayes import BernoulliNB, CategoricalNB, ComplementNB, MultinomialNB
 from sklearn.pipeline import Pipeline
-from sklearn.preprocessing import FunctionTransformer
+from sklearn.preprocessing import (
+    Binarizer,
+    FunctionTransformer,
+    KBinsDiscretizer,
+    OneHotEncoder,
+    OrdinalEncoder,
+    TargetEncoder,
+)
 
 # The estimators of these libraries treat all columns alike, unless one of the arguments lists some.
 _LIBRARIES = ("sklearn", "xgboost", "lightgbm", "catboost")
@@ -27,6 +35,8 @@ _COLUMN_ARGUMENTS = (
     "monotonic_cst",
     "text_features",
 )
+_CATEGORY_ARGUMENTS = ("cat_features", "categorical_feature", "categorical_features")
+_CATEGORY_READERS = (CategoricalNB, OneHotEncoder, OrdinalEncoder, TargetEncoder)
 _COUNT_MODELS = (BernoulliNB, CategoricalNB, ComplementNB, MultinomialNB)
 
 
@@ -69,6 +79,46 @@ def column_readers(estimator: Any) -> Iterator[Any]:
     else:
         for child in _children(estimator):
             yield from column_readers(child)
+
+
+def encoded_columns(estimator: Any, frame: pd.DataFrame) -> Iterator[str]:
+    """Yield the columns of ``frame`` whose values an estimator treats as separate categories.
+
+    This follows pipelines and column transformers. It cannot see inside the user's own functions.
+
+    Example:
+        >>> transformer = ColumnTransformer([("codes", OneHotEncoder(), [1])])
+        >>> list(encoded_columns(transformer, pd.DataFrame(columns=["age", "diagnosis"])))
+        ['diagnosis']
+    """
+    if isinstance(estimator, str):  # "drop" or "passthrough"
+        return
+    if isinstance(estimator, _CATEGORY_READERS):
+        yield from frame.columns
+    elif isinstance(estimator, ColumnTransformer):
+        remainder = frame
+        for _, step, selector in estimator.transformers:
+            selected = _select(frame, selector)
+            remainder = remainder.drop(columns=selected.columns, errors="ignore")
+            yield from encoded_columns(step, selected)
+        yield from encoded_columns(estimator.remainder, remainder)
+    else:
+        for name, selector in column_arguments(estimator.get_params(deep=False)).items():
+            if name in _CATEGORY_ARGUMENTS:
+                yield from _select(frame, selector).columns
+        for child in _children(estimator):
+            yield from encoded_columns(child, frame)
+            replaces_columns = isinstance(child, Binarizer | ColumnTransformer | KBinsDiscretizer)
+            if isinstance(estimator, Pipeline) and replaces_columns:
+                break
+
+
+def _select(frame: pd.DataFrame, selector: Any) -> pd.DataFrame:
+    """Select columns as a ``ColumnTransformer`` does, without any that an earlier step derives."""
+    chosen = selector(frame) if callable(selector) else selector
+    with suppress(LookupError):
+        return frame[selected_names(chosen, list(frame))]
+    return frame.filter(items=[] if isinstance(chosen, slice) else np.atleast_1d(chosen).tolist())
 
 
 def column_arguments(params: Mapping[str, Any]) -> dict[str, Any]:

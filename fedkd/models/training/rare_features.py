@@ -14,6 +14,8 @@ from dataclasses import replace
 from itertools import chain, pairwise
 from typing import Any
 
+import numpy as np
+
 from fedkd._utils.cache.memory import SizedCache
 from fedkd._utils.columns import Coded
 from fedkd._utils.text import find_words, tokenize
@@ -53,7 +55,8 @@ def drop_rare_features(
     if min_frequency <= 1:
         return inputs
     if isinstance(inputs, TableRows):
-        return _drop_rare_cells(inputs, min_frequency, groups)
+        rows = _drop_rare_cells(inputs, min_frequency, groups)
+        return _drop_rare_codes(rows, model.code_columns(rows), min_frequency, groups)
     if isinstance(model, BagOfWords):
         texts = tuple(as_documents(inputs))
         return type(inputs)(_cached_ngrams(texts, min_frequency, tuple(groups)))
@@ -114,6 +117,22 @@ def _drop_rare_cells(rows: TableRows, min_frequency: int, groups: Sequence[str])
     if strings == rows.strings and rows.raw_cells is None:
         return rows
     return replace(rows, strings=strings, raw_cells=None)
+
+
+def _drop_rare_codes(
+    rows: TableRows, columns: Collection[str], min_frequency: int, groups: Sequence[str]
+) -> TableRows:
+    """Turn rare numbers into missing cells, in the ``columns`` that a model reads as categories."""
+    numeric = [name for name in rows.columns if name not in rows.categorical]
+    positions = [position for position, name in enumerate(numeric) if name in columns]
+    if not positions:
+        return rows
+    numbers = rows.numbers.copy()
+    for position in positions:
+        codes = numbers[:, position].astype(str)
+        common = common_terms([[code] for code in codes], min_frequency, groups)
+        numbers[~np.isin(codes, list(common)), position] = np.nan
+    return replace(rows, numbers=numbers)
 
 
 def _drop_rare_values(
