@@ -17,7 +17,9 @@ from fedkd.errors import Notice
 from fedkd.methods.base import Method
 from fedkd.transport.ground_cost import LabelSpace
 
-VETO_RATIO = 0.5  # A client is named if it leaves the rounds less than this of their weight.
+# A client is named if it costs the others more than both of these, on their held-out samples.
+VETO_FRACTION = 0.5  # of what they would gain from the rounds
+VETO_MIN_LOSS = 1.0  # in nats over all samples; a smaller likelihood ratio is no evidence
 
 Validation = Mapping[tuple[str, ...], ValidationSums]
 """The sums of each client, or of all clients in a secure sum."""
@@ -127,8 +129,9 @@ def check_veto(first: Validation, last: Validation) -> Iterator[Notice]:
     """Name a client whose validation alone has undone rounds that helped the other clients.
 
     The final soft labels blend the last student with student 0, by the clients' summed losses. One
-    client can therefore take the last student's weight away. It is named rather than overruled,
-    because an honest client with unusual classes reports the same when the rounds have harmed it.
+    client can therefore take the last student's weight away, or spoil the blend's temperature. It
+    is named rather than overruled, because an honest client with unusual classes reports the same
+    when the rounds have harmed it.
 
     Args:
         first: Each client's sums for student 0.
@@ -141,19 +144,20 @@ def check_veto(first: Validation, last: Validation) -> Iterator[Notice]:
         return ValidationSums.total(sums[other] for other in last if other != group)
 
     selected = ValidationSums.total(last.values()).scales
-    ratios = {}
+    costs = {}
     for group in last:
-        without = others(last, group)
-        if without.loss < others(first, group).loss:
-            # A client can lower the last student's scale, or dilute it by raising student 0's.
-            ratio = selected[0] / max(without.scales[0], PROB_FLOOR)
-            ratios[group] = ratio * min(1, sum(without.scales) / sum(selected))
-    if ratios and min(ratios.values()) < VETO_RATIO:
-        group = min(ratios, key=ratios.__getitem__)
+        before = others(first, group)
+        after = others(last, group)
+        preferred_loss = after.loss_at(after.scales)
+        gain = before.loss_at(before.scales) - preferred_loss
+        cost = after.loss_at(selected) - preferred_loss
+        if after.loss < before.loss and cost > max(VETO_FRACTION * gain, VETO_MIN_LOSS):
+            costs[group] = cost
+    if costs:
+        group = max(costs, key=costs.__getitem__)
         text = (
-            f"The validation of {group[0]} alone undid most of the rounds: their student got "
-            f"{ratios[group]:.0%} of the weight that the other clients would give it. Either the "
-            "rounds harmed this client, or it reported false losses. If you do not trust it, run "
-            "again without it."
+            f"The validation of {group[0]} alone undid most of what the other clients gained from "
+            "the rounds. Either the rounds harmed this client, or it reported false losses. If you "
+            "do not trust it, run again without it."
         )
         yield Notice(text, code="rounds_vetoed", clients=list(group))

@@ -6,8 +6,10 @@ import numpy as np
 import pytest
 
 from clients.site import LocalSite
+from fedkd.algorithms._rule import check_veto
 from fedkd.algorithms.anchored import VALIDATION
-from fedkd.calibration.validation import SCALES
+from fedkd.app.report.results import read_result
+from fedkd.calibration.validation import SCALES, ValidationSums, held_out_losses
 from tests.errors import events
 from tests.system.anchored import accuracy, kept_round, round_accuracies, skewed
 from tests.system.small import run
@@ -18,6 +20,7 @@ LIES = {
     "none": None,
     "all blends are bad": np.full(CURRENT.shape, 4.0),
     "only student 0 is good": 4.0 * (CURRENT > 0),
+    "only overconfidence is good": 4.0 * (2 * SCALES[-1] > CURRENT + FIRST),
 }
 
 
@@ -41,3 +44,21 @@ def test_bounded_rounds_survive_a_false_loss_or_name_the_client(tmp_path, monkey
     else:
         assert not named
         assert accuracy(folder) > round_accuracies(folder)[0] + 0.03
+        result = read_result(folder)
+        first, *_, last = (record["students"]["cross-entropy"]["nll"] for record in result.rounds)
+        assert result.methods["cross-entropy"]["nll"] < (first + last) / 2
+
+
+@pytest.mark.parametrize("lies", [False, True])
+def test_client_that_spoils_the_temperature_is_named(lies):
+    labels = (np.arange(100) < 80).astype(int)
+
+    def sums(probability):
+        logits = (np.log([[1 - p, p]] * 100) for p in (probability, 0.55))
+        losses = held_out_losses(*logits, labels)
+        return ValidationSums(np.array([100.0]), losses, np.zeros(2), np.zeros((2, 2)))
+
+    first, last = ({(name,): sums(p) for name in "abc"} for p in (0.55, 0.8))
+    if lies:
+        last["c",].losses[:] = 100 * LIES["only overconfidence is good"]
+    assert [notice.details["clients"] for notice in check_veto(first, last)] == [["c"]] * lies
