@@ -20,7 +20,8 @@ from tests.runtime.toy import EXAMPLES, toy
 @pytest.fixture
 def run_with(tmp_path, monkeypatch):
     """Return a function that runs the toy algorithm with another server function or client step."""
-    scenario = toy(tmp_path, individual=True)
+    # Clients cache a schedule, with its step functions, by the settings. So make those unique.
+    scenario = toy(tmp_path, individual=True, mistake=tmp_path.name)
     fedkd.plan(scenario)  # imports the plugin
     algorithm = ALGORITHMS.find("add")
 
