@@ -28,6 +28,7 @@ from fedkd.federation.protocol.messages import ARRAYS, read_refusal, request_con
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import parse_model
 from fedkd.models.serialization import WEIGHTS_FILE
+from fedkd.models.training.divergence import tolerate_divergence
 from tests.clients.secagg import make_terms
 from tests.errors import assert_refused
 from tests.runtime.requests import SEND, STEP, StepRequest, addressed, student_fields
@@ -197,6 +198,7 @@ def test_validation_does_not_reuse_predictions_for_private_data_that_has_changed
 
 
 @pytest.mark.filterwarnings("ignore:invalid value:RuntimeWarning")
+@tolerate_divergence()  # as deployed clients do, which tests/system/test_failing_models.py checks
 def test_student_that_overflows_causes_no_visible_failure(server):
     student = server.student()
     weights = load_file(student / WEIGHTS_FILE)

@@ -43,7 +43,7 @@ def test_registry_lists_built_in_models_and_defaults_to_bow() -> None:
         "prompt": CausalLMTeacher,
         "transformer": Transformer,
     }
-    sgd = {"epochs": 8, "learning_rate": 0.015, "batch_size": 64, "patience": 3}
+    sgd = {"learning_rate": 0.015, "batch_size": 64, "patience": 3}
     assert parse_model(ModelSpec(), "student") == BagOfWords(
         num_features=2**18, hidden_size=0, solver="lbfgs", l2_strength=1, **sgd
     )
@@ -52,22 +52,26 @@ def test_registry_lists_built_in_models_and_defaults_to_bow() -> None:
 @pytest.mark.parametrize(
     ("model", "settings"),
     [
+        (BagOfWords(), {"max_epochs": 8}),
         (BagOfWords(hidden_size=8), {"learning_rate": 0.0025}),
         (BagOfWords(hidden_size=8, learning_rate=0.1), {"learning_rate": 0.1}),
         (
             EncoderModel(name="a"),
-            {"hidden_size": 0, "learning_rate": 0.002, "epochs": 20, "patience": 5},
+            {"hidden_size": 0, "learning_rate": 0.002, "max_epochs": 20, "patience": 5},
         ),
         (EncoderModel(name="a", hidden_size=8), {"learning_rate": 0.005}),
-        (MLP(), {"hidden_sizes": (128, 128), "learning_rate": 0.01, "epochs": 60, "patience": 6}),
-        (Transformer(), {"epochs": 30, "batch_size": 32, "patience": 5}),
-        (Transformer(name="a"), {"epochs": 4, "batch_size": 16, "patience": 2}),
+        (
+            MLP(),
+            {"hidden_sizes": (128, 128), "learning_rate": 0.01, "max_epochs": 60, "patience": 6},
+        ),
+        (Transformer(), {"max_epochs": 30, "batch_size": 32, "patience": 5}),
+        (Transformer(name="a"), {"max_epochs": 4, "batch_size": 16, "patience": 2}),
     ],
 )
 def test_default_hyperparameters_depend_on_architecture(
     model: base.TrainableModel, settings: dict[str, Any]
 ) -> None:
-    assert model.model_dump(include=set(settings)) == settings
+    assert {name: getattr(model, name) for name in settings} == settings
 
 
 def test_teacher_overrides_inherit_applicable_settings() -> None:
