@@ -47,7 +47,7 @@ BASIC_KEYS = {
     "aggregation.": "prior_correction robust",
     "privacy.": "mechanism.name epsilon delta secure_aggregation",
     "rounds.": "count client_fraction",
-    "run.": "backend output_dir num_workers baselines",
+    "run.": "backend output_dir baselines",
     "sweep.": "grid",
 }
 BASIC_NOTES = {

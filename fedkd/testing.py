@@ -208,7 +208,7 @@ def _simulate(
     backend: str = "inline",
 ) -> RunDirectory:
     """Run or resume the first seed in ``root``, without baselines or a report."""
-    changes = {"output_dir": str(root), "backend": backend, "num_workers": 1}
+    changes = {"output_dir": str(root), "backend": backend}
     scenario = scenario.model_copy(update={"run": scenario.run.model_copy(update=changes)})
     with open_engine(scenario, on_message) as grid_for:
         return run_seed(scenario, scenario.seeds[0], grid_for)

@@ -94,7 +94,7 @@ def measure_run(settings: dict[str, Any], folder: Path) -> Metrics:
     from fedkd.app.experiment.runner import run_scenario
     from fedkd.app.scenario.load import parse_scenario
 
-    run = {"output_dir": str(folder / "runs"), "num_workers": 1}
+    run = {"output_dir": str(folder / "runs")}
     with disable_progress():
         finished = run_scenario(
             parse_scenario(

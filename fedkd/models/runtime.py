@@ -44,17 +44,6 @@ def describe_device(device: torch.device) -> str:
     return f"cuda ({torch.cuda.get_device_name(device)})" if device.type == "cuda" else device.type
 
 
-def worker_environment(index: int, count: int) -> dict[str, str]:
-    """Return variables that give one of ``count`` local processes its GPU and share of threads."""
-    variables = {"OMP_NUM_THREADS": str(max(1, num_threads() // count))}
-    if total := torch.cuda.device_count():
-        visible = os.environ.get("CUDA_VISIBLE_DEVICES") or ",".join(map(str, range(total)))
-        gpus = visible.split(",")
-        first = index % total
-        variables["CUDA_VISIBLE_DEVICES"] = ",".join(gpus[first:] + gpus[:first])
-    return variables
-
-
 @contextmanager
 def use_hardware(module: torch.nn.Module, memory_key: str) -> Iterator[None]:
     """Run a module with the active settings, blaming ``memory_key`` if memory runs out.

@@ -140,7 +140,7 @@ class StudentTrainer:
     ) -> dict[str, Float64Array]:
         """Train and save all students, and return their test probabilities by method key.
 
-        Training is parallel if the run has workers. Cached students are reused.
+        Training is parallel on Ray. Cached students are reused.
 
         Args:
             methods: The distillation methods.

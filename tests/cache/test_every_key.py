@@ -140,7 +140,7 @@ VALUES = {
     "baseline.0.name": "fedavg",
 } | VALUES
 EXEMPT = {
-    "no stage reads them": "sweep.* run.resources.* run.*put_dir run.backend run.num_workers",
+    "no stage reads them": "sweep.* run.resources.* run.*put_dir run.backend",
     "tested with tables": "data.schema data.on_bad_cells",
     "tested with their input files": "plugins *.model *.model_path labels.matrix labels.encoder",
     "no teacher depends on them": "privacy.statistics.* privacy.spare_clients",

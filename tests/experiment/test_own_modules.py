@@ -288,11 +288,10 @@ def test_clients_do_not_share_the_layers_of_a_factory():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("engine", [{"run.backend": "ray"}, {"run.num_workers": 2}])
-def test_workers_train_the_same_student(engine):
+def test_workers_train_the_same_student():
     models = {"student": define(CELL), "training_step": lambda net, x, loss: loss(net(x + 0.1))}
     inline = fedkd.run(BASE, QUICK, **models)
-    remote = fedkd.run(BASE, QUICK | engine | {"run.output_dir": "other"}, **models)
+    remote = fedkd.run(BASE, QUICK | {"run.backend": "ray", "run.output_dir": "other"}, **models)
     np.testing.assert_array_equal(remote.student(X), inline.student(X))
 
 

@@ -190,7 +190,7 @@ def test_method_subclass_does_not_resolve_to_its_built_in_parent():
         ({"teacher": lambda x: torch.ones(len(x), requires_grad=True)}, ValueError, "teacher"),
         ({"teacher": lambda x: ["good"] * len(x)}, ValueError, "teacher"),
         ({"teacher": len, "run.backend": "ray"}, ValueError, "teacher.function"),
-        ({"method": Signed, "run.num_workers": 2}, ValueError, "method"),
+        ({"method": Signed, "run.backend": "remote"}, ValueError, "method"),
     ],
 )
 def test_python_api_errors_name_the_invalid_argument(function, overrides, error, key):

@@ -87,7 +87,7 @@ def table_scenario(tmp_path, monkeypatch, privacy, **transfer):
     (tmp_path / "schema.json").write_text(json.dumps(PATIENT_SCHEMA))
     student = {"model": "sklearn", "estimator": "LogisticRegression"}
     tables = {"teacher": TREE, "student": student, "privacy": privacy}
-    tables["run"] = {"baselines": False, "num_workers": 1}
+    tables["run"] = {"baselines": False}
     data = {"schema": "schema.json", "group_column": None, "transfer": transfer}
     return scenario(patients(600), tables, **data)
 

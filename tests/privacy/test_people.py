@@ -211,7 +211,7 @@ def test_run_with_groups_protects_people_at_the_epsilon_of_dp_accounting(
     model = {"model": "mlp", "epochs": 1, "hidden_sizes": []}
     tables = {"privacy": privacy | {"epsilon": 3}, "teacher": model, "student": model}
     tables["clients"] = {"count": 4, "evaluate_student": "statistics" in privacy}
-    tables["run"] = {"baselines": False, "num_workers": 1}
+    tables["run"] = {"baselines": False}
     planned = scenario(visits(), tables, transfer={"source": "public.csv", "num_augmented": 0})
     plan = make_plan(planned)
     assert "person_not_covered" not in codes(plan.warnings)

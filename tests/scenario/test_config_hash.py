@@ -33,7 +33,7 @@ def test_config_hash_survives_saving_and_loading(name):
 @pytest.mark.parametrize(
     ("first", "second"),
     [
-        ({}, {"seeds": [1, 2], "run": {"output_dir": "elsewhere", "num_workers": 2}}),
+        ({}, {"seeds": [1, 2], "run": {"output_dir": "elsewhere", "backend": "ray"}}),
         ({}, {"sweep": {"grid": {"student.epochs": [1, 2]}}}),
         ({}, {"release": {"encoding": "float16"}, "student": {"solver": BagOfWords().solver}}),
         ({}, {"student": {"num_features": BagOfWords().num_features}}),

@@ -9,7 +9,6 @@ import time
 from pathlib import Path
 
 import numpy as np
-import psutil
 import pytest
 
 from fedkd._utils.files import read_arrays, read_json, read_rows, write_json
@@ -77,40 +76,39 @@ def test_server_validation_accuracy_matches_test_accuracy_on_same_data(finished:
 
 
 def kill_after_one_run(folder: Path, *arguments: str) -> None:
-    """Start a sweep with two workers and kill it as soon as one run completes."""
-    command = [sys.executable, "-c", COMMAND, "sweep", *arguments, "--workers", "2"]
+    """Start a sweep and kill it as soon as one run completes."""
+    command = [sys.executable, "-c", COMMAND, "sweep", *arguments]
     with subprocess.Popen(command, cwd=folder) as sweep:
         while not list(folder.rglob("DONE")):
             assert sweep.poll() is None
             time.sleep(0.05)
-        children = psutil.Process(sweep.pid).children(recursive=True)
         sweep.kill()
-    _, alive = psutil.wait_procs(children, timeout=60)
-    assert not alive, "worker processes outlived the sweep"
     assert not list(folder.rglob("sweep.json"))
 
 
 @pytest.mark.slow
-def test_resumed_parallel_sweep_matches_sequential_sweep(
+def test_resumed_sweep_matches_uninterrupted_sweep(
     tmp_path: Path,
 ) -> None:
     grid, sweeps = "student.hidden_size=[0,8]", []
-    for workers in (1, 2):
-        work_dir = tmp_path / str(workers)
+    for name in ("whole", "resumed"):
+        work_dir = tmp_path / name
         work_dir.mkdir()
         file = write_scenario(work_dir / "small.toml", brief(work_dir / "runs"))
-        if workers == 2:
+        if name == "resumed":
             kill_after_one_run(work_dir, str(file), "--grid", grid)
-        sweeps.append(run_sweep(plan_sweep(file, grid=[grid], workers=workers)))
+        sweeps.append(run_sweep(plan_sweep(file, grid=[grid])))
     one, two = (read_json(sweep.folder / "sweep.json") for sweep in sweeps)
     for trial in (*one["trials"], *two["trials"]):
         for student in trial["seeds"]["0"].values():
             assert student.pop("bytes") > 0  # A resumed run may repeat requests.
     assert one == two
     for hidden in (0, 8):
-        single = load_scenario(tmp_path / "1" / "small.toml", [f"student.hidden_size={hidden}"])
+        single = load_scenario(tmp_path / "whole" / "small.toml", [f"student.hidden_size={hidden}"])
         assert not pending_seeds(single), "`fedkd run` must be able to reuse the trial"
-        other = load_scenario(tmp_path / "2" / "small.toml", [f"student.hidden_size={hidden}"])
+        other = load_scenario(
+            tmp_path / "resumed" / "small.toml", [f"student.hidden_size={hidden}"]
+        )
         assert same_result(RunDirectory(single.folder(0)), RunDirectory(other.folder(0)))
 
 

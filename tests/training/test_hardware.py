@@ -72,13 +72,6 @@ def test_default_threads_respect_cpu_affinity(monkeypatch):
     assert runtime.num_threads() == 1
 
 
-def test_local_workers_take_turns_on_the_visible_gpus(monkeypatch):
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "3,5")
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
-    visible = [runtime.worker_environment(i, 3)["CUDA_VISIBLE_DEVICES"] for i in range(3)]
-    assert visible == ["3,5", "5,3", "3,5"]
-
-
 def test_check_refuses_an_unavailable_device(tmp_path, monkeypatch):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     with raises(ScenarioError, key="run.device", value="cuda"):

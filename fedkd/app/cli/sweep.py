@@ -19,9 +19,6 @@ def sweep(
         list[str] | None,
         typer.Option(metavar="KEY=[VALUE,…]", help="Values to try. Repeat for more keys."),
     ] = None,
-    workers: Annotated[
-        int | None, typer.Option(min=1, help="Parallel runs. Defaults to run.num_workers.")
-    ] = None,
     yes: Annotated[bool, typer.Option("--yes", help="Allow more than 500 runs.")] = False,
     quiet: Quiet = False,
 ) -> None:
@@ -34,7 +31,7 @@ def sweep(
     from fedkd.app.sweep.runner import run_sweep
     from fedkd.app.sweep.summary import print_sweep_table
 
-    plan = plan_sweep(file, overrides or [], grid=grid or [], workers=workers, allow_large=yes)
+    plan = plan_sweep(file, overrides or [], grid=grid or [], allow_large=yes)
     with disable_progress() if quiet else nullcontext():
         results = run_sweep(plan, log=log)
     if results.curves:

@@ -125,7 +125,7 @@ def invitation_terms(
 
 def as_remote(scenario: AnyScenario) -> AnyScenario:
     """Set the values from which clients derive their plan, however the job was submitted."""
-    update = {"backend": "remote", "num_workers": 1, "output_dir": "runs"}
+    update = {"backend": "remote", "output_dir": "runs"}
     return scenario.model_copy(update={"run": scenario.run.model_copy(update=update)})
 
 

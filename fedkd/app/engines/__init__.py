@@ -1,4 +1,4 @@
-"""Simulation engines that run clients in this process, in worker processes or on Ray."""
+"""Simulation engines that run clients in this process or on Ray."""
 
 import os
 

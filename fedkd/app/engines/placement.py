@@ -238,9 +238,7 @@ def plan_placement(scenario: AnyScenario, machine: MachineResources | None = Non
         [f"{machine.cores} CPU cores", *(f"{n} × {g}" for g, n in Counter(gpus).items())]
     )
     if run.backend == "inline":
-        count = min(scenario.clients.count, run.num_workers)
-        schedule = "one client at a time" if count == 1 else f"{count} clients at once"
-        return f"{schedule}, with {hardware}"
+        return f"one client at a time, with {hardware}"
     if "ray" in sys.modules and sys.modules["ray"].is_initialized():
         return "as many models as fit on the connected cluster"
     if address := cluster_address(run.resources.address):

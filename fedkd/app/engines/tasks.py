@@ -1,4 +1,4 @@
-"""Independent units of work, which run in this process, in a worker pool or on Ray.
+"""Independent units of work, which run in this process or on Ray.
 
 Each task is separately seeded, so results do not depend on where or in which order tasks run.
 """
@@ -64,7 +64,7 @@ class Task(Generic[Result]):
 
 
 class Engine(Protocol):
-    """A backend that runs tasks outside this process."""
+    """What tasks need of the Ray engine, whose own module is slow to import."""
 
     def run(self, tasks: Iterable[Task[Result]]) -> Iterator[Result]:
         """Run tasks in parallel and yield their results in order."""

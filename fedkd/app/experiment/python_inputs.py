@@ -78,7 +78,7 @@ def open_scenario(
         scenario = parse_scenario(values)
         if bind_layouts(values, scenario, session):
             scenario = parse_scenario(values)
-        if scenario.run.backend == "ray" or scenario.run.num_workers > 1:
+        if scenario.run.backend == "ray":
             check_sendable(values, session.modules)
         _check_backend(scenario.run, session)
         for plugin in scenario.plugins:
@@ -335,17 +335,16 @@ def input_type_for(converted: str, values: Table) -> str:
 
 def _check_backend(run: ExecutionConfig, session: Session) -> None:
     """Reject in-memory teachers, methods or partitions that would run in another process."""
-    in_workers = run.num_workers > 1
     deployed = run.backend == "remote"
     for key, unavailable in (
-        ("teacher.function", session.functions and (in_workers or run.backend != "inline")),
-        ("method", session.classes and (in_workers or deployed)),
+        ("teacher.function", session.functions and run.backend != "inline"),
+        ("method", session.classes and deployed),
         ("clients.partition", session.partition and deployed),
     ):
         if unavailable:
             raise ArgumentError(
                 "$key is a Python object, which other processes cannot access.",
                 key=key,
-                hint="Use `run.backend = 'inline'` with `run.num_workers = 1`. Alternatively, name "
+                hint="Use `run.backend = 'inline'`. Alternatively, name "
                 "teachers as 'module:function' and define methods in `plugins` files.",
             )

@@ -273,5 +273,5 @@ def check_sendable(values: Table, functions: Mapping[str, Function]) -> None:
                     value=short_name(name),
                     code="not_picklable",
                     hint="Create locks, open files and connections inside the function, or use "
-                    "`run.backend = 'inline'` with `run.num_workers = 1`.",
+                    "`run.backend = 'inline'`.",
                 ) from error

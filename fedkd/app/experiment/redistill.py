@@ -103,7 +103,7 @@ def redistill_run(
     folders = [RunDirectory(scenario.folder(s)) for s in scenario.seeds]
     with ExitStack() as stack, lock_run_directory(base), use_runtime(scenario.run):
         stack.callback(_remove_if_empty, base, base.parent)
-        stack.enter_context(start_workers(scenario, scenario.run.num_workers))
+        stack.enter_context(start_workers(scenario))
         for source, folder in zip(sources, folders, strict=True):
             _keep_only_checkpoints(folder.root)  # finished students are in the cache
             try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import starmap
 from pathlib import Path
@@ -21,7 +21,6 @@ from fedkd.app.engines import apps
 from fedkd.app.engines.inline import GridFactory, InlineGrid, MessageHook, UserConfig
 from fedkd.app.engines.placement import client_task_options, plan_placement
 from fedkd.app.engines.tasks import coordinate
-from fedkd.app.engines.workers import worker_pool
 from fedkd.app.experiment.cross_validation import run_folds, score_out_of_fold, write_selections
 from fedkd.app.experiment.prepare import experiment_folders, prepare_run
 from fedkd.app.experiment.results import RunResults
@@ -76,7 +75,6 @@ def run_scenario(
         for seed in reused:
             _replay(RunDirectory(scenario.folder(seed)), seed, callback)
         if pending:
-            # A worker pool is better spent on the tasks of one seed at a time.
             map_seeds = coordinate if scenario.run.backend == "ray" else starmap
             with open_engine(scenario, on_message, client_app) as grid_for:
                 calls = [(scenario, seed, grid_for, log, callback) for seed in pending]
@@ -204,20 +202,20 @@ def open_engine(
 
     def grid_for(folder: RunDirectory, config: UserConfig) -> InlineGrid:
         options = None
-        if run.backend == "ray" or (run.num_workers > 1 and client_app is None):
+        if run.backend == "ray":
             names = tuple(folder.read_manifest().clients)
             folder = RunDirectory(folder.root.resolve())
             options = partial(client_task_options, scenario, folder, names)
         return InlineGrid(client_app, scenario.clients.count, config, on_message, options)
 
-    with start_workers(scenario, run.num_workers):
+    with start_workers(scenario):
         yield grid_for
 
 
-def start_workers(scenario: AnyScenario, num_workers: int) -> AbstractContextManager[None]:
-    """Return a context in which tasks run on Ray or, inline, on ``num_workers`` processes."""
+def start_workers(scenario: AnyScenario) -> AbstractContextManager[None]:
+    """Return a context in which tasks run on Ray, if that is the scenario's backend."""
     if scenario.run.backend != "ray":
-        return worker_pool(num_workers, scenario.plugins)
+        return nullcontext()
     from fedkd.app.engines.ray import open_ray  # noqa: PLC0415  # imports Ray
 
     plan_placement(scenario)

@@ -91,11 +91,6 @@ class ExecutionConfig(RuntimeConfig):
         "labels and each site's own model. The default is all of them, except those that train a "
         "deep model again. With thousands of clients, they take most of the run time.",
     )
-    num_workers: PositiveInt = Field(
-        1,
-        description="Number of processes that train teachers and students in parallel with the "
-        "inline backend. It does not affect the results.",
-    )
     code_version: str | None = Field(
         None,
         description="Version of your teacher functions, method classes and partitioner. Results "
@@ -107,14 +102,6 @@ class ExecutionConfig(RuntimeConfig):
     def has_baselines(self) -> bool:
         """Whether any baselines are evaluated. The plan says which."""
         return self.baselines is not False
-
-    @model_validator(mode="after")
-    def _check_workers(self) -> Self:
-        if self.num_workers > 1 and self.backend != "inline":
-            message = f"$key must be 1 for the {self.backend!r} backend, got $value."
-            hint = "On Ray, control parallelism with `run.resources`."
-            raise ScenarioError(message, key="num_workers", value=self.num_workers, hint=hint)
-        return self
 
 
 def check_output_dir(output_dir: str) -> None:

@@ -8,6 +8,7 @@ import os
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -117,7 +118,22 @@ def read_values(path: str | Path) -> tuple[dict[str, Any], str]:
             hint = f"If this is a data file, run `fedkd init {file}` to create a scenario for it."
         message = f"Invalid TOML: {error}."
         raise ScenarioError(message, file=str(file), code="invalid_toml", hint=hint) from error
+    if file.with_name("federation.json").is_file():  # the copy in a run's directory
+        values = upgrade_stored_values(values)
     return values, text
+
+
+def upgrade_stored_values(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a copy of the settings in a job or a run's directory, as this version writes them.
+
+    fedkd 0.5.0 itself added ``run.num_workers = 1`` to every job. Refusing that key here would keep
+    users from fetching or redistilling a student on which clients have spent their privacy budget.
+    """
+    upgraded = deepcopy(dict(values))
+    run = upgraded.get("run")
+    if isinstance(run, dict) and run.get("num_workers") == 1:
+        del run["num_workers"]
+    return upgraded
 
 
 def scenario_path(path: str | Path) -> Path:

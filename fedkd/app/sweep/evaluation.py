@@ -72,9 +72,7 @@ def _run_if_incomplete(trial: Trial) -> None:
     load_plugins(scenario.plugins)
     check_resumable(scenario)
     if pending_seeds(scenario):
-        # The workers already run trials in parallel, so each trial runs its clients serially.
-        run = scenario.run.model_copy(update={"num_workers": 1})
-        run_scenario(scenario.model_copy(update={"run": run}))
+        run_scenario(scenario)
 
 
 def _evaluate_seed(

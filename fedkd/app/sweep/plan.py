@@ -68,7 +68,6 @@ def plan_sweep(
     overrides: Sequence[str] = (),
     *,
     grid: Sequence[str] = (),
-    workers: int | None = None,
     allow_large: bool = False,
 ) -> SweepPlan:
     """Load a scenario's sweep and validate its trials.
@@ -77,7 +76,6 @@ def plan_sweep(
         file: Path of the scenario file, or the name of a bundled scenario.
         overrides: Scenario overrides of the form ``key=value``.
         grid: Additional grid axes of the form ``key=[value, ...]``.
-        workers: Number of trials to run in parallel. Overrides ``run.num_workers``.
         allow_large: Whether to allow more than ``MAX_RUNS`` runs.
 
     Raises:
@@ -92,8 +90,6 @@ def plan_sweep(
                 hint="For example, use --grid 'student.hidden_size=[32,64]'.",
             )
     changes = [f"sweep.grid.{axis.strip()}" for axis in grid]
-    if workers is not None:
-        changes.append(f"run.num_workers={workers}")
     scenario = load_scenario(file, [*overrides, *changes])
     settings = scenario.sweep or SweepConfig()
     if not settings.grid:
@@ -111,7 +107,7 @@ def plan_sweep(
             value=runs,
             hint="Use fewer values or seeds, or pass --yes to run it anyway.",
         )
-    return check_sweep(SweepFile(file, (*overrides, *changes[: len(grid)])), scenario, settings)
+    return check_sweep(SweepFile(file, (*overrides, *changes)), scenario, settings)
 
 
 def check_sweep(

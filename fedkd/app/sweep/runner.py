@@ -1,4 +1,4 @@
-"""Run the trials of a sweep in parallel and write its results."""
+"""Run the trials of a sweep and write its results."""
 
 from __future__ import annotations
 
@@ -22,12 +22,11 @@ from fedkd.federation.run_directory import lock_run_directory
 
 
 def _run_trials(plan: SweepPlan, trials: Sequence[Trial], noun: str) -> list[EvaluatedTrial]:
-    """Run the trials in parallel and return their results in grid order."""
+    """Run the trials, concurrently on Ray, and return their results in grid order."""
     names = (*plan.metrics, TEST_ACCURACY, size_metric(next(iter(plan.metrics))))
     jobs = [(trial, names, f"{noun} {i}/{len(trials)}") for i, trial in enumerate(trials, 1)]
-    num_workers = min(plan.scenario.run.num_workers, len(jobs))
     evaluated = []
-    with start_workers(plan.scenario, num_workers):
+    with start_workers(plan.scenario):
         for (trial, _, label), result in zip(jobs, coordinate(run_trial, jobs), strict=True):
             announce(f"[{label}] {'failed' if result.error else 'done'}: {trial.name}")
             evaluated.append(EvaluatedTrial(trial, result))

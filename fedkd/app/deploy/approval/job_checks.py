@@ -8,7 +8,7 @@ from pathlib import Path
 from fedkd._utils.files import read_json
 from fedkd.app.deploy.layout import check_deployable
 from fedkd.app.scenario.config import AnyScenario, Scenario
-from fedkd.app.scenario.load import parse_scenario
+from fedkd.app.scenario.load import parse_scenario, upgrade_stored_values
 from fedkd.app.scenario.paths import resolve_paths
 from fedkd.app.tasks.classification.transfer import draw_augmented
 from fedkd.data.types.spec import InputSpec
@@ -35,8 +35,9 @@ def student_models(scenario: Scenario) -> list[str]:
 
 def parse_job(job: Job, folder: Path) -> AnyScenario:
     """Validate an untrusted job's scenario. Its model paths are relative to ``folder``."""
+    values = upgrade_stored_values(job.scenario)
     # Validate before resolving paths, so that the outcome cannot depend on which files exist.
-    scenario = parse_scenario(deepcopy(job.scenario), "job")
+    scenario = parse_scenario(deepcopy(values), "job")
     check_deployable(scenario, job.clients)
     formats = {repr((p.class_names, p.label_sets, p.pretokenized)) for p in job.public.values()}
     sets = [x for p in job.public.values() for x in (p.transfer, p.test, p.labeled) if x]
@@ -65,7 +66,7 @@ def parse_job(job: Job, folder: Path) -> AnyScenario:
         for public in job.public.values():
             num_original = len(public.transfer) - public.num_augmented
             check_transfer_size(sampling.num_samples if sampling else num_original)
-    return parse_scenario(resolve_paths(deepcopy(job.scenario), folder, strict=False), "job")
+    return parse_scenario(resolve_paths(values, folder, strict=False), "job")
 
 
 def check_query_source(scenario: AnyScenario, accepted: QuerySource) -> None:

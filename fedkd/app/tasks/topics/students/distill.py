@@ -104,7 +104,7 @@ class TopicStudentTrainer:
     max_client_weight: float = 1.0
 
     def distill_all(self, methods: Sequence[TopicMethod]) -> dict[str, TopicStudent]:
-        """Train one student per method, in parallel if the run has workers."""
+        """Train one student per method, in parallel on Ray."""
         reads = [self.predictions.folder, self.documents.folder]
         students = {}
         task = partial(Task, self._distill, model=TOPIC_MODEL, reads=reads)
