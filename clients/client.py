@@ -365,11 +365,7 @@ class Client:
 
     def _load(self, name: str) -> StoredDataset:
         file = self.folder / "test.jsonl" if name == "test" else self._private_file(name)
-        columns = load_dataset(file, missing_ok=name == "test")
-        own = self.config.label_set
-        if own:  # Simulations store fine-grained labels, for the baselines.
-            return columns | {"label": [own.groups[label] for label in columns["label"]]}
-        return columns
+        return load_dataset(file, missing_ok=name == "test")
 
     def _as_local_data(self, data: StoredDataset) -> LocalData:
         perturbation = self.perturbation

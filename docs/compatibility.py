@@ -34,7 +34,6 @@ FEATURES: Mapping[str, Changes] = {
     "Secure agg.": {"privacy.secure_aggregation": True},
     "Rounds": {"rounds.count": 3},
     "Client sampling": {"rounds.count": 3, "rounds.client_fraction": 0.5},
-    "Label sets": {"labels.override": [{"clients": ["a"], "label_map": {"x": ["y", "z"]}}]},
     "Median": {"aggregation.robust": "median"},
     "Weight cap": {"aggregation.max_client_weight": 0.2},
     "Server data": {"server.max_samples": 100},

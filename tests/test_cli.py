@@ -306,8 +306,7 @@ def test_shell_completion_offers_directories_scenario_files_and_examples(tmp_pat
     for name in ("mine.toml", "mine.csv", "mine/other.toml"):
         (tmp_path / name).touch()
     with chdir(tmp_path):
-        examples = ["mixed-label-sets", "mixed-teachers"]
-        assert complete_scenario("mi") == ["mine/", "mine.toml", *examples]
+        assert complete_scenario("mi") == ["mine/", "mine.toml", "mixed-teachers"]
         assert complete_scenario("mine/") == ["mine/other.toml"]
 
 

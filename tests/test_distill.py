@@ -19,7 +19,6 @@ from torch import nn
 
 import fedkd
 from fedkd._utils import registry
-from fedkd.losses import cost_matrix
 from fedkd.methods.baselines import DSFL
 from fedkd.methods.knot import KNOT
 from tests.errors import codes, raises
@@ -269,15 +268,6 @@ def test_lelp_trains_a_module_with_one_output_per_subclass():
     assert (result.predict_proba(X).argmax(axis=1) == Y).mean() > 0.95
 
 
-@pytest.mark.parametrize("cost", [None, cost_matrix([0, 1, 2])])
-def test_coarse_class_is_split_evenly(cost):
-    teachers = [np.tile([0.3, 0.1, 0.6], (120, 1)), pd.DataFrame({"top": 0.2, "rest": [0.8] * 120})]
-    label_sets = {1: {"rest": ["low", "mid"], "top": "high"}}
-    options = {"class_names": NAMES, "label_sets": label_sets, "cost": cost, "prior_strength": 0}
-    labels = fedkd.distill(teachers, X, epochs=1, **options).soft_labels
-    assert labels == pytest.approx(np.tile([0.35, 0.25, 0.4], (120, 1)), abs=1e-4)
-
-
 @pytest.mark.parametrize(("options", "is_augmented"), [({}, False), ({"num_augmented": 200}, True)])
 def test_teachers_are_queried_on_augmented_samples_only_on_request(options, is_augmented):
     result = fedkd.distill(LogisticRegression().fit(X, Y), X, epochs=1, **options)
@@ -358,9 +348,6 @@ def test_augmented_table_keeps_its_values_and_dtypes():
         ("head_weights", {"method": "lelp", "embeddings": X, "head_weights": np.eye(3)}),
         ("num_augmented", {"num_augmented": 10}),
         ("num_augmented", {"num_augmented": -1, "teachers": pytest.fail}),
-        ("class_names", {"label_sets": {0: {"a": "0"}}}),
-        ("label_sets", {"label_sets": {1: {"a": "low"}}, "class_names": NAMES}),
-        ("label_sets[0]", {"label_sets": {0: {"a": "top"}}, "class_names": NAMES}),
         ("class_names", {"label_maps": {0: {0: "low"}}}),
         ("label_maps", {"label_maps": {"LABEL_0": "low"}, "class_names": NAMES}),
         ("label_maps[0]", {"label_maps": {0: {"top": "high"}}, "class_names": NAMES}),

@@ -16,10 +16,8 @@ from fedkd._utils.arrays import Float32Array, Float64Array, GenericArray
 from fedkd._utils.files import read_json, write_json
 from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.ensemble import smooth_probs
-from fedkd.aggregation.label_sets import merge_groups
 from fedkd.aggregation.priors import prior_correction_factors
 from fedkd.aggregation.weights import bias_vector
-from fedkd.data.label_sets import LabelSet
 from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.metric_noise import noisy_sums
@@ -139,8 +137,6 @@ class ClassifierClient:
         if file.is_file():
             return
         record_history(client, digest)
-        if own := client.config.label_set:
-            soft_labels = merge_groups(soft_labels, np.array(own.groups)).astype(np.float32)
         targets = soft_labels / soft_labels.sum(axis=1, keepdims=True)
 
         def fit() -> Metrics:
@@ -252,7 +248,7 @@ class ClassifierClient:
         """Evaluate this round's teacher on the local test set, exactly and only for local use."""
         test = self.client.load_private_data("test")
         probs = self._predict_test(test["inputs"])
-        return score_predictions(probs, test["label"], self.client.config.label_set)
+        return score_predictions(probs, test["label"])
 
     def _noisy_metrics(self) -> Metrics:
         """Evaluate this round's teacher with the noise of the student's evaluation.
@@ -260,7 +256,7 @@ class ClassifierClient:
         Otherwise, the accuracy of a teacher that always predicts one class would count that class.
         """
         test = self.client.load_private_data("test")
-        probs = merge_classes(self._predict_test(test["inputs"]), self.client.config.label_set)
+        probs = self._predict_test(test["inputs"])
         labels = np.asarray(test["label"], np.int64)
         valid = prediction_mask(probs) & (labels >= 0)
         if not valid.any():
@@ -376,25 +372,14 @@ class ClassifierClient:
         return cached_outputs(self.client, name, compute)
 
 
-def merge_classes(probs: Float64Array, own: LabelSet | None) -> Float64Array:
-    """Sum probabilities, shape (num_samples, num_classes), within a label set's groups."""
-    if own is None:
-        return probs
-    merged: Float64Array = probs @ np.equal.outer(own.groups, range(len(own.groups)))
-    merged /= merged.sum(axis=1, keepdims=True).clip(min=np.finfo(float).tiny)
-    return merged
-
-
-def score_predictions(probs: Float64Array, label: Sequence[int], own: LabelSet | None) -> Metrics:
+def score_predictions(probs: Float64Array, label: Sequence[int]) -> Metrics:
     """Compute classification metrics, skipping samples without a prediction (all-zero rows).
 
     Args:
         probs: Class probabilities, shape (num_samples, num_classes).
         label: True class of each sample. Negative labels are skipped.
-        own: The client's label set, within whose groups probabilities are summed, or None.
     """
     y_true = np.asarray(label, np.int64)
-    probs = merge_classes(probs, own)
     valid = prediction_mask(probs) & (y_true >= 0)
     if not valid.any():
         return {"num_samples": 0}

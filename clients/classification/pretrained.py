@@ -50,8 +50,7 @@ def predict_pretrained(
     dropped = float(1 - mapped_mass[valid].mean()) if valid.any() else 0.0
     stats = {"num_samples": len(inputs), "num_predicted": int(valid.sum())}
     append_jsonl(client.folder / "queries.jsonl", {**stats, "dropped": round(dropped, 6)})
-    own = client.config.label_set
-    return probs @ np.eye(len(own.groups))[list(own.classes.values())] if own else probs
+    return probs
 
 
 def prepare_pretrained(client: Client, teacher: PretrainedTeacher) -> Metrics:
@@ -64,8 +63,7 @@ def prepare_pretrained(client: Client, teacher: PretrainedTeacher) -> Metrics:
 def teacher_context(client: Client, teacher: PretrainedTeacher) -> TeacherContext:
     """Bundle the class names, private few-shot examples and cache path for a pretrained teacher."""
     examples = tuple((text, label) for _, text, label in few_shot_examples(client, teacher))
-    context = TeacherContext(client.config.class_names, examples, client.cache_dir)
-    return context.relabel(client.config.label_set)
+    return TeacherContext(client.config.class_names, examples, client.cache_dir)
 
 
 def few_shot_examples(

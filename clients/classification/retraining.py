@@ -19,7 +19,6 @@ import numpy as np
 from fedkd._utils.arrays import Float32Array, Int64Array
 from fedkd._utils.files import read_json_or_none, write_json
 from fedkd._utils.seeds import derive_seed
-from fedkd.aggregation.label_sets import merge_groups
 from fedkd.data.samples import Samples
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import ModelError
@@ -151,8 +150,6 @@ def select_personalized_model(client: Client) -> None:
 def _predict_classes(client: Client, inputs: Sequence[Any]) -> Int64Array:
     teacher = classifier.load_classifier(client.round_dir / "teacher", client.cache_dir)
     probs = trainer.predict_proba(teacher, inputs)
-    if client.config.label_set is not None:
-        probs = merge_groups(probs, np.array(client.config.label_set.groups))
     return np.asarray(probs.argmax(axis=1), np.int64)
 
 

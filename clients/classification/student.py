@@ -36,7 +36,7 @@ from ..client import Client
 from ..downloads import Download
 from ..evaluation import save_predictions
 from ..refusals import ERROR_LOG_FILE, log_error
-from .client import ClassifierClient, merge_classes, score_predictions
+from .client import ClassifierClient, score_predictions
 
 STUDENT_DIR = "student"
 
@@ -170,9 +170,8 @@ def _evaluate(client: Client) -> dict[str, Metrics]:
                 student = classifier.load_classifier(client.folder / STUDENT_DIR, client.cache_dir)
                 probs = _predict(student, test["inputs"], has_dp=bool(client.policy.protected_unit))
             probs[~np.isfinite(probs).all(axis=1)] = 1 / probs.shape[1]
-            metrics["student"] = score_predictions(probs, test["label"], client.config.label_set)
-            merged = merge_classes(probs, client.config.label_set)
-            save_predictions(client, merged, test)
+            metrics["student"] = score_predictions(probs, test["label"])
+            save_predictions(client, probs, test)
             if not sends_only_statistics(client.policy):  # Else it has none.
                 local_only = ClassifierClient(replace(client, round=0))
                 metrics["local_only"] = local_only.evaluate_round_teacher()

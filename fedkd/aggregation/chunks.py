@@ -11,7 +11,6 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float32Array
 from fedkd.aggregation.ensemble import PROB_FLOOR, Ensemble, correct_bias
-from fedkd.aggregation.label_sets import split_groups
 from fedkd.aggregation.weights import WeightingScheme, scheme_weights
 
 MAX_CHUNK_FLOATS = 2**22  # 16 MiB per chunk across all teachers
@@ -49,8 +48,6 @@ def read_teacher(predictions: Ensemble, teacher_index: int, rows: slice) -> Floa
     if predictions.soft_labels is not None:  # A floor would outweigh them at a high temperature.
         return predictions.soft_labels[rows].copy()
     probs = predictions.read(teacher_index, rows)
-    if predictions.groups is not None:
-        probs = split_groups(probs, predictions.groups[teacher_index])
     probs += np.float32(PROB_FLOOR)
     if predictions.prior_factors is not None:
         probs *= predictions.prior_factors[teacher_index].astype(np.float32)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal, Self, TypeVar
 
@@ -90,7 +89,6 @@ class Ensemble(ABC):
         class_scales: Calibration of the odds; see :mod:`fedkd.aggregation.open_set`.
         instance_weights: The resulting weight multipliers, shape (num_teachers, num_samples).
         fine_labels: True subclasses, shape (num_samples,), for oracle baselines in simulations.
-        label_sets: The row of ``groups`` of each teacher that has its own label set, by name.
         class_prior: Pooled class counts or frequencies, shape (num_classes,), if they are known
             apart from the teachers. Students are calibrated to them.
         class_prior_variance: Variance of the DP noise in each of these frequencies.
@@ -116,7 +114,6 @@ class Ensemble(ABC):
     class_scales: Float64Array | None = None
     instance_weights: Float32Array | None = None
     fine_labels: Int64Array | None = None
-    label_sets: dict[str, tuple[int, ...]] = field(default_factory=dict)
     class_prior: Float64Array | None = None
     class_prior_variance: float = 0.0
     statistics: dict[str, dict[str, Float64Array]] = field(default_factory=dict)
@@ -130,21 +127,13 @@ class Ensemble(ABC):
 
     @property
     def teacher_names(self) -> tuple[str, ...]:
-        """Names of the teachers, for warnings, seeds and ``label_sets``. By default, indices."""
+        """Names of the teachers, for warnings and seeds. By default, indices."""
         return tuple(map(str, range(self.num_teachers)))
 
     @property
     def scratch_dir(self) -> Path | None:
         """Directory for targets that do not fit in memory, or None for the system's default."""
         return None
-
-    @cached_property
-    def groups(self) -> Int64Array | None:
-        """Label sets, shape (num_teachers, num_classes), or None if all are the student's."""
-        if not self.label_sets:
-            return None
-        own = range(self.num_classes)
-        return np.array([self.label_sets.get(name, own) for name in self.teacher_names])
 
     @abstractmethod
     def read(self, teacher_index: int, rows: slice) -> Float32Array:

@@ -21,7 +21,6 @@ import numpy as np
 from fedkd._utils.arrays import AnyArray, BoolArray, Float32Array, Float64Array
 from fedkd.aggregation.chunks import chunk_slices, read_teachers, weighted_sum
 from fedkd.aggregation.ensemble import Ensemble, EnsembleT
-from fedkd.aggregation.label_sets import split_groups
 
 MIN_ODDS = 1e-9
 MAX_ODDS = 1e3
@@ -88,8 +87,6 @@ def reported_priors(predictions: Ensemble) -> Float64Array:
     if counts is None:
         return np.zeros((predictions.num_teachers, predictions.num_classes))
     totals = counts.sum(axis=1, keepdims=True)
-    if predictions.groups is not None:
-        counts = totals * np.array(list(map(split_groups, counts, predictions.groups)))
     return np.asarray(counts / np.where(totals > 0, totals, 1), np.float64)
 
 

@@ -9,7 +9,6 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 from pydantic import AfterValidator, Field, FiniteFloat, model_validator
 
 from fedkd.config import BaseConfig, PositiveFloat, PositiveInt
-from fedkd.data.label_sets import LabelName, LabelSetConfig
 from fedkd.errors import ScenarioError
 from fedkd.transport.ground_cost import Geometry
 
@@ -21,6 +20,7 @@ def _check_edges(edges: tuple[float, ...]) -> tuple[float, ...]:
 
 
 BinEdges = Annotated[tuple[FiniteFloat, ...], AfterValidator(_check_edges)]
+LabelName = Annotated[str, Field(coerce_numbers_to_str=True, min_length=1)]
 SAMPLED_ORIGINS = ("synthetic", "schema")
 DEFAULT_NUM_SAMPLED = 8000
 DEFAULT_TEST_SIZE = 0.2
@@ -307,7 +307,6 @@ class LabelsConfig(BaseConfig):
         description="A public estimate of the rarest class's share of all samples, for the "
         "forecast of a DP run. The default assumes a fifth of an even share.",
     )
-    override: tuple[LabelSetConfig, ...] = ()
 
     @model_validator(mode="before")
     @classmethod

@@ -146,7 +146,6 @@ def distill(
     generator: Generator | None = None,
     bias: Any = None,
     label_maps: Mapping[Any, Mapping[Any, Any]] | None = None,
-    label_sets: Mapping[Any, Any] | None = None,
     cost: Any = None,
     embeddings: Any = None,
     head_weights: Any = None,
@@ -199,8 +198,6 @@ def distill(
             ``bias`` weights or prior correction.
         label_maps: For each teacher that names the classes differently, by name or index, their
             names in ``class_names``, as in ``{0: {"LABEL_0": "bad", "LABEL_1": "good"}}``.
-        label_sets: For each teacher with its own classes, by name or index, the student classes
-            that each one covers, as in ``{0: {"bad": [1, 2], "good": [4, 5]}}``.
         cost: KNOT's ground cost, ``cost[true][predicted]``, shape (num_classes, num_classes). The
             student's ``min-cost`` rule uses it too. The default is uniform.
         embeddings: For LELP and feature distillation, each teacher's embeddings of ``transfer``,
@@ -272,13 +269,12 @@ def distill(
     _check_generator(generator, class_names)
 
     with fork_rng(seed), nullcontext() if progress else disable_progress():
-        classes, probs, groups = query_teachers(
+        classes, probs = query_teachers(
             teachers,
             inputs,
             transfer,
             class_names=class_names,
             label_maps=label_maps or {},
-            label_sets=label_sets or {},
             order_matters=cost is not None,
         )
         _warn(
@@ -294,7 +290,6 @@ def distill(
         ensemble = replace(
             ensemble,
             names=tuple(map(str, teachers)),
-            label_sets=groups,
             num_augmented=num_generated,
         )
         settings = PipelineSettings(

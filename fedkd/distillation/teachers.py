@@ -21,9 +21,6 @@ from fedkd._utils.alignment import (
 from fedkd._utils.array_checks import as_array, check_distributions
 from fedkd._utils.arrays import AnyArray, Float32Array
 from fedkd._utils.frames import to_pandas
-from fedkd._utils.registry import parse_config
-from fedkd.aggregation.label_sets import as_groups
-from fedkd.data.label_sets import LabelSetConfig
 from fedkd.data.labels import LabelType, label_type
 from fedkd.data.samples import format_truncated
 from fedkd.data.types.spec import InputSpec, column_names
@@ -41,7 +38,6 @@ from fedkd.models.teachers.columns import (
     select_columns,
 )
 from fedkd.models.teachers.frozen import FrozenTeacher
-from fedkd.transport.ground_cost import LabelSpace
 
 Names = tuple[str, ...]
 NamedProbs = tuple[Names | None, AnyArray]
@@ -292,31 +288,3 @@ def align_classes(output: NamedProbs, classes: Names, key: str) -> Float32Array:
     aligned = np.zeros((len(probs), len(classes)), np.float32)
     aligned[:, [columns[name] for name in names]] = probs
     return aligned
-
-
-def align_label_set(
-    output: NamedProbs, classes: Names, label_set: Any, key: str
-) -> tuple[Float32Array, tuple[int, ...]]:
-    """Express the output of a teacher with its own label set in the student's classes.
-
-    Args:
-        output: The teacher's class names, if any, and its probabilities.
-        classes: The student's classes.
-        label_set: A dict from each of the teacher's classes to those that it covers. If the output
-            already has the student's columns, it may be a row of ``groups``, shape (num_classes,).
-        key: Name of the ``label_set`` argument, for errors.
-
-    Returns:
-        Probabilities, shape (num_samples, num_classes), with each of the teacher's classes in the
-        column of one class that it covers, and the teacher's row of ``Ensemble.groups``.
-    """
-    if not isinstance(label_set, Mapping):
-        (groups,) = as_groups([label_set], (1, len(classes)))
-        return align_classes(output, classes, key), tuple(groups.tolist())
-    names = as_names(list(label_set), key)
-    table = {"clients": [0], "label_map": dict(zip(names, label_set.values(), strict=True))}
-    space = LabelSpace(classes, "onehot", 1 - np.eye(len(classes)), coordinates=None)
-    with rescope_error_key(f"{key}.label_map", key):
-        resolved = parse_config(LabelSetConfig, table, key).resolve(space, key)
-    columns = np.eye(len(classes), dtype=np.float32)[[resolved.classes[name] for name in names]]
-    return align_classes(output, names, key) @ columns, resolved.groups

@@ -10,8 +10,7 @@ from typing import Annotated, ClassVar
 from pydantic import Field
 
 from fedkd.config import BaseConfig, PositiveInt
-from fedkd.data.config import BinEdges, ReaderConfig
-from fedkd.data.label_sets import LabelName
+from fedkd.data.config import BinEdges, LabelName, ReaderConfig
 from fedkd.errors import DataError
 from fedkd.models.spec import ModelSpec
 from fedkd.topics.config import TopicModelConfig

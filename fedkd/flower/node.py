@@ -189,12 +189,11 @@ class NodeDirectory:
             data["num_people"] = node.num_samples
         if isinstance(scenario, Scenario):
             public = draft.job.public[draft.seed]
-            own = public.label_sets.get(node.name)
             data["input_type"] = public.transfer.name
-            if scenario.labels.bins and own is None:
+            if scenario.labels.bins:
                 data["bins"] = scenario.labels.bins
             else:
-                data["class_names"] = list(own.classes if own else public.class_names)
+                data["class_names"] = list(public.class_names)
         if "schema" in data:
             data["schema"] = str(bundled_schema(data["schema"]) or data["schema"])
         writer = FrameWriter(self.root / _PRIVATE_DIR, None, is_table=True)

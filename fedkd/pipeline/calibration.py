@@ -73,8 +73,8 @@ class Population:
         if predictions.class_prior is not None:
             noise = predictions.class_prior_variance
             return PooledPrior(predictions.class_prior, "class-counts", noise)
-        # Averaged counts would bypass a robust estimator, and coarse labels count no fine classes.
-        if predictions.robust != "none" or predictions.groups is not None:
+        # Averaged counts would bypass a robust estimator.
+        if predictions.robust != "none":
             return self._mean_soft_label(self._uncorrected)
         shares = self._shares
         priors = reported_priors(predictions)

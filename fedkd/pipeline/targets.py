@@ -195,8 +195,6 @@ def check_untaught_classes(predictions: Ensemble, class_names: Sequence[str]) ->
     present = reported_priors(predictions) > 1e-9
     if not present.any(axis=1).all():
         return
-    if predictions.groups is not None:  # A coarse label is no example of a class that it covers.
-        present &= np.array([(row[:, None] == row).sum(axis=1) == 1 for row in predictions.groups])
     clients = "participating client"
     trust = predictions.trust_weights
     if trust is not None and not trust.all():

@@ -43,7 +43,6 @@ class RoundCollector:
         folder: The round's directory.
         settings: The round's public sets.
         source: The algorithm's teachers, or None if the generator's classifier stands in.
-        label_sets: The ``groups`` of each client that has its own label set.
         server_teacher: The model trained on the server's data, if any.
         received: After :meth:`predict`, all that the clients sent, including for the test set.
     """
@@ -52,7 +51,6 @@ class RoundCollector:
     folder: RunDirectory
     settings: ProtocolSettings
     source: TeacherSource | None
-    label_sets: dict[str, tuple[int, ...]]
     server_teacher: ServerTeacher | None
     received: ClientReplies = field(init=False)
     _is_complete: bool = False
@@ -68,9 +66,8 @@ class RoundCollector:
             checkpoint = read_checkpoint(folder, self.settings)
             received = checkpoint or self._request(queries)
         self._is_complete = checkpoint is not None and not folder.origin.is_file()
-        transfer = replace(received.transfer, label_sets=self.label_sets)
-        test = replace(received.test, label_sets=self.label_sets)
-        self.received = replace(received, transfer=transfer, test=test)
+        self.received = received
+        transfer = received.transfer
         names = () if self.context.plan.is_custom else transfer.clients  # of teachers
         for notice in check_variation(transfer, names):
             folder.warn(notice)

@@ -11,7 +11,6 @@ import numpy as np
 
 from fedkd._utils.arrays import Float32Array, FloatArray
 from fedkd.app.report.results import SeedResult
-from fedkd.app.tasks.classification.label_sets import resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces, declared_positive
 from fedkd.app.tasks.classification.transfer import student_samples
 from fedkd.callbacks import RoundMetrics
@@ -84,8 +83,6 @@ class ClassificationServer:
             if not any(method.requirements.follow_ups for method in plan.methods):
                 self.pipeline = replace(self.pipeline, has_teachers=False)
         self.methods = tuple(self.pipeline.methods)
-        own = resolve_label_sets(plan.labels, manifest, context.clients)
-        self.label_sets = {client: label_set.groups for client, label_set in own.items()}
 
         self.trainer = trainer = _student_trainer(context, self.space)
         self.held_out = _agreement_samples(context)
@@ -177,9 +174,7 @@ class ClassificationServer:
             if self.held_out:
                 trainer = replace(trainer, test=to_inputs(trainer.transfer)[self.held_out])
         queries = replace(self.queries, samples=trainer.transfer)
-        collector = RoundCollector(
-            self.context, folder, settings, source, self.label_sets, self.teacher
-        )
+        collector = RoundCollector(self.context, folder, settings, source, self.teacher)
         run_rounds = partial(self.federation.run_rounds, rounds) if rounds else None
         pipeline = replace(self.pipeline, has_teachers=source is not None)
         return run_pipeline(queries, pipeline, collector, trainer, run_rounds, parent=self.parent)

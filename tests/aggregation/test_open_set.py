@@ -219,11 +219,10 @@ def test_class_of_an_absent_client_is_reported(tmp_path):
     [
         ({}, []),
         ({"trust_weights": np.array([1.0, 0.0, 1.0])}, [["b"]]),
-        ({"groups": np.array([[0, 0, 2], [0, 1, 2], [0, 1, 2]])}, [["a"]]),
     ],
 )
-def test_class_of_an_excluded_or_coarse_client_is_reported(fields, expected):
-    teachers = {"class_counts": np.eye(3), "groups": None, "trust_weights": None} | fields
+def test_class_of_an_excluded_client_is_reported(fields, expected):
+    teachers = {"class_counts": np.eye(3), "trust_weights": None} | fields
     notices = check_untaught_classes(SimpleNamespace(**teachers), "abc")
     assert [notice.details["classes"] for notice in notices] == expected
 

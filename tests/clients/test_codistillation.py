@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-from types import SimpleNamespace
-
 import numpy as np
 import pytest
 
-from clients.classification.client import ClassifierClient
 from clients.classification.probe import probe
-from clients.client import load_client
 from fedkd._utils.files import read_rows
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.config import PrivacyPolicy
@@ -104,22 +99,6 @@ def test_invalid_soft_labels_are_refused(changes, key, send_consensus, send_requ
     assert_refused(send_consensus(**changes), ReleaseError, key=key)
     assert_refused(send_request("codistill", round_number=1), ReleaseError, key="consensus")
     assert (predict(send_request, round_number=1) == initial).all()
-
-
-def test_consensus_is_conditioned_on_the_classes_that_a_client_knows(
-    send_consensus, run_dir, monkeypatch
-):
-    learned = []
-    monkeypatch.setattr(
-        "clients.classification.client.cached_teacher", lambda *a: learned.append(a[4])
-    )
-    monkeypatch.setattr("clients.classification.client.select_personalized_model", id)
-    client = load_client(run_dir.client(0))
-    config = replace(client.config, label_set=SimpleNamespace(groups=(0, 0, -1, 3)))
-    shared = np.float32([[0.1, 0.1, 0.6, 0.2], [0, 0, 1, 0]])
-    ClassifierClient(replace(client, config=config, round=1)).learn(["a", "b"], shared, "")
-    assert learned[0][0] == pytest.approx([0.5, 0, 0, 0.5])
-    assert learned[0][1].sum() == pytest.approx(1)
 
 
 def test_privacy_policy_can_forbid_codistillation(send_consensus, send_request, run_dir):

@@ -117,9 +117,8 @@ def test_peers_with_different_jobs_of_the_same_id_do_not_aggregate(tmp_path, mon
         {"ground_cost": [[0, 1]]},
         {"ground_cost": [[0, 1], [1e300, 0]]},
         {"class_names": list(map(str, range(10**5)))},
-        {"label_sets": {"a": {"classes": {"bad": 0}, "groups": [0] * 10**5}}},
     ],
-    ids=["missing-cost", "overflowing-cost", "classes", "groups"],
+    ids=["missing-cost", "overflowing-cost", "classes"],
 )
 def test_public_data_that_fails_on_one_class_or_fills_the_memory_is_malformed(tmp_path, values):
     deploy_reviews(tmp_path / "d")

@@ -74,26 +74,12 @@ def test_copies_of_a_pinned_class_are_malformed(client):
         receive_job(client, job.to_bytes())
 
 
-@pytest.mark.parametrize(
-    ("classes", "label_map", "count"),
-    [
-        ("'bad', 'good', 'decoy'", "bad='bad', good=['good', 'decoy']", 1),
-        ("'bad', 'good'", "bad='good', good='bad'", 2),
-    ],
-    ids=["invented", "swapped"],
-)
-def test_label_set_cannot_change_the_classes_unnoticed(client, classes, label_map, count):
-    override = f"labels.override=[{{clients=['a'], label_map={{{label_map}}}}}]"
-    job = submit(client.parents[1], f"labels.keep=[{classes}]", override)
-    assert not receive_job(client, job.to_bytes())
-    assert details(review_job(client, job.id, attack=False), "new_classes", "count") == {count}
-
-
 def test_client_without_pinned_classes_needs_its_operator_for_those_that_it_lacks(client):
     configure(client, data=DATA)
     write_csv(client / "private.csv", [row for row in reviews(80, "a") if row[1] == "bad"])
     job = submit(client.parents[1])
     assert not receive_job(client, job.to_bytes())
+    assert details(review_job(client, job.id, attack=False), "new_classes", "count") == {1}
     with raises(PolicyError, code="new_classes"):
         approve_job(client, job.id, automatic=True)
     approve(client, job)

@@ -43,7 +43,6 @@ MAIN = {
     "prototypes": {"privacy.mechanism.name": "gaussian"},
     "secure": {"privacy.secure_aggregation": True},
     "rounds": rounds(),
-    "labels": {"labels.override": first_client(label_map={"x": ["y", "z"]})},
     "median": {"aggregation.robust": "median"},
     "cap": {"aggregation.max_client_weight": 0.3},
     "server": {"server.source": "labeled.csv"},
@@ -157,7 +156,6 @@ EXPECTED = {
     **{f"lelp {name}": [MECHANISM] for name in ("pate", "hard-labels", "prototypes")},
     "lelp secure": [SECURE],
     "lelp consensus": [METHOD, METHOD],
-    "lelp labels": ["labels.override"],
     "lelp server": ["server.warm_start"],
     "lelp evaluate": ["clients.evaluate_student"],
     "lelp-second evaluate": [],
@@ -169,9 +167,7 @@ EXPECTED = {
     },
     "embedding-distillation secure": [SECURE, SECURE],
     "embedding-distillation consensus": [METHOD],
-    "embedding-distillation labels": ["labels.override"],
     # Secure aggregation
-    "secure labels": ["labels.override"],
     "secure median": ["aggregation.robust"],
     "secure agreement": ["aggregation.robust"],
     "secure own-median": ["method.0.aggregation.robust"],
@@ -211,7 +207,6 @@ EXPECTED = {
     "dp-sgd bias-weights": [],
     "dp-sgd file-teacher": [MECHANISM],
     "prototypes rounds": ["rounds.count"],
-    "prototypes labels": ["labels.override"],
     "prototypes median": ["aggregation.robust"],
     "prototypes cap": ["aggregation.max_client_weight"],
     "prototypes bias-weights": [MECHANISM],
@@ -229,7 +224,7 @@ EXPECTED = {
     "anchored top-k": [],
     **{
         f"anchored {name}": ["rounds.protocol"]
-        for name in ("dp-sgd", "labels", "server", "slices", "sklearn")
+        for name in ("dp-sgd", "server", "slices", "sklearn")
     },
     "anchored synthetic statistics-only": ["rounds.protocol"],
     "anchored bounded secure": ["rounds.bounded"],
@@ -238,7 +233,6 @@ EXPECTED = {
     "consensus subclasses": ["teacher.num_subclasses"],
     "pretraining subclasses": ["teacher.num_subclasses"],
     "transport subclasses": ["teacher.loss"],
-    "transport labels": ["teacher.loss"],
     "shifts deployed": ["clients.label_shifts"],
     "shifts unlabeled": ["clients.label_shifts"],
     "pretraining saved-model": ["server.pretrain_teachers"],
@@ -256,7 +250,6 @@ EXPECTED = {
     "sklearn server": ["server.warm_start"],
     "sklearn baseline": ["baseline.0.name"],
     # Data
-    "labels bias-weights": ["labels.override"],
     **{
         f"augmented {name}": ["data.transfer.num_augmented"]
         for name in ("slices", "file-teacher", "oracle")

@@ -28,7 +28,7 @@ from fedkd.app.audit.attacks.forgery import (
 from fedkd.app.audit.attacks.membership import confidence_scores
 from fedkd.app.audit.attacks.queries import TeacherOutputs, chosen_query_scores, word_probe_scores
 from fedkd.app.audit.attacks.statistics import statistic_scores
-from fedkd.app.audit.client_statistics import PlannedStatistic, own_labels, plan_statistic
+from fedkd.app.audit.client_statistics import PlannedStatistic, plan_statistic
 from fedkd.app.audit.probes import PROBE_MODULE, probe_anchored, probe_correction
 from fedkd.app.audit.shadow_models import distilled_predictions
 from fedkd.app.audit.trials import Scores, Trial, pool_scores
@@ -173,7 +173,7 @@ class _Attacker:
         scores: dict[str, Float64Array] = {}
         for name in filter(_STATISTICS.__contains__, job.policy.released_statistics):
             statistic = self._plan_statistic(name)
-            known = own_labels(job.config, self.trial.reference)
+            known = self.trial.reference
             scores |= statistic_scores(
                 statistic.kind,
                 statistic.total(self._client_data),
@@ -195,7 +195,7 @@ class _Attacker:
     @property
     def _candidates(self) -> Samples:
         challenge = self.trial.challenge
-        return own_labels(self.job.config, Samples.of(challenge.inputs, challenge.label))
+        return Samples.of(challenge.inputs, challenge.label)
 
     @property
     def _num_classes(self) -> int:

@@ -46,7 +46,7 @@ class PlannedStatistic:
 
     def compute(self, samples: Samples) -> dict[str, AnyArray]:
         """Return one client's arrays, before any DP noise."""
-        labels = own_labels(self.config, samples).label
+        labels = samples.label
         # The same key for every client is fine, since other values get other noise.
         key = seed_material(str(self.config.seed), "noise of a rehearsal")
         perturbation = None if self.noise else Perturbation(key)
@@ -105,9 +105,3 @@ def plan_statistic(
     planned_noise = noise if kind.has_sampler else 0.0
     facts = replace(facts, features=embed(known[:1]), noise_multiplier=planned_noise)
     return PlannedStatistic(kind.from_facts(facts), embed, config, noise)
-
-
-def own_labels(config: ClientConfig, samples: Samples) -> Samples:
-    """Merge the classes that a client with its own label set does not tell apart."""
-    own = config.label_set
-    return replace(samples, label=np.asarray(own.groups)[samples.label]) if own else samples

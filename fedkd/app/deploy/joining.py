@@ -184,14 +184,13 @@ def _client_settings(
     values: Table = {"name": invitation.name, "server": invitation.server, "data": data}
     if isinstance(scenario, Scenario):
         public = job.public[scenario.seeds[0]]
-        own = public.label_sets.get(invitation.name)
         data["input_type"] = public.transfer.name
         if schema := job_schema(job):
             data["input_columns"] = list(schema.names)
         if scenario.labels.bins:
             data["bins"] = list(scenario.labels.bins)
         else:
-            data["class_names"] = list(own.classes if own else public.class_names)
+            data["class_names"] = list(public.class_names)
         values["teacher"] = _proposed_teacher(scenario, invitation.name, choices.overrides)
     else:
         model = scenario.topics.teacher.for_client(-1, invitation.name)

@@ -25,7 +25,6 @@ from fedkd.app.scenario.experiments import renumber_methods
 from fedkd.app.scenario.load import dump_scenario
 from fedkd.app.scenario.published import describe_deviations
 from fedkd.app.tasks.classification.folds import reason_to_cross_validate
-from fedkd.app.tasks.classification.label_sets import resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
 from fedkd.app.tasks.classification.privacy_units import count_people
 from fedkd.app.tasks.task_type import get_task
@@ -113,7 +112,6 @@ def write_federation(
     labels = scenario.labels if isinstance(scenario, Scenario) else LabelsConfig()
     attacks = attacks_by_client(scenario.adversary, names) if isinstance(scenario, Scenario) else {}
     people = count_people(scenario, federation) if isinstance(scenario, Scenario) else {}
-    label_sets = resolve_label_sets(labels, federation, names)
     total_samples = sum(len(client.train) for client in federation.clients)
     num_test = sum(len(client.test) for client in federation.clients)
     for index, client in enumerate(federation.clients):
@@ -136,9 +134,7 @@ def write_federation(
             transfer=federation.transfer.inputs,
             total_samples=total_samples,
         )
-        config = replace(
-            config, label_set=label_sets.get(client.name), declared_samples=people.get(client.name)
-        )
+        config = replace(config, declared_samples=people.get(client.name))
         if config.has_transport_loss:
             config = replace(config, ground_cost=_ground_cost(labels, federation))
         config.write(client_dir)

@@ -21,7 +21,7 @@ _STUDENT_KEYS = (
     *("labels.geometry", "labels.matrix", "labels.encoder", "labels.pos_label"),
 )
 _BUILT_IN_KEYS = (
-    *("rounds", "aggregation", "server", "adversary", "labels.override"),
+    *("rounds", "aggregation", "server", "adversary"),
     *("method.*.weights", "method.*.normalize_weights", "method.*.aggregation"),
     *("privacy.statistics", "privacy.statistics_only"),
     *("release.bias_estimator", "release.num_bias_inputs"),

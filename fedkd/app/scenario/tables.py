@@ -299,8 +299,7 @@ class ClassificationTables(BaseScenario):
         return self
 
     def _overrides(self) -> dict[str, Sequence[OverrideConfig]]:
-        own = {"labels.override": self.labels.override, "teacher.override": self.teacher.override}
-        return {**own, **super()._overrides()}
+        return {"teacher.override": self.teacher.override, **super()._overrides()}
 
 
 class TopicTables(BaseScenario):

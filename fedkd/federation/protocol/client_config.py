@@ -14,10 +14,9 @@ from pydantic import TypeAdapter
 from fedkd._utils.files import read_json, read_json_or_none, read_text_or_none, write_json
 from fedkd._utils.registry import load_plugins
 from fedkd._utils.runtime import RuntimeConfig
-from fedkd.data.label_sets import LabelSet
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.table import TableRows, to_data_schema
-from fedkd.errors import DataError, PolicyError
+from fedkd.errors import DataError, DeployError, PolicyError
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.protocol.config import Encoding
 from fedkd.federation.rounds import RoundsConfig
@@ -110,7 +109,6 @@ class ClientConfig:
         name: Client name.
         seed: Run seed, from which the client derives its random streams.
         class_names: Class names, in the order shared by all participants.
-        label_set: The client's own classes, if they differ from ``class_names``.
         teacher: Model type and hyperparameters of the teacher.
         encoding: Wire format of the class probabilities.
         bias_estimator: Whether the bias vector averages probabilities or argmax predictions.
@@ -148,7 +146,6 @@ class ClientConfig:
     num_augmented: int = 0
     runtime: RuntimeConfig = field(default_factory=RuntimeConfig)
     top_k: int = 8
-    label_set: LabelSet | None = None
     secure_aggregation: bool = False
     sum_weighting: SumWeighting = field(default_factory=SumWeighting)
     code_version: str | None = None
@@ -186,8 +183,14 @@ def read_client_config(folder: Path) -> ClientConfig:
     """Read ``client.json`` from a client's directory and import its plugins.
 
     Fields that only earlier versions had are ignored.
+
+    Raises:
+        DeployError: If the run would release something other than what was approved for it.
     """
     values = read_json(folder / CLIENT_CONFIG_FILE)
+    if values.get("label_set"):
+        message = "This run needs a feature that was removed after fedkd 0.5.0."
+        raise DeployError(message, code="outdated_job", hint="See CHANGELOG.md, and run it again.")
     values["plugins"] = load_plugins(values["plugins"])
     if values.get("rounds"):
         # A job from an earlier version may have removed keys.

@@ -16,7 +16,6 @@ from pydantic import (
 )
 
 from fedkd.config import BaseConfig
-from fedkd.data.label_sets import LabelSet
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import decode_inputs, encode_inputs
 from fedkd.data.types.text import Texts
@@ -39,7 +38,8 @@ class PublicData(BaseConfig):
             from, or else only its type and schema.
         num_augmented: Number of augmented samples at the end of ``transfer``.
         ground_cost: Cost matrix between classes. Empty if all errors cost the same.
-        label_sets: Classes of the clients that have their own.
+        label_sets: Empty, or clients refuse the job. The jobs that fedkd 0.5.0 stored have this
+            field, and need it to stay readable and keep their IDs.
         labeled: Samples that teachers are pretrained on.
         labels: Their class indices.
         pretokenized: Whether a topic model's documents are only split on whitespace.
@@ -50,7 +50,7 @@ class PublicData(BaseConfig):
     test: JobInputs
     num_augmented: NonNegativeInt = 0
     ground_cost: tuple[tuple[Annotated[float, Field(ge=0, le=1e12)], ...], ...] = ()
-    label_sets: dict[str, LabelSet] = Field(default_factory=dict)
+    label_sets: dict[str, Any] = Field(default_factory=dict)
     labeled: JobInputs = Texts()
     labels: tuple[int, ...] = ()
     pretokenized: bool = False
@@ -67,10 +67,6 @@ class PublicData(BaseConfig):
             raise ScenarioError("$key refers to an unknown class.", key="labeled")
         if self.ground_cost and list(map(len, self.ground_cost)) != [len(valid)] * len(valid):
             raise ScenarioError("$key needs one row and column per class.", key="ground_cost")
-        for own in self.label_sets.values():
-            groups = dict(enumerate(own.groups)) if len(own.groups) == len(valid) else {}
-            if not groups or any(groups.get(i) not in valid for i in own.classes.values()):
-                raise ScenarioError("$key refers to an unknown class.", key="label_sets")
         return self
 
 

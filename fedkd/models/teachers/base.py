@@ -20,7 +20,6 @@ from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd._utils.remote_files import fetch_input
 from fedkd._utils.seeds import make_rng
 from fedkd.config import PositiveInt
-from fedkd.data.label_sets import LabelSet
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.table import TableRows
@@ -47,14 +46,6 @@ class TeacherContext:
     class_names: tuple[str, ...]
     examples: tuple[tuple[str, int], ...] = ()
     cache_dir: Path | None = None
-
-    def relabel(self, label_set: LabelSet | None) -> TeacherContext:
-        """Express the classes and examples in the client's own label set, if it has one."""
-        if label_set is None:
-            return self
-        stored = list(label_set.classes.values())
-        examples = tuple((text, stored.index(label_set.groups[y])) for text, y in self.examples)
-        return TeacherContext(tuple(label_set.classes), examples, self.cache_dir)
 
 
 class PretrainedTeacher(ModelConfig):

@@ -6,13 +6,11 @@ queries at another record.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from fedkd._utils.files import read_json_or_none, write_json
 from fedkd.data.bins import bin_names
-from fedkd.data.label_sets import LabelSet
 from fedkd.data.samples import Samples, format_truncated
 from fedkd.errors import PolicyError
 from fedkd.federation.client_settings import ClientSettings
@@ -26,8 +24,7 @@ def check_pinned_classes(public: PublicData, settings: ClientSettings) -> None:
     if settings.data.bins and settings.data.path:
         return  # Bins must equal the job's, which is checked before the file is read.
     declared = _declared(settings)
-    own = public.label_sets.get(settings.name)
-    extra = [name for name in (own.classes if own else public.class_names) if name not in declared]
+    extra = [name for name in public.class_names if name not in declared]
     if declared and extra:
         raise PolicyError(
             f"The job has classes that $key in client.toml lacks: {format_truncated(extra)}.",
@@ -54,8 +51,7 @@ def unknown_classes(
         return []
     known = _declared(settings) or {public.class_names[i] for i in set(private.label.tolist())}
     known |= set(read_json_or_none(state / ACCEPTED_FILE) or ())
-    names = _as_mapped(public.class_names, public.label_sets.get(settings.name))
-    return [name for name in names if name not in known]
+    return [name for name in public.class_names if name not in known]
 
 
 def check_routine_classes(unknown: Collection[str]) -> None:
@@ -74,22 +70,6 @@ def accept_classes(names: Sequence[str], state: Path) -> None:
     if names:
         file = state / ACCEPTED_FILE
         write_json(file, sorted({*(read_json_or_none(file) or ()), *names}))
-
-
-def _as_mapped(names: Sequence[str], own: LabelSet | None) -> Sequence[str]:
-    """Say which of its own classes a client's label set puts in place of each of the job's.
-
-    >>> _as_mapped(["bad", "good"], LabelSet({"bad": 0, "good": 0}, (0, -1)))
-    ['bad (for bad, good)', 'good (for none)']
-    """
-    if own is None:
-        return names
-    by_group = defaultdict(list)
-    for label, group in own.classes.items():
-        by_group[group].append(label)
-    sources = (by_group[group] or ["none"] for group in own.groups)
-    pairs = zip(names, sources, strict=True)
-    return [name if used == [name] else f"{name} (for {', '.join(used)})" for name, used in pairs]
 
 
 def _declared(settings: ClientSettings) -> set[str]:

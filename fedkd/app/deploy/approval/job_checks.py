@@ -39,7 +39,7 @@ def parse_job(job: Job, folder: Path) -> AnyScenario:
     # Validate before resolving paths, so that the outcome cannot depend on which files exist.
     scenario = parse_scenario(deepcopy(values), "job")
     check_deployable(scenario, job.clients)
-    formats = {repr((p.class_names, p.label_sets, p.pretokenized)) for p in job.public.values()}
+    formats = {repr((p.class_names, p.pretokenized)) for p in job.public.values()}
     sets = [x for p in job.public.values() for x in (p.transfer, p.test, p.labeled) if x]
     sampling = scenario.plan.sampling
     has_wrong_samples = False
@@ -50,14 +50,11 @@ def parse_job(job: Job, folder: Path) -> AnyScenario:
             bool(p.transfer) != has_pool or p.test or p.num_augmented for p in job.public.values()
         )
         has_wrong_samples |= has_pool and sets[-1].name != "text"
-    label_sets = scenario.labels.override if isinstance(scenario, Scenario) else ()
-    relabeled = {client for table in label_sets for client in table.clients}
-    forged = any(set(public.label_sets) != relabeled for public in job.public.values())
     if (
         set(job.public) != set(scenario.seeds)
         or len(formats) > 1
         or any(InputSpec.of(inputs) != InputSpec.of(sets[0]) for inputs in sets)
-        or forged
+        or any(public.label_sets for public in job.public.values())
         or has_wrong_samples
         or scenario.run.input_dir
     ):

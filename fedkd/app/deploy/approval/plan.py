@@ -423,11 +423,7 @@ class JobPlan:
             num_augmented=public.num_augmented,
             deployed=True,
         )
-        config = replace(
-            config,
-            declared_samples=getattr(settings.data, size_key(self.policy)),
-            label_set=public.label_sets.get(settings.name),
-        )
+        config = replace(config, declared_samples=getattr(settings.data, size_key(self.policy)))
         if config.has_transport_loss:
             cost = public.ground_cost or (1 - np.eye(len(public.class_names))).tolist()
             config = replace(config, ground_cost=tuple(map(tuple, cost)))

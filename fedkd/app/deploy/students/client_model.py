@@ -35,11 +35,7 @@ def save_client_model(folder: Path, student: Path) -> None:
     """
     folder = folder.resolve()
     config_file = job_dir(folder, student) / CLIENT_CONFIG_FILE
-    if not config_file.is_file() or not (config := read_json(config_file)).get("class_names"):
-        return
-    if config.get("label_set"):
-        logger.warning("This client has its own classes, so its model is the shared student.")
-        relink(folder / MODEL_LINK, student)
+    if not config_file.is_file() or not read_json(config_file).get("class_names"):
         return
     target = folder / MODELS_DIR / student.name
     with file_lock(folder / STATE_DIR / "models.lock"):

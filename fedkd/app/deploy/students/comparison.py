@@ -13,7 +13,6 @@ from fedkd.app.deploy.students.fetch import STUDENTS_DIR, fetch_students
 from fedkd.data.types.storage import load_dataset
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.errors import DataError, FedkdError, Notice
-from fedkd.federation.protocol.client_config import read_client_config
 from fedkd.federation.splits import Splits
 from fedkd.metrics.comparison import compare_models
 from fedkd.models.training.trainer import predict_proba
@@ -64,8 +63,8 @@ def _no_comparison(error: FedkdError) -> Notice:
 
 
 def _compare(models: list[TrainedClassifier], run: Path, jobs: list[str]) -> Notice:
-    if read_client_config(run).label_set or models[0].class_names != models[1].class_names:
-        raise DataError("The students and this client do not have the same classes.")
+    if models[0].class_names != models[1].class_names:
+        raise DataError("The students do not have the same classes.")
     if not (run / "private.jsonl").is_file():
         raise DataError("The job's data has been refreshed since.")
     probs = []

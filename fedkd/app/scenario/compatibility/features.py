@@ -298,7 +298,6 @@ TRANSPORT_TEACHER = Feature(
     keys("teacher.loss", "teacher.override.*.loss", where=lambda loss: loss == "transport"),
 )
 LABEL_SHIFTS = Feature("simulated label shifts", keys("clients.label_shifts"))
-LABEL_SETS = Feature("per-client label sets", tables("labels.override"), Probabilities)
 ADVERSARIES = Feature("simulated adversaries", tables("adversary"), MaskedPredictions)
 BACKDOOR = Feature("a backdoor attack", keys("adversary.*.trigger"))
 CLIENT_EVALUATION = Feature("evaluating the student on clients", keys("clients.evaluate_student"))
@@ -472,7 +471,6 @@ SWEPT_PRIVACY = Feature("a sweep over privacy settings", finders.swept_privacy)
 CLIENT_INDICES = Feature(
     "overrides by client index",
     keys(
-        "labels.override.*.clients",
         "privacy.override.*.clients",
         where=lambda clients: any(isinstance(client, int) for client in clients),
     ),

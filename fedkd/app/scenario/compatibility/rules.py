@@ -84,7 +84,6 @@ _TRAINING = (
     Rule(f.SUBCLASS_TEACHER, f.ROUNDS, _NO_SUBCLASSES),
     Rule(f.SUBCLASS_TEACHER, f.PRETRAINING, _NO_SUBCLASSES),
     Rule(f.TRANSPORT_TEACHER, f.SUBCLASS_TEACHER, "subclasses have no ground cost"),
-    Rule(f.TRANSPORT_TEACHER, f.LABEL_SETS, "a client's own classes have no ground cost"),
     Rule(f.LARGE_QUORUM, f.ROUNDS, "no round could reach it", "Lower it, or sample more clients."),
     Rule(
         f.SAMPLES_PER_ROUND,
@@ -117,7 +116,6 @@ _ANCHORED = (
     Rule(f.ANCHORED, f.ANY_MECHANISM, "nothing bounds a record's effect on their teachers"),
     Rule(f.ANCHORED, f.NO_TEACHERS, "the clients then train no teachers"),
     Rule(f.ANCHORED, f.LOCAL_STUDENT, "clients cannot rebuild it from its weights"),
-    Rule(f.ANCHORED, f.LABEL_SETS, "teachers start from the student, with its classes"),
     Rule(f.ANCHORED, f.SERVER_DATA, "the rounds would unlearn it"),
     Rule(f.ANCHORED, f.CONSENSUS_OPTIONS, "they have their own schedule and validation"),
     Rule(
@@ -135,10 +133,7 @@ _ANCHORED = (
     Rule(f.BOUNDED_ROUNDS, f.SECURE_AGGREGATION, "no bound can be enforced inside a sum"),
 )
 
-_SAME_CLASSES = "that needs the same classes on all clients"
 _DATA = (
-    Rule(f.LABEL_SETS, f.FOLLOW_UPS, _SAME_CLASSES),
-    Rule(f.LABEL_SETS, f.BIAS_WEIGHTS, _SAME_CLASSES),
     Rule(f.AUGMENTATION, f.SAMPLES_PER_ROUND, "the rounds only divide the original samples"),
     Rule(f.AUGMENTATION, f.PREDICTIONS_FILE, "the file has no predictions for new samples"),
     Rule(f.AUGMENTATION, f.ORACLE_SPLITTER, "augmented samples have no true subclass"),

@@ -88,9 +88,6 @@ class ClientModels(Mapping[str, TrainedClassifier]):
         student = self._student
         client = self._folder.client(self._indices[name])
         site = Site.read(client, student.spec, self._folder.cache.root)
-        if site.config.label_set:
-            _warn(name, "It is the global student, since the client has its own classes.")
-            return student
         with rescope_error_key("model", "teacher"):
             model, _ = fit_personalized(student, site.train, site.own_model, site.queries)
         if not model.blend.intercept:

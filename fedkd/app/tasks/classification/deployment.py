@@ -17,7 +17,6 @@ from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.consent import check_scenario_entries
 from fedkd.app.scenario.generators import shares_encoder
 from fedkd.app.tasks.classification.communication import Uploads
-from fedkd.app.tasks.classification.label_sets import resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
 from fedkd.app.tasks.classification.own_estimators import check_selection
 from fedkd.app.tasks.classification.policies import count_queries
@@ -129,8 +128,7 @@ class ClassifierClientSetup(ClientSetup[Scenario]):
             DataError: If the client's classes, bins or context turns do not match the job's.
         """
         data = self.settings.data
-        own = self.public.label_sets.get(self.settings.name)
-        classes = own.classes if own else {c: i for i, c in enumerate(self.public.class_names)}
+        classes = {c: i for i, c in enumerate(self.public.class_names)}
         missing = sorted(set(data.class_names or ()) - set(classes))
         if missing:
             message = "$key in client.toml lists $value, which are not classes of the job."
@@ -143,7 +141,7 @@ class ClassifierClientSetup(ClientSetup[Scenario]):
         # named only one of them would be refused exactly if that bin is empty.
         bins = bin_names(data.bins or ())
         has_same_bins = data.bins == self.scenario.labels.bins and set(bins) == set(classes)
-        if data.bins and (own or not has_same_bins):
+        if data.bins and not has_same_bins:
             message = "$key is $value in client.toml, but the job gives this client other classes."
             hint = "Copy the job's `labels.bins`."
             raise DataError(message, key="data.bins", value=list(data.bins), hint=hint)
@@ -239,7 +237,6 @@ class ClassifierClientSetup(ClientSetup[Scenario]):
                 self.transfer,
                 self.public.class_names,
                 private,
-                label_set=config.label_set,
                 seed=teacher_seed(config.seed, config.name),
                 timeout=self.scenario.run.timeout,
             )
@@ -256,17 +253,15 @@ class ClassifierServerSetup(ServerSetup[Scenario]):
     labeled: ServerDataset | None = None
 
     def _task_data(self) -> Mapping[str, Any]:
-        """Return the ground cost, the label sets and any labeled data for pretraining."""
+        """Return the ground cost and any labeled data for pretraining."""
         public = self.public
         labels = self.scenario.labels
         server = self.scenario.server
         cost = build_label_spaces(labels, (), public)[labels.geometry].cost
         train = self.labeled.train if self.labeled and server and server.pretrain_teachers else None
-        named = [str(client) for table in labels.override for client in table.clients]
         is_uniform = np.array_equal(cost, 1 - np.eye(len(cost)))
         return {
             "ground_cost": () if is_uniform else cost.tolist(),
-            "label_sets": resolve_label_sets(labels, public, named),
             "labeled": train.inputs if train else Texts(),
             "labels": train.label.tolist() if train else (),
         }
@@ -289,7 +284,6 @@ class ClassifierServerSetup(ServerSetup[Scenario]):
         samples = self.public.transfer.inputs[:2]
         check_student_module(student, methods, samples, len(self.public.class_names))
         build_label_spaces(self.scenario.labels, methods, self.public, folder.cache.root)
-        resolve_label_sets(self.scenario.labels, self.public, ())
         server = self.scenario.server
         public = self.public
         if server is not None and self.labeled is not None:

@@ -130,7 +130,7 @@ def personalize_client(
     ):
         load_plugins(config.plugins)
         student = TrainedClassifier.load(files.student)
-        if config.label_set or student.class_names != tuple(config.class_names):
+        if student.class_names != tuple(config.class_names):
             message = "The student's classes are $value, but this client's data has other ones."
             raise ModelError(message, key="student", value=list(student.class_names))
         cache = files.cache or Path(staging) / "cache"

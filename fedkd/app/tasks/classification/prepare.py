@@ -17,7 +17,6 @@ from fedkd.app.scenario.algorithm import check_sent_student
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.coverage import check_federation
 from fedkd.app.tasks.classification.folds import assign_client_folds
-from fedkd.app.tasks.classification.label_sets import drop_unknown_classes, resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
 from fedkd.app.tasks.classification.own_estimators import check_own_estimators
 from fedkd.app.tasks.classification.policies import build_policies, forecast_signal
@@ -41,7 +40,6 @@ from fedkd.app.tasks.data_size import check_data_size
 from fedkd.config import client_key_path
 from fedkd.data.catalog.recipes import bundled_schema
 from fedkd.data.federation import Federation, split_federation
-from fedkd.data.label_sets import LabelSet
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.samples import Samples
 from fedkd.data.types import concat_inputs
@@ -166,8 +164,6 @@ def build_federation(scenario: Scenario, seed: int, split: Federation | None = N
     scenario.check_clients(names)
     warnings = (*federation.warnings, *group_privacy_warnings(scenario, federation))
     federation = replace(federation, warnings=warnings)
-    label_sets = resolve_label_sets(scenario.labels, federation, names)
-    federation = drop_unknown_classes(federation, label_sets)
     teachers = parse_teachers(scenario.teacher, names)
     student = parse_model(scenario.student, "student")
     if scenario.server is not None:
@@ -213,7 +209,6 @@ def build_federation(scenario: Scenario, seed: int, split: Federation | None = N
             federation.transfer.inputs,
             federation.class_names,
             client.train,
-            label_set=label_sets.get(client.name),
             seed=teacher_seed(seed, client.name),
             cache_dir=cache_dir,
             timeout=None if scenario.run.backend == "inline" else scenario.run.timeout,
@@ -437,7 +432,6 @@ def check_pretrained_teacher(
     *,
     seed: int,
     timeout: float | None,
-    label_set: LabelSet | None,
     cache_dir: Path | None = None,
 ) -> Sequence[str]:
     """Check that a pretrained teacher can predict the transfer set; return any warnings.
@@ -449,7 +443,6 @@ def check_pretrained_teacher(
         private: The client's labeled samples, from which few-shot examples are drawn.
         seed: Seed for drawing these examples.
         timeout: Time limit of a request in seconds, or None for no limit.
-        label_set: The client's own classes, or None if it uses the federation's.
         cache_dir: Directory in which the teacher may cache its results.
 
     Raises:
@@ -467,6 +460,4 @@ def check_pretrained_teacher(
     indices = sample_few_shot(teacher.num_shots, private.label, len(class_names), seed)
     examples = tuple((private.inputs[i], int(private.label[i])) for i in indices)
     with rescope_error_key("model", "teacher"), model_errors(teacher):
-        return teacher.check(
-            transfer, TeacherContext(class_names, examples, cache_dir).relabel(label_set)
-        )
+        return teacher.check(transfer, TeacherContext(class_names, examples, cache_dir))

@@ -240,16 +240,12 @@ def predictions_file(folder: RunDirectory, fold: int = 0) -> Path:
 
 
 def predict_sites(scenario: Scenario, result: SeedResult) -> None:
-    """Train each site's own model, personalize the first student, and save their test outcomes.
-
-    Clients with their own label sets are left out, since their models solve another task.
-    """
+    """Train each site's own model, personalize the first student, and save their test outcomes."""
     folder = result.folder
     student = folder.student(next(iter(result.methods)))
     spec = InputSpec.load(student)
     folders = map(folder.client, range(scenario.clients.count))
     sites = {index: Site.read(client, spec) for index, client in enumerate(folders)}
-    sites = {index: site for index, site in sites.items() if site.config.label_set is None}
     labels = read_arrays(folder.test_labels)["test"].astype(np.int64)
     pooled = Samples.of(folder.public_inputs("test"), labels)
     rows = _pooled_rows(len(pooled), list(sites))
