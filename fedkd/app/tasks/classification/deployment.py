@@ -18,7 +18,6 @@ from fedkd.app.scenario.consent import check_scenario_entries
 from fedkd.app.scenario.generators import shares_encoder
 from fedkd.app.tasks.classification.communication import Uploads
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
-from fedkd.app.tasks.classification.own_estimators import check_selection
 from fedkd.app.tasks.classification.policies import count_queries
 from fedkd.app.tasks.classification.prepare import (
     check_pretrained_teacher,
@@ -157,6 +156,8 @@ class ClassifierClientSetup(ClientSetup[Scenario]):
             )
             warnings = (*warnings, Notice(text, code="missing_group_column"))
         if file.key == "data.path":
+            from .own_estimators import check_selection  # noqa: PLC0415  # imports scikit-learn
+
             teacher = _parse_own_teacher(self.settings.teacher)
             public = self.public.transfer
             notes = check_selection(teacher, public, [table.columns], data.label_column)

@@ -18,7 +18,6 @@ from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.coverage import check_federation
 from fedkd.app.tasks.classification.folds import assign_client_folds
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
-from fedkd.app.tasks.classification.own_estimators import check_own_estimators
 from fedkd.app.tasks.classification.policies import build_policies, forecast_signal
 from fedkd.app.tasks.classification.pretrained import check_pretrained_clients, check_server_model
 from fedkd.app.tasks.classification.privacy_units import group_privacy_warnings
@@ -198,7 +197,10 @@ def build_federation(scenario: Scenario, seed: int, split: Federation | None = N
         estimator.check_inputs(inputs, "teacher.model")
         with rescope_error_key("model", "teacher"):
             estimator.check_files()
-    notes += dict.fromkeys(check_own_estimators(scenario, federation, teachers))
+    if any(isinstance(teacher, EstimatorModel) for teacher in teachers):
+        from .own_estimators import check_own_estimators  # noqa: PLC0415  # imports scikit-learn
+
+        notes += dict.fromkeys(check_own_estimators(scenario, federation, teachers))
     _check_pretrained_support([t for t in teachers if isinstance(t, PretrainedTeacher)], scenario)
     notes += check_pretrained_clients(scenario, federation, teachers) + [
         _name_client(client.name, note)
