@@ -84,7 +84,7 @@ def _cache_key(folder: Path, config: ClientConfig, file_name: str) -> tuple[Path
 def _regenerate(
     template_key: tuple[Path, int], data: bytes | None, num_classes: int, size: int, seed: int
 ) -> tuple[Inputs, str]:
-    template = Template.read(template_key[0].parent, with_pool=True)
+    template = Template.read(template_key[0].parent)
     generator = template.uniform_generator(num_classes) if data is None else load_generator(data)
     return template.draw(generator, size, seed)
 

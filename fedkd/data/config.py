@@ -75,11 +75,6 @@ class TransferConfig(BaseTransferConfig):
     source: str | None = Field(
         None, description="Separate dataset whose training split supplies the transfer set."
     )
-    pool: str | None = Field(
-        None,
-        description="Dataset of public texts. In place of pseudo-texts, the transfer set takes the "
-        "`max_samples` of them that best match the clients' summed word counts.",
-    )
     num_augmented: Annotated[int, Field(ge=0, strict=True)] = Field(
         0,
         description="Maximum number of samples to derive from the public ones and add to them. "
@@ -192,7 +187,7 @@ class BaseDataConfig(BaseReaderConfig):
             return table
         transfer = table.get("transfer")
         transfer = transfer if isinstance(transfer, Mapping) else {}
-        is_sampled = transfer.get("from") in SAMPLED_ORIGINS or transfer.get("pool")
+        is_sampled = transfer.get("from") in SAMPLED_ORIGINS
         return {"source": (), **table} if is_sampled or table.get("schema") else table
 
 

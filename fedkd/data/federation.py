@@ -24,9 +24,7 @@ from fedkd.data.schema import DataSchema
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.server_data import ServerDataset, find_server_only_classes, split_server_data
 from fedkd.data.transfer import split_transfer_set
-from fedkd.data.types.base import Inputs
 from fedkd.data.types.table import TableRows
-from fedkd.data.types.text import Texts
 from fedkd.errors import DataError, Notice, rescope_error_key
 
 MAX_CACHED_SAMPLES = 100_000
@@ -47,7 +45,6 @@ class PublicSets:
     warnings: tuple[str, ...]
     num_augmented: int = 0
     is_sampled: bool = False
-    pool: Inputs = field(default_factory=Texts)
 
 
 @dataclass(frozen=True)
@@ -77,7 +74,6 @@ class Federation:
         is_sampled: Whether the transfer set will be drawn from a generator during the run.
             ``transfer`` then has as many placeholders, for checks and forecasts only.
         has_drafted_schema: Whether the run completed the schema from the clients' training sets.
-        pool: Public texts from which the generator will select the transfer set, if any.
         has_given_test_set: Whether a source has its own test split, rather than a random one.
     """
 
@@ -93,7 +89,6 @@ class Federation:
     sites: Mapping[str, Samples] = field(default_factory=dict, compare=False)
     is_sampled: bool = False
     has_drafted_schema: bool = False
-    pool: Inputs = field(default_factory=Texts)
     has_given_test_set: bool = False
 
     def with_drafted_schema(self, schema: DataSchema) -> Federation:
@@ -151,7 +146,6 @@ def split_federation(
     sources = resolve_sources(data.source)
     others = {
         "data.transfer.source": data.transfer.source,
-        "data.transfer.pool": data.transfer.pool,
         "server.source": None if server is None else server.source,
     }
     for key, other in others.items():
@@ -235,7 +229,6 @@ def _split(tables: tuple[str | None, ...], seed: int, environment: object) -> Fe
         warnings=(*corpus.warnings, *warnings),
         server=server_data,
         sites=_group_by_site(corpus, data),
-        pool=transfer_split.pool,
         has_given_test_set=corpus.has_given_test_set,
     )
 

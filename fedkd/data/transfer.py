@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import numpy as np
 
 from fedkd.data.config import DataConfig
 from fedkd.data.corpus import Corpus, load_unlabeled
 from fedkd.data.samples import Samples, hash_order, hash_texts
-from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows
-from fedkd.data.types.text import Texts
-from fedkd.errors import DataError, Notice, rescope_error_key
+from fedkd.errors import DataError, Notice
 
 MAX_HELD_OUT = 2000
 
@@ -28,13 +26,11 @@ class TransferSplit:
             reach a client or a distilled student.
         private: Training samples to partition across the clients.
         warnings: Warnings about excluded samples.
-        pool: Public texts from which a generator will select the transfer set, if any.
     """
 
     transfer: Samples
     private: Samples
     warnings: tuple[str, ...]
-    pool: Inputs = field(default_factory=Texts)
 
 
 def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferSplit:
@@ -50,11 +46,10 @@ def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferS
     """
     train = corpus.splits["train"]
     config = data.transfer
-    excluded = {"the test set": corpus.splits["test"], "the private data": train}
     # Only an explicit request makes private samples public, even in settings without a plan.
     if config.is_sampled or (config.from_ is None and config.source is None):
-        texts, notes = load_pool(data, train, seed, excluded=excluded)
-        return TransferSplit(train.select([]), train, notes, texts)
+        return TransferSplit(train.select([]), train, ())
+    excluded = {"the test set": corpus.splits["test"], "the private data": train}
     if config.source is not None:
         candidates, load_warnings = load_unlabeled(config.source, data, InputSpec.of(train.inputs))
         origin = "`data.transfer.source`"
@@ -103,44 +98,6 @@ def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferS
             message, key="data.transfer.max_samples", value=config.max_samples, hint=hint
         )
     return TransferSplit(transfer, private, tuple(warnings))
-
-
-def load_pool(
-    data: DataConfig, reference: Samples, seed: int, *, excluded: Mapping[str, Samples]
-) -> tuple[Inputs, tuple[str, ...]]:
-    """Return the distinct texts of ``data.transfer.pool``, if it is set, and any warnings.
-
-    Args:
-        data: The ``[data]`` settings.
-        reference: Samples of the type that the pool must have.
-        seed: Seed for the order, which breaks ties in the selection.
-        excluded: Sets whose samples must be omitted, by name.
-
-    Raises:
-        DataError: If the pool is unreadable, or none of its texts remains.
-    """
-    source = data.transfer.pool
-    if source is None:
-        return Texts(), ()
-    key = "data.transfer.pool"
-    with rescope_error_key("data.source", key):
-        candidates, load_warnings = load_unlabeled(source, data, InputSpec.of(reference.inputs))
-    rows, overlaps = unique_indices(candidates, seed, excluded)
-    if not rows:
-        message = f"The pool is empty: all of $value is in {' or '.join(overlaps)}."
-        raise DataError(message, key=key, value=source, hint="Use a file with other texts.")
-    warnings = list(load_warnings)
-    for other, count in overlaps.items():
-        message = f"The pool omits its texts that are in {other} ({count})."
-        warnings.append(Notice(message, code="transfer_overlap", shareable=True, count=count))
-    size = data.transfer.num_sampled
-    if len(rows) < size:
-        message = (
-            f"The pool has only {len(rows)} texts, so pseudo-texts fill up the {size} transfer "
-            "samples. Add texts, or lower `data.transfer.max_samples`."
-        )
-        warnings.append(Notice(message, code="small_pool", shareable=True, count=len(rows)))
-    return candidates.select(rows).inputs, tuple(warnings)
 
 
 def held_out_start(num_transfer: int) -> int:

@@ -40,7 +40,6 @@ _FOLD = rf"/{FOLDS_DIR}/fold-\d+"
 _EXPERIMENT = rf"/{EXPERIMENTS_DIR}/[^/]+/(fold-)?\d+"
 _RUN_PATH = re.compile(rf"(.*/)[^/]+/[0-9a-f]{{12,16}}/\d+({_FOLD})?({_EXPERIMENT})?")
 TEMPLATE_FILE = "template.jsonl"  # no samples, but the input type and schema of a sampled set
-POOL_FILE = "pool.jsonl"  # any public texts from which a generator selects the transfer set
 GENERATOR_FILE = "generator.bin"
 
 

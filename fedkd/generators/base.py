@@ -24,9 +24,7 @@ from fedkd._utils.arrays import (
 from fedkd._utils.fixed_point import FIXED_POINT_NORM
 from fedkd._utils.seeds import derive_seed
 from fedkd.data.schema.model import DataSchema
-from fedkd.data.types.storage import fingerprint
 from fedkd.data.types.table import TableRows
-from fedkd.data.types.text import Texts
 from fedkd.errors import ArgumentError, Notice
 from fedkd.generators.perturbation import Perturbation, SampleWeights
 
@@ -95,7 +93,6 @@ class GeneratorKind(ABC):
         needs_vocabulary: Whether it is planned from the clients' words, which DP cannot release.
         needs_dp: Whether its statistics may only be released with DP noise.
         has_sampler: Whether it draws samples. If not, it only classifies public ones.
-        ranks_texts: Whether it can select queries from a pool; see :meth:`Generator.rank`.
         class_array: Name of the statistic that has one row per class.
         has_only_counts: Whether that statistic's exact values are never negative.
         samples_per_noise: How many samples a class needs per unit of noise in a cell; see
@@ -114,7 +111,6 @@ class GeneratorKind(ABC):
     needs_vocabulary: ClassVar[bool] = False
     needs_dp: ClassVar[bool] = False
     has_sampler: ClassVar[bool] = True
-    ranks_texts: ClassVar[bool] = False
     class_array: ClassVar[str]
     has_only_counts: ClassVar[bool] = False
     samples_per_noise: ClassVar[float] = 16.0
@@ -369,36 +365,20 @@ class Generator(ABC):
         rng = np.random.Generator(np.random.PCG64(seed))
         return self._sample(inverse_cdf(self.class_counts, rng.random(num_samples)), rng)
 
-    def draw(self, num_samples: int, seed: int, pool: Sequence[str] = ()) -> tuple[Any, str]:
+    def draw(self, num_samples: int, seed: int) -> tuple[Any, str]:
         """Return the queries of a run with this seed, as :meth:`sample` does, and their ID.
 
         Whoever knew the random numbers beforehand could solve for a generator that turns them into
         any queries. They therefore follow from its hash, as in the Fiat-Shamir heuristic. The ID
         does not depend on this machine's rounding.
-
-        With a ``pool`` of public texts, the queries are those that :meth:`rank` puts first, in
-        random order. Samples only fill up a pool that is too small.
         """
         check_integer("seed", seed, 0, 2**128)
         transfer_id = self.transfer_id(num_samples, derive_seed(seed, "", 0, "transfer set"))
         sample_seed = int(transfer_id[:30], 16)
-        if pool:
-            selected = [pool[row] for row in self.rank(pool)[:num_samples]]
-            texts = Texts([*selected, *self.sample(num_samples - len(selected), sample_seed)])
-            # Rounds and held-out samples take consecutive queries, which must not be sorted.
-            keys = np.random.Generator(np.random.PCG64(seed)).random(num_samples)
-            return texts[np.argsort(keys, kind="stable")], fingerprint([transfer_id, *selected])
         samples = self.sample(num_samples, sample_seed)
         if isinstance(samples, TableRows):
             samples = replace(samples, data_schema=getattr(self.kind, "schema", None))
         return samples, transfer_id
-
-    def rank(self, pool: Sequence[str]) -> Int64Array:
-        """Return the indices of public texts, the most like the clients' first, (len(pool),).
-
-        Only a kind that ``ranks_texts`` implements this. The order must be the same on any machine.
-        """
-        raise NotImplementedError
 
     def predict_proba(self, inputs: Any) -> Float64Array:
         """Classify inputs of the type that :meth:`sample` returns, shape (num_samples, classes)."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain, count
@@ -43,8 +43,6 @@ INDEPENDENT_WORDS = 4  # Words are correlated, so evidence beyond these grows as
 SMOOTHING = 0.2  # pseudo-count of naive Bayes
 MIN_WORD_PEOPLE = 3  # at a client, over all classes, so that the threshold favors none
 WORD_NOISE = 1.0  # without DP, in a class's count of a word
-# Sums of integers do not depend on their order, or on the last bit of a machine's logarithm.
-_WEIGHT_UNIT = 2**16
 
 
 @dataclass(frozen=True)
@@ -80,7 +78,6 @@ class TextKind(GeneratorKind):
     input_types: ClassVar[tuple[str, ...]] = ("text",)
     planned_fields: ClassVar[tuple[str, ...]] = ("vocabulary", "max_words")
     needs_vocabulary: ClassVar[bool] = True
-    ranks_texts: ClassVar[bool] = True
     class_array: ClassVar[str] = "counts"
     has_only_counts: ClassVar[bool] = True
 
@@ -274,11 +271,6 @@ class TextGenerator(Generator):
     kind: TextKind
     non_negative = ("frequencies", "smoothing")
 
-    def rank(self, pool: Sequence[str]) -> Int64Array:
-        """Order public texts by the word counts of all classes; see :func:`rank_texts`."""
-        totals = map(math.fsum, self.parameters["frequencies"].T.tolist())
-        return rank_texts(pool, dict(zip(self.kind.vocabulary, totals, strict=True)))
-
     @property
     def _sample_width(self) -> int:
         return 4 * self.kind.max_words  # Words take more memory than numbers.
@@ -358,36 +350,3 @@ def is_word(token: object) -> bool:
     """Return whether a token may be in a vocabulary: short, printable and without spaces."""
     is_printable = isinstance(token, str) and token.isprintable() and " " not in token
     return is_printable and 0 < len(str(token).encode()) <= MAX_WORD_BYTES
-
-
-def rank_texts(pool: Sequence[str], frequencies: Mapping[str, float]) -> Int64Array:
-    """Order texts by how much likelier their words are on the clients than in the pool.
-
-    With the clients' word distribution p and the pool's q, each distinct word of a text adds
-    log((p + q) / 2q), a smoothed cross-entropy difference (Moore and Lewis, 2010). The sum is
-    divided by the square root of their number, so that neither short nor long texts always win.
-
-    Args:
-        pool: Public texts.
-        frequencies: The number of private texts that contain each released word.
-
-    Returns:
-        Indices into ``pool``, the most typical first, shape (len(pool),). Ties keep their order.
-
-    Example:
-        >>> rank_texts(["rates rise", "a dull film", "a film"], {"dull": 9, "film": 20})
-        array([1, 2, 0])
-    """
-    texts = [set(tokenize(text)) for text in pool]
-    counts = Counter(word for words in texts for word in words)
-    public_total = counts.total() + len(counts)  # with a pseudo-count for each word
-    private_total = math.fsum(frequencies.values()) or 1.0
-    weights = {}
-    for word, num_texts in counts.items():
-        ratio = frequencies.get(word, 0.0) / private_total * public_total / (num_texts + 1)
-        weights[word] = round(_WEIGHT_UNIT * math.log((1 + ratio) / 2))
-    scores = [
-        sum(weights[word] for word in words) / math.sqrt(len(words)) if words else -math.inf
-        for words in texts
-    ]
-    return np.argsort(-np.array(scores), kind="stable")

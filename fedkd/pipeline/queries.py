@@ -27,7 +27,6 @@ class QuerySource:
         seed: The run's seed.
         featurize: For a kind that ``reads_features``, maps samples to their frozen features. By
             default, the samples are the features.
-        pool: Public texts from which the generator selects the samples, if any.
     """
 
     class_names: Sequence[str]
@@ -36,7 +35,6 @@ class QuerySource:
     num_samples: int = 0
     seed: int = 0
     featurize: Callable[[Any], AnyArray] | None = None
-    pool: Sequence[str] = ()
 
 
 @dataclass(frozen=True)

@@ -23,7 +23,7 @@ from fedkd.data.types.spec import InputSpec
 from fedkd.errors import Notice, ReleaseError
 from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.protocol.fields import Fields
-from fedkd.federation.protocol.sampling import Template, encode_generator, read_pool
+from fedkd.federation.protocol.sampling import Template, encode_generator
 from fedkd.federation.public_facts import generator_features
 from fedkd.federation.teachers import Distilled, TeacherSource
 from fedkd.methods import needs_bias
@@ -224,8 +224,7 @@ def query_source(context: RunContext) -> QuerySource:
         return QuerySource(names, public, plan.generator, featurize=featurize)
     generator = plan.generator or Template.of(public).uniform_generator(len(names))
     size = plan.sampling.num_samples
-    pool = read_pool(context.folder.public)
-    return QuerySource(names, None, generator, size, context.seed, featurize, pool)
+    return QuerySource(names, None, generator, size, context.seed, featurize)
 
 
 def _agreement_samples(context: RunContext) -> range:

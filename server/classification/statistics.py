@@ -71,7 +71,7 @@ class StatisticStore:
         samples = source.samples
         if samples is None:
             assert generator is not None, "there must be samples or a generator"
-            drawn, transfer_id = generator.draw(source.num_samples, source.seed, source.pool)
+            drawn, transfer_id = generator.draw(source.num_samples, source.seed)
             samples = self._keep_samples(drawn, transfer_id)
             for notice in check_constant_columns(samples):
                 self.context.folder.warn(notice)

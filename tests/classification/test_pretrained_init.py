@@ -44,14 +44,11 @@ def folder(tmp_path_factory):
         yield folder
 
 
-@pytest.mark.parametrize("pool", ["", "--pool public.csv"])
-def test_scenario_has_private_texts_and_a_fine_tuned_student(pool):
-    file = f"pool{len(pool)}.toml"
-    init(f"{file} --teacher upper.skops --teacher same.skops {pool}")
-    plan = fedkd.load_scenario(file).plan
+def test_scenario_has_private_texts_and_a_fine_tuned_student():
+    init("two.toml --teacher upper.skops --teacher same.skops")
+    plan = fedkd.load_scenario("two.toml").plan
     assert (plan.clients.count, plan.student.model) == (2, "transformer")
     assert plan.sampling.statistic == "text_statistics"
-    assert bool(plan.data.transfer.pool) == bool(pool)
     label_maps = [plan.teacher.for_client(i, "").settings.get("label_map") for i in (0, 1)]
     assert label_maps == [{"BAD": "bad", "GOOD": "good"}, None]
 
@@ -83,7 +80,7 @@ def test_simulated_clients_share_the_predictions_of_one_teacher(folder, monkeypa
         return predict(*arguments)
 
     monkeypatch.setattr(client_module, "predict_pretrained", counted)
-    init("shared.toml --teacher same.skops --pool public.csv --clients 3")
+    init("shared.toml --teacher same.skops --public public.csv --clients 3")
     changes = ["student={ model = 'bow' }", "data.transfer.max_samples=60", "run.baselines=false"]
     ledger = run(fedkd.load_scenario("shared.toml", changes)).records("ledger")
     assert len({entry["client"] for entry in ledger if entry["kind"] == "probabilities"}) == 3

@@ -41,3 +41,9 @@ def test_run_that_was_approved_with_a_label_set_is_refused(approved_run):
     write_json(file, read_json(file) | {"label_set": LABEL_SET})
     with raises(DeployError, code="outdated_job"):
         load_client(approved_run)
+
+
+def test_run_that_was_approved_with_a_pool_does_not_draw_other_queries(approved_run):
+    (approved_run / "texts/pool.jsonl").touch()
+    with raises(DeployError, code="outdated_job"):
+        load_client(approved_run)

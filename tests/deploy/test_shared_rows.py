@@ -74,7 +74,6 @@ def test_scenario_of_a_fit_sends_only_its_public_texts():
     ("options", "shared"),
     [
         ("--text text", {}),
-        ("--text text --pool public.csv", {"data.transfer.pool": 100}),
         ("--text text --public public.csv", {"data.transfer.source": 100}),
         ("--text text --public-samples 60", {"data.source": 60}),
         ("--text text,note --public public.csv", {"data.transfer.source": 100}),

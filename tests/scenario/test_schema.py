@@ -66,7 +66,6 @@ def test_valid_keys_at_resolves_list_indices_and_aliases():
         "max_samples",
         "generator",
         "source",
-        "pool",
         "num_augmented",
     ]
     assert valid_keys_at(Shape, ["color", "0"]) == ["name"]

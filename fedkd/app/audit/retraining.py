@@ -87,7 +87,7 @@ def _client_audit(
     return ClientAudit(
         read_client_config(path),
         read_policy(path) or PrivacyPolicy(),
-        Template.read(folder.public, with_pool=True)
+        Template.read(folder.public)
         if scenario.plan.sampling
         else folder.public_inputs("transfer"),
         predicts=scenario.plan.has_teachers,

@@ -43,7 +43,7 @@ def scenarios() -> None:
         server = scenario.server if isinstance(scenario, Scenario) else None
         sources = [source] if isinstance(source, str) else source
         transfer = scenario.plan.data.transfer
-        size = _download_size(*sources, transfer.source, transfer.pool, server and server.source)
+        size = _download_size(*sources, transfer.source, server and server.source)
         title = file.read_text(encoding="utf-8").partition("\n")[0].removeprefix("# ")
         line = f"{file.stem:<{width}}  {size:>8}  {title}"
         typer.echo(textwrap.fill(line, 80, subsequent_indent=" " * (width + 12)))

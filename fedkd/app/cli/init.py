@@ -64,16 +64,13 @@ def init(
     public_samples: Annotated[
         int | None, typer.Option(min=1, help="Number of your own samples to treat as public.")
     ] = None,
-    pool: Annotated[
-        str | None, typer.Option(help="Public texts, from which those like yours are selected.")
-    ] = None,
     backbone: Annotated[
         str | None, typer.Option(help="Frozen vision model, with which images need no public data.")
     ] = None,
     teacher: Annotated[
         list[str] | None,
         typer.Option(
-            help="Classifier or predictions file to distill. Repeatable. With --label or --pool, "
+            help="Classifier or predictions file to distill. Repeatable. With --label, "
             "the data stays private; otherwise it is public and needs no labels."
         ),
     ] = None,
@@ -106,14 +103,14 @@ def init(
         group=interview.to_column(group),
     )
     name = slugify(target.stem).lstrip("._-") or truncate_name("", target.stem)
-    transfer = TransferChoice(public, public_samples, backbone, pool)
+    transfer = TransferChoice(public, public_samples, backbone)
     for_labels = (order, bins, given.domain, given.group, transfer != TransferChoice())
     if topics:
         _refuse_options("--topics", "--text, --label and --clients", (*for_labels, teacher))
         text = interview.choose_text(tables, given, can_ask=can_ask)
         _init_topics(scaffold_topics(name, sources, (text, label), topics, clients), target)
         return
-    if teacher and not (label or pool):
+    if teacher and not label:
         _refuse_options("--teacher", "--text, unless you pass --label", (*for_labels, clients))
         text = interview.choose_text(tables, given, can_ask=can_ask)
         _init_unlabeled(
@@ -399,11 +396,8 @@ def _describe_transfer(plan: DryRun) -> str:
     from fedkd.federation.privacy.description import describe_disclosure
 
     source = plan.scenario.plan.data.transfer.source
-    pool = plan.scenario.plan.data.transfer.pool
     if plan.num_disclosed:
         return describe_disclosure(plan.num_disclosed)
-    if pool:
-        return f"{plan.num_transfer:,} texts of {Path(pool).name}, selected by summed word counts"
     if source:
         return f"{plan.num_transfer:,} public samples from {Path(source).name}"
     return (

@@ -206,9 +206,8 @@ def count_shared_samples(job: Job, scenario: AnyScenario) -> dict[str, int]:
     """Count the distinct samples that a job sends to the clients, by the key of their dataset."""
     transfer_key = labeled_key = "data.source"
     if not isinstance(scenario, TopicScenario):
-        transfer = scenario.plan.data.transfer
-        if transfer.pool or transfer.source:
-            transfer_key = "data.transfer.pool" if transfer.pool else "data.transfer.source"
+        if scenario.plan.data.transfer.source:
+            transfer_key = "data.transfer.source"
         if scenario.server and scenario.server.source:
             labeled_key = "server.source"
     shared: dict[str, set[str]] = {transfer_key: set(), labeled_key: set()}

@@ -303,7 +303,7 @@ def choose_transfer(
 
     Args:
         profile: Columns, classes and size of the data.
-        given: The values of ``--public``, ``--public-samples``, ``--backbone`` and ``--pool``.
+        given: The values of ``--public``, ``--public-samples`` and ``--backbone``.
         folder: Directory of the scenario file, to which the result's paths are relative.
         can_ask: Whether there is a terminal to prompt on.
 
@@ -313,10 +313,6 @@ def choose_transfer(
     has_images = profile.inputs.name == "image"
     if given.source and given.num_disclosed:
         raise DataError("$key cannot be combined with `--public`.", key="--public-samples")
-    if given.pool and (given.source or given.num_disclosed):
-        raise DataError("$key cannot be combined with other public data.", key="--pool")
-    if given.pool and not profile.text:
-        raise DataError("$key only applies to single texts.", key="--pool", value=given.pool)
     if given.backbone and not has_images:
         raise DataError("$key only applies to images.", key="--backbone", value=given.backbone)
     if given.lacks_public_data(profile):
@@ -338,9 +334,7 @@ def choose_transfer(
     def locate(name: str | None) -> str | None:
         return relative_path(name, folder) if name and Path(name).exists() else name
 
-    return replace(
-        given, source=locate(given.source), backbone=locate(given.backbone), pool=locate(given.pool)
-    )
+    return replace(given, source=locate(given.source), backbone=locate(given.backbone))
 
 
 def _ask(

@@ -193,7 +193,7 @@ def write_server_files(
         cv_reason: Why cross-validation would help, if it would.
     """
     if data.is_sampled:
-        Template.of(data.transfer.inputs, data.pool).write(folder.public)
+        Template.of(data.transfer.inputs).write(folder.public)
     else:
         write_dataset(folder.public / "transfer.jsonl", data.transfer.inputs)
     write_dataset(folder.public / "test.jsonl", concat_inputs(split.inputs for split in tests))

@@ -175,7 +175,7 @@ def _expand_shorthands(values: Table) -> None:
     for parent, key in ((values, "data"), (subtable(values, "data"), "transfer")):
         value: Any = parent.get(key)
         # A dict of splits or clients, as opposed to a table with a `source` key.
-        is_group = isinstance(value, dict) and not value.keys() & {"source", "transfer", "pool"}
+        is_group = isinstance(value, dict) and not value.keys() & {"source", "transfer"}
         parts = value.values() if is_group else [value]
         if isinstance(value, list) or any(map(_is_in_memory, parts)):
             parent[key] = {"source": value}

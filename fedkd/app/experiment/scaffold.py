@@ -39,13 +39,11 @@ class TransferChoice:
         source: Real public data, as a name or a path relative to the scenario file.
         num_disclosed: Number of training samples that the user declares public.
         backbone: For images, the frozen model of teachers and student.
-        pool: Public texts to select from, as a name or a path relative to the scenario file.
     """
 
     source: str | None = None
     num_disclosed: int | None = None
     backbone: str | None = None
-    pool: str | None = None
 
     def lacks_public_data(self, profile: DataProfile) -> bool:
         """Return whether there is neither public data nor a generator for these inputs."""

@@ -24,7 +24,6 @@ from fedkd.federation.ancestors import inherited_guarantees
 from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.privacy.guarantee import Guarantee, guarantees_by_client, weakest_guarantee
 from fedkd.federation.run_directory import (
-    POOL_FILE,
     ROUNDS_DIR,
     TEMPLATE_FILE,
     RunDirectory,
@@ -182,21 +181,15 @@ class SeedResult:
         return {client: (n.get("up", 0), n.get("down", 0)) for client, n in self.bytes.items()}
 
     @property
-    def is_sampled(self) -> bool:
-        """Whether the transfer set was drawn from a generator, or selected by one from a pool."""
-        return (self.folder.public / TEMPLATE_FILE).is_file()
-
-    @property
     def is_synthetic(self) -> bool:
-        """Whether the transfer set has no real sample."""
-        return self.is_sampled and not (self.folder.public / POOL_FILE).is_file()
+        """Whether the transfer set was drawn from a generator, so that no sample is real."""
+        return (self.folder.public / TEMPLATE_FILE).is_file()
 
     @cached_property
     def training_bytes(self) -> tuple[int, int]:
         """Total bytes (sent, received) by the clients, without messages that only evaluate."""
         # Every client needs a copy of the transfer set, unless it draws the samples itself.
-        sampled = TEMPLATE_FILE if self.is_synthetic else POOL_FILE
-        transfer = self.folder.public / (sampled if self.is_sampled else "transfer.jsonl")
+        transfer = self.folder.public / (TEMPLATE_FILE if self.is_synthetic else "transfer.jsonl")
         totals = {"up": 0, "down": serialized_size(transfer) * len(self.clients)}
         for record in self.folder.records("wire"):
             if "bytes" in record and not _EVALUATION_REQUEST.match(record["request"]):

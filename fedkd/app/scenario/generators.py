@@ -55,28 +55,18 @@ def choose_generator(
         privacy: The ``[privacy]`` table. Under DP, words are only collected as hashes.
 
     Raises:
-        ScenarioError: If the named kind is unknown or unsuitable, or none can select from a pool.
+        ScenarioError: If the named kind is unknown or unsuitable.
     """
     name = data.transfer.generator
     key = "data.transfer.generator"
     for candidate in [name] if name else GENERATORS.builtin_paths:
         kind = GENERATORS.require(candidate, key)
         obstacle = _obstacle(kind, input_type(data, student), teacher, student, privacy)
-        if data.transfer.pool and not kind.ranks_texts:
-            obstacle = "it cannot select texts from `data.transfer.pool`"
         if not obstacle:
             return kind
         if name:
             message = f"$key cannot be $value: {obstacle}."
             raise ScenarioError(message, key=key, value=name, hint="Remove the key.")
-    if data.transfer.pool:
-        raise ScenarioError(
-            "$key is $value, but selecting from it needs the word counts of single texts, which "
-            "are not released under DP.",
-            key="data.transfer.pool",
-            value=data.transfer.pool,
-            hint="To query the teachers on all of its samples, name it in `data.transfer.source`.",
-        )
     return None
 
 

@@ -24,7 +24,6 @@ _PATH_KEYS: dict[PathKind, list[str]] = {
         "data.source",
         "data.source.*",
         "data.transfer.source",
-        "data.transfer.pool",
         "server.source",
     ],
     "schema": ["data.schema"],

@@ -37,11 +37,11 @@ class ServerSetup(ABC, Generic[ScenarioT]):
         """Return the data that the job delivers to the clients: only samples declared public.
 
         The test set stays here, since it may be held out from private data. So do the transfer
-        set's labels. If that set is sampled, the job has only its template or pool.
+        set's labels. If that set is sampled, the job has only its template.
         """
         transfer = self.public.transfer.inputs
         if self.public.is_sampled:
-            transfer = self.public.pool or transfer[:0]
+            transfer = transfer[:0]
         return PublicData(
             class_names=self.public.class_names,
             transfer=transfer,

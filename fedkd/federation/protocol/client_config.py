@@ -188,7 +188,8 @@ def read_client_config(folder: Path) -> ClientConfig:
         DeployError: If the run would release something other than what was approved for it.
     """
     values = read_json(folder / CLIENT_CONFIG_FILE)
-    if values.get("label_set"):
+    has_pool = (folder / values["public_dir"] / "pool.jsonl").is_file()
+    if has_pool or values.get("label_set"):
         message = "This run needs a feature that was removed after fedkd 0.5.0."
         raise DeployError(message, code="outdated_job", hint="See CHANGELOG.md, and run it again.")
     values["plugins"] = load_plugins(values["plugins"])

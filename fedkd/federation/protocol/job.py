@@ -34,8 +34,7 @@ class PublicData(BaseConfig):
     """The public inputs of one seed. Clients use these and never open a scenario's data paths.
 
     Attributes:
-        transfer: The transfer set. If it is drawn from a generator, the pool that it is selected
-            from, or else only its type and schema.
+        transfer: The transfer set. If it is drawn from a generator, only its type and schema.
         num_augmented: Number of augmented samples at the end of ``transfer``.
         ground_cost: Cost matrix between classes. Empty if all errors cost the same.
         label_sets: Empty, or clients refuse the job. The jobs that fedkd 0.5.0 stored have this

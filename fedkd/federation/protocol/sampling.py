@@ -1,7 +1,7 @@
 """Transfer sets that server and clients draw from a generator, so that no sample is ever sent.
 
 They agree on a :class:`Template` before the run. The server then sends only the generator,
-since the size, the seed and any pool of public texts to select from are in the approved job.
+since the size and the seed are in the approved job.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields, Scalar
 from fedkd.federation.releases.statistic import Query
-from fedkd.federation.run_directory import POOL_FILE, TEMPLATE_FILE
+from fedkd.federation.run_directory import TEMPLATE_FILE
 from fedkd.generators import (
     MAX_GENERATOR_BYTES,
     EmbeddingKind,
@@ -43,30 +43,26 @@ class Template:
     Attributes:
         inputs: No samples, but their type and schema.
         schema: The columns of a table with their ranges and categories, or None for other inputs.
-        pool: Public texts from which :meth:`draw` selects, if any.
     """
 
     inputs: Inputs
     schema: DataSchema | None = None
-    pool: Sequence[str] = ()
 
     @classmethod
-    def of(cls, inputs: Inputs, pool: Sequence[str] = ()) -> Template:
+    def of(cls, inputs: Inputs) -> Template:
         """Describe inputs like these."""
         schema = to_data_schema(inputs.schema) if isinstance(inputs, TableRows) else None
-        return cls(inputs[:0], schema, pool)
+        return cls(inputs[:0], schema)
 
     @classmethod
-    def read(cls, public_dir: Path, *, with_pool: bool = False) -> Template:
-        """Load the template from a run's public files. Only :meth:`draw` needs the large pool."""
+    def read(cls, public_dir: Path) -> Template:
+        """Load the template from a run's public files."""
         inputs = load_dataset(public_dir / TEMPLATE_FILE)["inputs"]
-        return cls.of(inputs, read_pool(public_dir) if with_pool else ())
+        return cls.of(inputs)
 
     def write(self, public_dir: Path) -> None:
-        """Save the template and any pool among a run's public files."""
+        """Save the template among a run's public files."""
         write_dataset(public_dir / TEMPLATE_FILE, self.inputs)
-        if self.pool:
-            write_dataset(public_dir / POOL_FILE, Texts(self.pool))
 
     @property
     def id(self) -> str:
@@ -120,7 +116,7 @@ class Template:
 
     def draw(self, generator: Generator, num_samples: int, run_seed: int) -> tuple[Inputs, str]:
         """Return the transfer set, and an ID that does not depend on this machine's rounding."""
-        samples, transfer_id = generator.draw(num_samples, run_seed, self.pool)
+        samples, transfer_id = generator.draw(num_samples, run_seed)
         return self.wrap(samples), transfer_id
 
     def wrap(self, samples: Any) -> Inputs:
@@ -130,11 +126,6 @@ class Template:
         if isinstance(samples, Inputs):
             return samples
         return Embedded(samples, self.inputs.name, self.inputs.schema)
-
-
-def read_pool(public_dir: Path) -> Inputs:
-    """Return the texts from which a run's transfer set is selected, or none without a pool."""
-    return load_dataset(public_dir / POOL_FILE, missing_ok=True)["inputs"]
 
 
 def encode_generator(data: bytes) -> dict[str, Scalar]:

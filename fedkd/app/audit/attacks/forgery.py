@@ -48,7 +48,7 @@ def forged_queries(
     """Draw as a client would from a generator that puts a whole class on each candidate.
 
     Args:
-        template: The job's input type, with any schema or pool.
+        template: The job's input type, with any schema.
         kind: The job's kind of generator.
         encode: Converts samples to the kind's inputs.
         candidates: The records to aim at.
@@ -58,8 +58,6 @@ def forged_queries(
         ``NUM_DRAWS`` consecutive queries per candidate, or None for a kind that fedkd cannot forge.
     """
     rows = np.repeat(np.arange(len(candidates)), NUM_DRAWS)
-    if template.pool:  # It may contain the candidates, and forged word counts select any text.
-        return candidates[rows]
     if isinstance(kind, EmbeddingKind):  # A class without variance is its mean.
         return template.wrap(encode(candidates)[rows].astype(np.float32))
     if isinstance(kind, TableKind):  # A class without variance is one cell of the finest bins.

@@ -45,11 +45,9 @@ def parse_job(job: Job, folder: Path) -> AnyScenario:
     has_wrong_samples = False
     if sampling:
         sets += [public.transfer for public in job.public.values()]
-        has_pool = bool(scenario.plan.data.transfer.pool)
         has_wrong_samples = any(
-            bool(p.transfer) != has_pool or p.test or p.num_augmented for p in job.public.values()
+            p.transfer or p.test or p.num_augmented for p in job.public.values()
         )
-        has_wrong_samples |= has_pool and sets[-1].name != "text"
     if (
         set(job.public) != set(scenario.seeds)
         or len(formats) > 1
@@ -68,8 +66,7 @@ def parse_job(job: Job, folder: Path) -> AnyScenario:
 
 def check_query_source(scenario: AnyScenario, accepted: QuerySource) -> None:
     """Raise :class:`PolicyError` if the coordinator has more say in the queries than accepted."""
-    # The coordinator can put any text in a pool, as in a transfer set of its own.
-    sampling = None if scenario.plan.data.transfer.pool else scenario.plan.sampling
+    sampling = scenario.plan.sampling
     if accepted == "any" or (sampling and (accepted == "synthetic" or not sampling.statistic)):
         return
     origin = "a generator that the server chooses" if sampling else "the coordinator"
@@ -77,8 +74,7 @@ def check_query_source(scenario: AnyScenario, accepted: QuerySource) -> None:
         f"The job's queries come from {origin}, but the client's $key is $value.",
         key="approval.queries",
         value=accepted,
-        hint=f"Ask the coordinator for a job with `data.transfer.from = '{accepted}'` and no "
-        "`data.transfer.pool`.",
+        hint=f"Ask the coordinator for a job with `data.transfer.from = '{accepted}'`.",
     )
 
 

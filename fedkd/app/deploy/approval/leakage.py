@@ -196,7 +196,7 @@ def _attack(plan: JobPlan) -> tuple[Scores, list[str]]:
     audit = ClientAudit(
         config,
         plan.policy,
-        Template.of(transfer, pool=transfer) if config.sampling else transfer,
+        Template.of(transfer) if config.sampling else transfer,
         predicts=plan.uses_teacher,
         forges=True,
         follow_ups=[

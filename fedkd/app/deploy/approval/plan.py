@@ -261,7 +261,7 @@ class JobPlan:
                 self.notes += seed.setup.write(run_dir, config, self.private, self.test)
             public = self.job.public[config.seed]
             if config.sampling:
-                Template.of(public.transfer, pool=public.transfer).write(run_dir / TEXTS_DIR)
+                Template.of(public.transfer).write(run_dir / TEXTS_DIR)
             else:
                 write_dataset(run_dir / TEXTS_DIR / "transfer.jsonl", public.transfer)
             write_dataset(run_dir / TEXTS_DIR / "test.jsonl", public.test)

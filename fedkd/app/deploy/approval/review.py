@@ -300,9 +300,7 @@ def _describe_sampling(plan: JobPlan) -> Iterator[str]:
     if not (client_schedule(plan.seeds[0].config, plan.policy) and sampling.num_samples):
         return
     origin = "the job's schema alone"
-    if plan.scenario.plan.data.transfer.pool:
-        origin = "the job's pool of texts, by word counts that the server sends later"
-    elif sampling.statistic:
+    if sampling.statistic:
         origin = "one generator that the server sends later, so you cannot review them now"
     text = f"This client draws the {sampling.num_samples} transfer samples from {origin}."
     yield Notice(text, code="sampled_queries", count=sampling.num_samples)

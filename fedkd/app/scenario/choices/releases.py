@@ -25,10 +25,7 @@ def choose_transfer_set(draft: Draft[ClassificationTables]) -> None:
         return
     kind = choose_generator(data, tables.teacher, tables.student, draft.privacy)
     if transfer.from_ is None:
-        reason = (
-            "statistics select from the pool" if transfer.pool else "no public samples are given"
-        )
-        draft.choose("data.transfer.from_", "synthetic", reason)
+        draft.choose("data.transfer.from_", "synthetic", "no public samples are given")
     if kind is not None:
         draft.release(*([WORDS] if kind.needs_vocabulary else []), kind.statistic)
         if transfer.generator is None:

@@ -376,7 +376,6 @@ REAL_SAMPLES = Feature(
     "a transfer set of real samples", keys(_FROM, where=lambda v: v not in SAMPLED_ORIGINS)
 )
 NO_GENERATOR = Feature("inputs that have no generator", finders.missing_generator)
-POOL = Feature("a pool of public texts", keys("data.transfer.pool"))
 TRANSFER_SOURCE = Feature("a separate transfer set", keys("data.transfer.source"))
 GENERATOR_OPTIONS = Feature("a choice of generator", keys("data.transfer.generator"))
 CLASS_SUM_STATISTIC = Feature(

@@ -159,7 +159,6 @@ _SAMPLED = (
         "encoder or a bag of words with the default `num_features`",
     ),
     Rule(f.TRANSFER_SOURCE, f.SAMPLED, "there is only one transfer set"),
-    Rule(f.POOL, f.NOT_SYNTHETIC, "no word counts are released to select from it"),
     Rule(f.AUGMENTATION, f.SAMPLED, "clients download no samples", "Raise `max_samples` instead."),
     Rule(f.SAMPLED, f.PREDICTIONS_FILE, _NEEDS_REAL_SAMPLES),
     Rule(f.SAMPLED, f.ORACLE_SPLITTER, _NEEDS_REAL_SAMPLES),

@@ -320,19 +320,16 @@ def server_setup(scenario: Scenario, seed: int) -> ClassifierServerSetup:
     labels = scenario.labels
     server = scenario.server
     labeled = None
-    pool: Inputs = Texts()
     if not data.has_source:
         empty = build_empty_federation(scenario, seed)
         transfer = test = empty.transfer
         classes = empty.class_names, empty.values, empty.coordinates
         labeled = empty.server
-        pool = empty.pool
         warnings = empty.warnings
     elif data.labeled:
         corpus = load_corpus(data, labels, seed, "train" if server is None else server.from_)
         split = split_transfer_set(corpus, data, seed)
         transfer = split.transfer
-        pool = split.pool
         warnings = (*corpus.warnings, *split.warnings)
         if server is not None:
             own = split_server_data(corpus, split, data, labels, server, seed=seed)
@@ -352,6 +349,6 @@ def server_setup(scenario: Scenario, seed: int) -> ClassifierServerSetup:
     check_samples_per_round(scenario.plan.rounds, len(transfer))
     check_held_out(scenario, len(transfer))
     public = PublicSets(*classes, transfer, test, (*warnings, *schema_warnings(scenario)))
-    public = replace(public, is_sampled=sampling is not None, pool=pool)
+    public = replace(public, is_sampled=sampling is not None)
     public = augment_transfer_set(public, test.inputs, scenario, seed)
     return ClassifierServerSetup(scenario, public, labeled)

@@ -105,7 +105,7 @@ def input_hashes(scenario: Scenario) -> dict[str, str]:
     files: dict[str, Path] = {}
     commits: dict[str, str] = {}
     splits = {"train", "test", data.transfer.split}
-    others = [data.transfer.source, data.transfer.pool]
+    others = [data.transfer.source]
     saved = None
     if scenario.server is not None:
         splits.add(scenario.server.from_)

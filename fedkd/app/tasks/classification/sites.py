@@ -167,7 +167,7 @@ def _read_queries(folder: Path, config: ClientConfig) -> Inputs | None:
         queries = load_dataset(public_dir / "transfer.jsonl")["inputs"]
     elif (folder / GENERATOR_FILE).is_file() and sampling.encoder is None:
         generator = load_generator((folder / GENERATOR_FILE).read_bytes())
-        template = Template.read(public_dir, with_pool=True)
+        template = Template.read(public_dir)
         queries, _ = template.draw(generator, min(sampling.num_samples, MAX_QUERIES), config.seed)
     else:
         return None

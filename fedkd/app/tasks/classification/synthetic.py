@@ -21,7 +21,6 @@ from fedkd.data.partition import numbered_clients
 from fedkd.data.readers.conforming import select_input_columns
 from fedkd.data.samples import Samples, format_truncated
 from fedkd.data.schema import DataSchema
-from fedkd.data.transfer import load_pool
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.table import TableRows
@@ -77,8 +76,7 @@ def build_empty_federation(scenario: Scenario, seed: int) -> Federation:
     names = numbered_clients(scenario.clients.count)
     clients = tuple(ClientDataset(name, empty, empty) for name in names)
     server, warnings = load_server_data(scenario, classes, empty, seed)
-    pool, notes = load_pool(data, empty, seed, excluded={})
-    return Federation(classes, values, None, clients, empty, (*warnings, *notes), server, pool=pool)
+    return Federation(classes, values, None, clients, empty, warnings, server)
 
 
 def _empty_inputs(scenario: Scenario, declared: DataSchema) -> Inputs:
@@ -293,8 +291,6 @@ def describe_samples(scenario: Scenario) -> str:
         return "samples, since the algorithm needs no queries"
     if scenario.plan.generator is None:
         return "rows drawn from the schema alone"
-    if scenario.plan.data.transfer.pool:
-        return "texts selected from a public pool by the clients' summed word counts"
     noun = scenario.plan.generator.noun
     return f"synthetic {noun} from the clients' summed statistics; no private sample is public"
 
@@ -327,8 +323,7 @@ def describe_sampling(
         if scenario.plan.has_teachers or split.num_rounds or scenario.plan.is_custom:
             blank = kind.build({name: np.zeros(s) for name, s in kind.parameter_shapes.items()})
             size = sum(len(str(field)) for field in encode_generator(blank.to_bytes()).values())
-            samples = f"a pool of {len(data.pool):,} public texts" if data.pool else "no samples"
-            text = f"a generator of at most {format_bytes(size)} per client, and {samples}"
+            text = f"a generator of at most {format_bytes(size)} per client, and no samples"
         if split.num_rounds:
             text += "; the queries' scores in each round"
         if split.reason:
