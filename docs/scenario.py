@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import json
+import types
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_origin
 
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
+from pydantic_core import PydanticUndefined
 
 from fedkd._utils.validation import nested_config_type, valid_keys_at
 from fedkd.app.scenario.config import Scenario, TopicScenario
-from fedkd.app.scenario.schema import format_default, is_list, type_name
 from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.methods import METHODS
 from fedkd.models import MODELS, is_pretrained
@@ -30,9 +32,9 @@ The dotted name `data.source` stands for the key `source` in the `[data]` table.
 students accept the same training keys, shown here with the defaults of the `bow` model.
 """
 USAGE = """
-Override a key for one run with `--set KEY=VALUE`, or look it up with `fedkd schema KEY`.
+Override a key for one run with `--set KEY=VALUE`.
 
-For completion and validation in your editor, run `fedkd schema --json > fedkd-schema.json` and
+For completion and validation in your editor, run `fedkd schema > fedkd-schema.json` and
 start the scenario with the line `#:schema ./fedkd-schema.json`. `fedkd init` does both for you.
 """
 BASIC_KEYS = {
@@ -73,6 +75,47 @@ class Row(NamedTuple):
 
     default: str
     description: str
+
+
+def format_default(field: FieldInfo) -> str:
+    """Format a key's default value as TOML, or as ``(absent)`` if it has none.
+
+    A default in ``json_schema_extra`` takes precedence, for keys that the scenario resolves.
+    """
+    value = field.get_default(call_default_factory=False)
+    if isinstance(field.json_schema_extra, dict):
+        value = field.json_schema_extra.get("default", value)
+    if value is PydanticUndefined or value is None:
+        return "(absent)"
+    if isinstance(value, bool | str):
+        return json.dumps(value, ensure_ascii=False)
+    if isinstance(value, tuple):
+        return str(list(value))
+    return str(value)
+
+
+def is_list(annotation: Any) -> bool:
+    """Return whether a type annotation contains a tuple, which is an array in TOML."""
+    return get_origin(annotation) is tuple or any(map(is_list, get_args(annotation)))
+
+
+def type_name(annotation: Any) -> str:
+    """Describe a type annotation in TOML terms, such as ``string | list of string``."""
+    origin = get_origin(annotation)
+    arguments = get_args(annotation)
+    if origin is Literal:
+        return " | ".join(str(argument) for argument in arguments)
+    if origin in (Union, types.UnionType):
+        return " | ".join(type_name(a) for a in arguments if a is not type(None))
+    if origin is Annotated:
+        return type_name(arguments[0])
+    if origin is tuple:
+        return f"list of {type_name(arguments[0])}"
+    if origin is dict:
+        return "table"
+    scalars = {int: "integer", str: "string", bool: "true | false", float: "number"}
+    is_scalar = isinstance(annotation, type) and annotation in scalars
+    return scalars[annotation] if is_scalar else str(annotation)
 
 
 def render() -> str:

@@ -55,7 +55,6 @@ TESTS_OF_CHARTS = (
     "tests/report/",
     "tests/audit/test_audit_run.py",
     "tests/classification/test_unlabeled.py",
-    "tests/cli/test_export.py",
     "tests/cli/test_inspection.py",
     "tests/data/test_bins.py",
     "tests/sites/",

@@ -156,11 +156,11 @@ def test_example_scenarios_are_listed_and_resolved_by_name(tmp_path):
     assert "cross-entropy" in other
 
 
-def test_schema_lists_keys_with_defaults(tmp_path):
+def test_schema_prints_json_with_defaults(tmp_path):
     result = fedkd("schema", cwd=tmp_path)
     assert result.returncode == 0
-    for word in ("[data.transfer]", "[[method]]", "relative_reg = 0.05", "quorum", "alpha"):
-        assert word in result.stdout
+    run = json.loads(result.stdout)["$defs"]["ExecutionConfig"]
+    assert run["properties"]["backend"]["default"] == "inline"
 
 
 def test_cli_predict_prints_one_line_per_text_and_rejects_unknown_distillation_method(workspace):

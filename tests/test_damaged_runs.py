@@ -89,10 +89,7 @@ def _skip_plots(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def read_commands(run: str) -> tuple[tuple[str, ...], ...]:
     """Return the commands that read results."""
-    return (
-        *(("predict", run, "hello"), ("ledger", run), ("report", run)),
-        *(("list", "runs"), ("show", run), ("export", run, "--to", "svg")),
-    )
+    return ("predict", run, "hello"), ("ledger", run), ("report", run)
 
 
 def test_commands_report_corrupted_runs_without_crashing(
@@ -111,4 +108,4 @@ def test_commands_report_corrupted_runs_without_crashing(
 def test_resuming_corrupted_runs_never_crashes(project_dir, tmp_path, part: int) -> None:
     trials = range(100 * part, 100 * (part + 1))
     commands = *read_commands("runs/tiny"), ("run", "tiny.toml", "--quiet")
-    assert len(run_on_corrupted_copies(project_dir, tmp_path, trials, *commands)) == 800
+    assert len(run_on_corrupted_copies(project_dir, tmp_path, trials, *commands)) == 400

@@ -10,7 +10,6 @@ from typer.testing import CliRunner
 from fedkd._utils.files import append_jsonl, write_json, write_text
 from fedkd._utils.format_version import FORMAT_VERSION, MARKER_FILE, VERSION_KEY
 from fedkd.app.cli.app import app
-from fedkd.app.experiment.listing import list_runs
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.errors import DataError, DeployError, LedgerError, ModelError
 from fedkd.federation.privacy.budget import open_budget, start_new_budget
@@ -21,10 +20,7 @@ from tests.report.fake_run import write_fake_run
 from tests.system.small import small
 
 STUDENT_COMMANDS = ["predict {} text", "export {} --onnx", "calibrate {} a.csv"]
-RUN_COMMANDS = [
-    *("report {}", "show {}", "ledger {}", "audit {}", "export {} --to svg"),
-    *STUDENT_COMMANDS,
-]
+RUN_COMMANDS = ["report {}", "ledger {}", "audit {}", *STUDENT_COMMANDS]
 
 
 @pytest.fixture(
@@ -66,13 +62,10 @@ def test_incompatible_run_format_is_not_resumed(version, tmp_path):
         run_scenario(scenario)
 
 
-def test_list_marks_incompatible_runs(version, tmp_path):
-    old = write_incompatible_run(tmp_path / "name/old/0", version).parent
-    new = write_fake_run(tmp_path / "name/new", rows=60)
-    states = {run.folder: run.state for run in list_runs(tmp_path)}
-    assert states == {old: "incompatible", new: "done"}
-    assert "incompatible" in invoke("list {}", tmp_path).output
-    assert invoke("show {}", tmp_path / "name").exit_code == 0
+def test_incompatible_run_does_not_hide_a_newer_one(version, tmp_path):
+    write_incompatible_run(tmp_path / "name/old/0", version)
+    write_fake_run(tmp_path / "name/new", rows=60, seeds=(0,))
+    assert invoke("report {}", tmp_path / "name").exit_code == 0
 
 
 def test_saved_models_with_incompatible_format_version_are_refused(version, tmp_path):

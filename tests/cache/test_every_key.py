@@ -18,9 +18,9 @@ import pytest
 from pydantic import BaseModel
 
 from clients.classification import stages
+from docs.scenario import is_list
 from fedkd._utils.validation import nested_config_type
 from fedkd.app.scenario.config import Scenario
-from fedkd.app.scenario.schema import is_list
 from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import FedkdError
 from fedkd.federation.privacy.mechanisms import MECHANISMS

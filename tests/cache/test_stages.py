@@ -1,8 +1,8 @@
-"""Tests of the stage cache: reuse, corruption, concurrency, changed code and pruning."""
+"""Tests of the stage cache: reuse, corruption, concurrency, changed code and deletion."""
 
 from __future__ import annotations
 
-import os
+import shutil
 import sys
 import time
 from collections import Counter
@@ -18,7 +18,7 @@ from fedkd._utils.cache.stages import StageCache
 from fedkd._utils.cache.texts import cached_results
 from fedkd.app.experiment import results
 from fedkd.app.tasks.task_type import check_resumable
-from fedkd.errors import DataError, FedkdError
+from fedkd.errors import DataError
 from fedkd.models.training import trainer
 from tests.cache.tiny import (
     PATE,
@@ -96,19 +96,14 @@ def test_finished_run_of_another_version_is_flagged(completed_run, monkeypatch):
     assert "code_changed" in codes(results.run_warnings([completed_run]))
 
 
-def test_prune_deletes_only_selected_entries(tmp_path):
-    run_stage(tmp_path / "a", [])
-    (entry,) = tmp_path.glob(".cache/*/*")
-    (own := entry.with_name("mine.zip")).touch()
-    os.utime(entry, (0, 0))
-    run_stage(tmp_path / "b", [])  # a hit counts as a use
-    for options in ("", "--prune --older-than 1", "--prune --stage students"):
-        run_cli("cache", tmp_path, *options.split())
-        assert entry.exists()
-    with raises(FedkdError, key="--stage", suggestion="teachers"):
-        run_cli("cache", tmp_path, "--prune", "--stage", "teacher")
-    run_cli("cache", tmp_path, "--prune")
-    assert list(entry.parent.iterdir()) == [own]
+def test_deleting_the_cache_affects_only_later_runs(tmp_path):
+    calls = []
+    run_stage(tmp_path / "a", calls)
+    shutil.rmtree(tmp_path / ".cache")
+    run_stage(tmp_path / "a", calls)
+    assert len(calls) == 1
+    run_stage(tmp_path / "b", calls)
+    assert len(calls) == 2
 
 
 @pytest.mark.slow
@@ -193,13 +188,3 @@ def test_editing_a_module_imported_by_a_plugin_retrains_only_its_student(tmp_pat
     assert computed(folders[1].root) == {"students": 3}  # students 0 and 1, and the final one
     with raises(DataError, code="inputs_changed"):
         check_resumable(tiny(tmp_path, changes, {"name": "1"}))
-
-
-def test_pruning_covers_exactly_the_caches_under_the_given_directory(tmp_path, monkeypatch):
-    monkeypatch.setenv("FEDKD_CACHE", str(tmp_path / ".cache"))
-    run_stage(tmp_path / "a", [])
-    run_stage(tmp_path / "runs" / "s3-bucket" / "a", [])
-    run_cli("cache", tmp_path / "runs", "--prune")
-    assert [file.parents[2] for file in tmp_path.rglob("*.zip")] == [tmp_path]
-    run_cli("cache", "--prune")
-    assert not list(tmp_path.rglob("*.zip"))

@@ -20,6 +20,14 @@ from tests.deploy.federation import init_deployment
 from tests.errors import raises
 
 TEXTS = [f"{('warm', 'cold', 'fresh')[i % 3]} soup number{i}" for i in range(100)]
+SCENARIO = """
+name = "texts"
+data = { source = "texts.csv", text_column = "review", labeled = false }
+clients = { count = 1 }
+teacher = { model = "predictions", path = "probs.csv" }
+aggregation = { prior_correction = "none" }
+method = [{ name = "knot" }]
+"""
 
 
 def teach(texts):
@@ -38,7 +46,7 @@ def run(tmp_path_factory):
     with chdir(tmp_path_factory.mktemp("unlabeled")):
         pd.DataFrame({"review": TEXTS + TEXTS[:10]}).to_csv("texts.csv", index=False)
         pd.DataFrame(teach(TEXTS)).assign(text=TEXTS).to_csv("probs.csv", index=False)
-        cli("init texts.csv --teacher probs.csv")
+        Path("texts.toml").write_text(SCENARIO)
         yield fedkd.run("texts.toml")
 
 
@@ -78,8 +86,8 @@ def test_unlabeled_run_reports_neither_accuracy_nor_a_training_set_size(run):
 @pytest.mark.parametrize(
     "command",
     [
-        *("check texts.toml", "run texts.toml", "list", "show {0}", "report {0}", "ledger {0}"),
-        *("predict {0} soup", "export {0} --to svg"),
+        *("check texts.toml", "run texts.toml", "report {0}", "ledger {0}"),
+        "predict {0} soup",
         "sweep texts.toml --grid student.epochs=[1,2]",
     ],
 )
@@ -165,51 +173,35 @@ def test_plan_rejects_invalid_settings_for_unlabeled_data(overrides, key):
         fedkd.plan("texts.toml", overrides)
 
 
-def test_init_writes_valid_paths_to_another_directory():
-    Path("configs").mkdir()
-    cli("init texts.csv configs/job.toml --teacher probs.csv --teacher probs.csv")
-    plan = fedkd.plan("configs/job.toml")
-    assert (plan.num_transfer, len(plan.clients)) == (100, 2)
+def plan_with_second_teacher(classes, setting, keep=None):
+    def uniform(texts):
+        return [dict.fromkeys(classes, 1 / len(classes)) for _ in texts]
+
+    second = {"clients": [1], "model": "callable", "function": uniform, **setting}
+    changes = {"clients.count": 2, "teacher.override": [second], "labels.keep": keep}
+    return fedkd.plan("texts.toml", changes)
 
 
-def write_teacher(name: str, columns: list[str]) -> str:
-    probs = pd.DataFrame(1 / len(columns), index=range(len(TEXTS)), columns=columns)
-    probs.assign(text=TEXTS).to_csv(f"{name}.csv", index=False)
-    return f"--teacher {name}.csv"
-
-
-def test_init_aligns_spellings_and_missing_classes():
-    first = write_teacher("upper", ["VERY_GOOD", "BAD"])
-    second = write_teacher("three", ["bad", "okay", "very good"])
-    cli(f"init texts.csv aligned.toml {first} {second}")
-    assert fedkd.plan("aligned.toml").class_names == ("VERY_GOOD", "BAD", "okay")
+def test_teacher_may_lack_a_listed_class():
+    classes = ["good", "bad", "okay"]
+    assert plan_with_second_teacher(classes, {}, keep=classes).class_names == tuple(classes)
 
 
 @pytest.mark.parametrize(
-    ("columns", "setting"),
+    ("classes", "setting"),
     [
         (["LABEL_0", "LABEL_1"], {"class_names": ["bad", "good"]}),
         (["no", "yes"], {"label_map": {"no": "bad", "yes": "good"}}),
     ],
 )
-def test_init_leaves_unknown_class_names_to_the_user(columns, setting):
-    name = columns[0]
-    cli(f"init texts.csv {name}.toml --teacher probs.csv {write_teacher(name, columns)}")
+def test_teachers_with_different_classes_must_be_aligned(classes, setting):
     with raises(FedkdError, key="teacher.label_map"):
-        fedkd.plan(f"{name}.toml")
-    edits = {f"teacher.override.0.{key}": value for key, value in setting.items()}
-    assert fedkd.plan(f"{name}.toml", edits).class_names == ("good", "bad")
-
-
-def test_first_teachers_class_names_do_not_apply_to_the_others():
-    unnamed = write_teacher("unnamed", ["LABEL_0", "LABEL_1"])
-    cli(f"init texts.csv first.toml {unnamed} --teacher probs.csv")
-    teacher = fedkd.load_scenario("first.toml").teacher
-    assert ["class_names" in teacher.for_client(i, "").settings for i in (0, 1)] == [True, False]
+        plan_with_second_teacher(classes, {})
+    assert plan_with_second_teacher(classes, setting).class_names == ("good", "bad")
 
 
 def test_unlabeled_files_are_pooled_even_if_there_is_one_per_teacher():
     for name, texts in (("head", TEXTS[:40]), ("tail", TEXTS[40:])):
         pd.DataFrame({"review": texts}).to_csv(f"{name}.csv", index=False)
-    cli("init head.csv tail.csv pooled.toml --teacher probs.csv --teacher probs.csv")
-    assert fedkd.plan("pooled.toml").num_transfer == 100
+    changes = {"data.source": ["head.csv", "tail.csv"], "clients.count": 2}
+    assert fedkd.plan("texts.toml", changes).num_transfer == 100

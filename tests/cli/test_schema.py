@@ -1,4 +1,4 @@
-"""``fedkd schema``: key documentation and the JSON Schema."""
+"""``fedkd schema``: the JSON Schema."""
 
 from __future__ import annotations
 
@@ -7,11 +7,8 @@ import tomllib
 import pytest
 from jsonschema import Draft7Validator
 
-from fedkd.app.cli.app import schema
 from fedkd.app.cli.schema import json_schema
 from fedkd.app.scenario.load import example_scenarios
-from fedkd.errors import ScenarioError
-from tests.errors import raises
 
 
 @pytest.fixture(scope="module")
@@ -59,30 +56,3 @@ def test_json_schema_allows_unknown_keys_of_plugin_methods(validator):
     text = example_scenarios()["quickstart"].read_text(encoding="utf-8")
     plugin = {"plugins": ["mine.py"], "method": [{"name": "mine", "depth": 3}]}
     assert not list(validator.iter_errors(tomllib.loads(text) | plugin))
-
-
-@pytest.mark.parametrize(
-    ("key", "expected"),
-    [
-        ("geometry", "# labels.geometry"),
-        ("labels.geometry", "geometry = "),
-        ("method.knot", "[aggregation]"),
-        ("[clients]", "count = (required)"),
-        ("topics.student", "num_topics = "),
-        ("teacher.epochs", 'model = "bow"'),
-    ],
-)
-def test_schema_looks_up_keys_and_tables_by_full_or_partial_path(capsys, key, expected):
-    schema(key)
-    assert expected in capsys.readouterr().out
-
-
-def test_schema_suggests_the_closest_key():
-    with raises(ScenarioError, value="geometri", suggestion="geometry"):
-        schema("geometri")
-
-
-def test_schema_gives_a_hint_for_an_unknown_key():
-    with raises(ScenarioError, key="key", value="nonsense") as caught:
-        schema("nonsense")
-    assert caught.value.hint

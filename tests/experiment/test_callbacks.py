@@ -1,9 +1,8 @@
-"""Callbacks and `fedkd show` follow the rounds live, and agree with the stored result."""
+"""Callbacks and the terminal follow the rounds live, and agree with the stored result."""
 
 import pytest
 
 import fedkd
-from fedkd.app.cli.listing import show
 from fedkd.calibration.validation import ValidationSums
 from fedkd.errors import ArgumentTypeError
 from fedkd.federation.progress import RoundReporter, read_rounds, watch_rounds
@@ -37,10 +36,11 @@ def test_interrupted_resumed_and_reused_runs_report_each_round_once(tmp_path, ca
         fedkd.run(scenario, QUICK, callbacks=[interrupted, Interrupt()])
     assert interrupted.steps() == ["begin", 0, 1]
     assert not list(tmp_path.rglob("rounds/2/steps/anchored_teacher")), "round 2 has not started"
-    show(tmp_path)
+    stored = read_rounds(RunDirectory(next(tmp_path.rglob("scenario.toml")).parent))
+    assert [metrics.val_loss for metrics in stored] == interrupted.losses()
     output = capsys.readouterr()
     for loss in interrupted.losses():
-        assert f"{loss:.4f}" in output.out and f"{loss:.4f}" in output.err
+        assert f"{loss:.4f}" in output.err
 
     (folder,) = fedkd.run(scenario, QUICK, callbacks=[Broken(), resumed]).seeds
     assert capsys.readouterr().err.count("tracker is down") == 3  # once per method

@@ -16,7 +16,6 @@ import fedkd
 from clients.classification.client import ClassifierClient
 from clients.refusals import refusal_message
 from fedkd._utils.format_version import check_version
-from fedkd.app.cli.export import export
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.page import write_report
 from fedkd.app.scenario.sharing import PathMask
@@ -53,7 +52,6 @@ SHAREABLE = [
     "sweep.json",
     "privacy-utility.*",
     "audit.json",
-    "metrics.*",
     "README.md",
     "plan.json",
     "environment.json",
@@ -121,8 +119,7 @@ def test_table_runs_share_no_cell_rare_category_or_path(tmp_path):
     linear = {"student": {"model": "sklearn", "estimator": "LogisticRegression"}}
     exact = run_scenario(tables(root, **linear))
     private = run_scenario(tables(root, **{"privacy.epsilon": 8.0}))
-    export(private.folder, to="svg")
-    expected = ["report.html", "README.md", "metrics.svg", "result.json"]
+    expected = ["report.html", "README.md", "result.json"]
     assert not leaks(tmp_path, expected)
 
     for results, scope in ((exact, "simulation_without_dp"), (private, "report_outside_epsilon")):

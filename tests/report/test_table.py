@@ -132,7 +132,9 @@ def test_rows_have_the_ledgers_epsilon_only_if_they_come_from_releases(tmp_path:
     assert {name: summary.row(name).epsilon for name in expected} == expected
 
 
-def test_scenario_metrics_choose_the_columns_the_ranking_and_add_controls(tmp_path, capsys) -> None:
+def test_scenario_metrics_choose_the_columns_the_primary_metric_and_add_controls(
+    tmp_path, capsys
+) -> None:
     write_fake_run(tmp_path, seeds=[0], rows=90)
     (tmp_path / "0" / "scenario.toml").write_text('metrics = ["semantic_distance"]')
     scores = read_json(tmp_path / "0" / "result.json")["methods"]
@@ -141,4 +143,4 @@ def test_scenario_metrics_choose_the_columns_the_ranking_and_add_controls(tmp_pa
     _, *lines = capsys.readouterr().out.split("\n\n")[0].splitlines()
     printed = {name: float(value) for name, value, _ in map(str.split, lines)}
     assert {name: printed[name] for name in distances} == pytest.approx(distances, abs=1e-3)
-    assert summarize(load_results(tmp_path)).best.name == min(METHODS, key=distances.get)
+    assert summarize(load_results(tmp_path)).primary_metric == "semantic_distance"

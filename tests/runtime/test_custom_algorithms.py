@@ -205,7 +205,7 @@ def test_scores_are_those_of_the_saved_models(fd_run):
     assert dict(fd_run.metrics.loc["fd"]) == pytest.approx(expected)
     assert np.mean(hits) > np.bincount(truth["test"]).max() / len(labels)
     assert "own_accuracy" in str(fd_run) and "own_accuracy" in fd_run._repr_html_()
-    for command in ("report", "show", "list", "ledger"):
+    for command in ("report", "ledger"):
         run_cli(command, fd_run.folder)
     run_cli("predict", run.client(0) / "model", "so happy")
 

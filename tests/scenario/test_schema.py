@@ -1,15 +1,13 @@
-"""Formatting of the scenario reference that ``fedkd schema`` prints."""
+"""The keys, types and defaults in the scenario reference."""
 
 from __future__ import annotations
 
-import re
-
 from pydantic import Field
 
-from fedkd._utils.validation import valid_keys_at
+from docs.scenario import format_default, type_name
+from fedkd._utils.validation import nested_config_type, valid_keys_at
 from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.app.scenario.load import parse_scenario
-from fedkd.app.scenario.schema import format_schema
 from fedkd.config import BaseConfig
 from fedkd.data.config import TransferConfig
 
@@ -28,23 +26,20 @@ class Shape(BaseConfig):
     color: tuple[Color, ...] = ()
 
 
-def test_schema_lists_keys_before_tables_and_wraps_descriptions():
-    assert list(format_schema(Shape)) == [
-        "sides = (required)            # integer: how many",
-        "sizes = [1.0, 2.5]            # list of number: length of each side, in",
-        "                              # centimeters",
-        "",
-        "[[color]]",
-        "# Fill color of a shape.",
-        'name = "red"                  # string: one of the shop\'s colors',
-    ]
+def test_reference_formats_types_and_defaults_as_toml():
+    sizes = Shape.model_fields["sizes"]
+    assert (type_name(sizes.annotation), format_default(sizes)) == ("list of number", "[1.0, 2.5]")
+    assert format_default(Color.model_fields["name"]) == '"red"'
 
 
-def test_schema_describes_every_key_within_80_columns():
-    lines = [*format_schema(Scenario), *format_schema(TopicScenario)]
-    assert max(map(len, lines)) <= 80
-    assert not [line for line in lines if re.match(r"(\w+) = .*: \1$", line)]  # no description
-    assert "[data.transfer]" in lines and "[[method]]" in lines
+def test_every_key_has_a_description():
+    tables = [Scenario, TopicScenario]
+    while tables:
+        for name, field in tables.pop().model_fields.items():
+            nested = nested_config_type(field.annotation)
+            assert nested or field.description, name
+            if nested:
+                tables.append(nested)
 
 
 def test_schema_shows_the_transfer_set_that_a_scenario_gets_by_default():
@@ -56,8 +51,8 @@ def test_schema_shows_the_transfer_set_that_a_scenario_gets_by_default():
             "method": [{"name": "knot"}],
         }
     )
-    lines = list(format_schema(TransferConfig))
-    assert lines[0].startswith(f'from = "{scenario.plan.data.transfer.from_}"')
+    default = format_default(TransferConfig.model_fields["from_"])
+    assert default == f'"{scenario.plan.data.transfer.from_}"'
 
 
 def test_valid_keys_at_resolves_list_indices_and_aliases():

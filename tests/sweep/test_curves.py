@@ -11,7 +11,6 @@ import pytest
 from scipy import stats
 
 import fedkd
-from fedkd.app.experiment.listing import read_run
 from fedkd.app.experiment.python_inputs import open_scenario
 from fedkd.app.report.metrics import aggregate_seeds
 from fedkd.app.report.results import read_result
@@ -66,7 +65,6 @@ def test_sweep_over_epsilon_tabulates_each_run_at_its_own_epsilon(scenario):
         costs = fedkd.run(entry.trial.scenario).metrics.epsilon
         assert costs[["cross-entropy", "dp-fedavg"]].tolist() == pytest.approx([epsilon] * 2, 1e-3)
         assert costs["centralized"] == math.inf
-        assert read_run(entry.trial.scenario.folder()).best()[0] not in seeds[0].methods
     assert table.loc["feddf", math.inf].has_teachers
     assert ("centralized", math.inf) in table.index
     assert all((results.folder / f"privacy-utility.{kind}").is_file() for kind in ("png", "pdf"))

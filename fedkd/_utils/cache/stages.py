@@ -108,7 +108,6 @@ def _restore(entry: Path, folder: Path) -> dict[str, Any] | None:
             if found["key"] != entry.stem or archive.testzip():
                 raise ValueError("checksum mismatch")
             archive.extractall(folder, found["files"])
-        os.utime(entry)  # pruning goes by the last use
     except FileNotFoundError:
         return None
     except Exception as error:  # corrupt archives raise many different exception types

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import os
 import sqlite3
 import uuid
 import zlib
@@ -134,7 +133,7 @@ def read_results(file: Path, texts: Iterable[str]) -> dict[str, bytes]:
     by_hash = {_hash(text): text for text in texts}
     keys = iter(by_hash)
     try:
-        os.utime(file)  # pruning goes by the last use
+        file.stat()  # Connecting would create a missing file, which other users could then read.
         with closing(sqlite3.connect(file, timeout=_LOCK_TIMEOUT)) as database:
             while batch := list(islice(keys, _TEXTS_PER_QUERY)):
                 query = f"SELECT * FROM results WHERE text IN ({','.join('?' * len(batch))})"

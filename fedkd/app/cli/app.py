@@ -23,14 +23,12 @@ from fedkd._utils.garbage_collection import tune_gc
 from fedkd._utils.logs import configure_logging
 from fedkd._utils.progress import LogFunction, disable_progress, spinner
 from fedkd.app.cli.arguments import MethodName, Overrides, Quiet, RunPath, ScenarioFile, StudentPath
-from fedkd.app.cli.cache import cache
 from fedkd.app.cli.catalog import datasets, scenarios
 from fedkd.app.cli.deploy import app as deploy_app
 from fedkd.app.cli.deploy import check_directory
 from fedkd.app.cli.export import export
 from fedkd.app.cli.groups import MainCommands
 from fedkd.app.cli.init import init
-from fedkd.app.cli.listing import list_results, show
 from fedkd.app.cli.students import calibrate, personalize
 from fedkd.app.cli.sweep import sweep
 from fedkd.errors import ArgumentError, FedkdError, Notice
@@ -315,34 +313,20 @@ def ledger(
 
 
 @app.command()
-def schema(
-    key: Annotated[
-        str | None, typer.Argument(help="Key or table, such as labels.geometry or method.knot.")
-    ] = None,
-    *,
-    as_json: Annotated[bool, typer.Option("--json", help="Print JSON Schema for editors.")] = False,
-) -> None:
-    """List the keys of a scenario with their defaults, or explain one of them."""
-    from fedkd.app.cli.schema import explain_key, json_schema, scenario_lines
+def schema() -> None:
+    """Print the JSON Schema of scenario files, for completion and validation in an editor."""
+    from fedkd.app.cli.schema import json_schema
 
-    if as_json:
-        typer.echo(json.dumps(json_schema(), indent=1, ensure_ascii=False))
-    elif key is None:
-        typer.echo("\n".join(scenario_lines()))
-    else:
-        typer.echo("\n".join(explain_key(key)))
+    typer.echo(json.dumps(json_schema(), indent=1, ensure_ascii=False))
 
 
 app.command()(init)
 app.command()(scenarios)
 app.command()(datasets)
-app.command("list")(list_results)
-app.command()(show)
 app.command()(calibrate)
 app.command()(personalize)
 app.command()(export)
 app.command()(sweep)
-app.command()(cache)
 
 
 def main() -> None:

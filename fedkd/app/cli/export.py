@@ -1,4 +1,4 @@
-"""``fedkd export``: export a run's metrics or a trained student."""
+"""``fedkd export``: export a trained student or a job."""
 
 from __future__ import annotations
 
@@ -8,9 +8,7 @@ from typing import Annotated
 import typer
 
 from fedkd.app.cli.arguments import MethodName, Overrides, StudentPath, ask
-from fedkd.errors import ArgumentError, DataError, ScenarioError
-
-_FORMATS = ("svg", "pdf")
+from fedkd.errors import ArgumentError, ScenarioError
 
 
 def export(
@@ -19,7 +17,6 @@ def export(
         Path | None, typer.Argument(help="Output path. Defaults to a path in or next to RUN.")
     ] = None,
     *,
-    to: Annotated[str | None, typer.Option(help="Plot the metrics as svg or pdf.")] = None,
     onnx: Annotated[bool, typer.Option("--onnx", help="Export the student to ONNX.")] = False,
     method: MethodName = None,
     job: Annotated[
@@ -31,22 +28,17 @@ def export(
     ] = None,
     overrides: Overrides = None,
 ) -> None:
-    """Export a run's metrics as a plot, its student to ONNX, or its settings as a job."""
-    if job and (onnx or to or method):
-        raise ScenarioError("$key cannot be combined with --onnx, --to or --method.", key="--job")
+    """Export a run's student to ONNX, or its settings as a job."""
+    if job and (onnx or method):
+        raise ScenarioError("$key cannot be combined with --onnx or --method.", key="--job")
     if not job and (overrides or bounded is not None):
         raise ScenarioError("--set, --bounded and --unbounded need $key.", key="--job")
-    if onnx and to is not None:
-        raise ScenarioError("$key cannot be combined with --onnx.", key="--to", value=str(to))
-    if to is not None:
-        typer.echo(_export_metrics(folder, file, to))
-    elif job:
+    if job:
         _export_job(folder, file or Path("job"), bounded, overrides or [])
     elif onnx:
         typer.echo(_export_student(folder, file, method))
     else:
-        hint = f"Available formats: {', '.join(_FORMATS)}."
-        raise ScenarioError("Pass $key FORMAT, --onnx or --job.", key="--to", hint=hint)
+        raise ScenarioError("Pass $key or --job.", key="--onnx")
 
 
 def _export_job(folder: Path, target: Path, bounded: bool | None, overrides: list[str]) -> None:
@@ -83,33 +75,3 @@ def _export_student(folder: Path, file: Path | None, method: str | None) -> str:
         path = student if student.name else student.absolute()  # Path(".") has no name.
         target = file or path.with_name(f"{path.name}-onnx") / "model.onnx"
         return task_from_student(student).export_student(student, target)
-
-
-def _export_metrics(run_folder: Path, file: Path | None, to: str) -> str:
-    from fedkd._utils.files import check_writable
-    from fedkd.app.experiment.listing import is_running
-    from fedkd.app.experiment.results import open_results
-    from fedkd.app.report.export.figures import write_figure
-
-    if to not in _FORMATS:
-        raise ScenarioError(
-            f"$key must be {' or '.join(_FORMATS)}, but it is $value.",
-            key="--to",
-            value=to,
-            hint="For a table, read the run's summary.json, or call "
-            "`fedkd.run(SCENARIO).seed_metrics.to_csv(FILE)`, which reuses a finished run.",
-        )
-    if (run_folder / "fedkd.json").is_file():
-        message = "$value is a student directory, which has no metrics to export."
-        hint = "Pass the run directory, or use --onnx to export the student."
-        raise DataError(message, key="folder", value=str(run_folder), hint=hint)
-    with open_results(run_folder) as (task, folder):
-        if is_running(folder):
-            message = "The run $value is still in progress."
-            hint = "Wait for it to finish."
-            raise DataError(message, key="run", value=str(run_folder), hint=hint)
-        metrics = task.load_metrics(folder)
-    target = file or folder / f"metrics.{to}"
-    check_writable(target)
-    write_figure(metrics, target, to)
-    return f"metrics  {target}"

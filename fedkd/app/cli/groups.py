@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 from typer.core import TyperGroup
 
 _FORMER_COMMANDS = {
-    "compare": "`fedkd compare` was removed. `fedkd show RUN` prints a run's metrics, and "
+    "compare": "`fedkd compare` was removed. `fedkd report RUN` prints a run's metrics, and "
     "`fedkd sweep` compares settings. In Python, `fedkd.run(SCENARIO).seed_metrics` is a "
     "DataFrame with one row per model and seed.",
     "distill": "`fedkd distill` is now `fedkd redistill`, which trains new students from a "
@@ -48,8 +48,8 @@ class MainCommands(_GroupedCommands):
     FORMER = _FORMER_COMMANDS
     PANELS: ClassVar = {
         "Set up an experiment": ("init", "check", "schema", "scenarios", "datasets"),
-        "Train": ("run", "sweep", "redistill", "cache"),
-        "Read the results": ("list", "show", "report"),
+        "Train": ("run", "sweep", "redistill"),
+        "Read the results": ("report",),
         "Use a student": ("predict", "calibrate", "personalize", "export"),
         "Verify privacy": ("ledger", "audit"),
         "Run across organizations": ("deploy",),

@@ -8,7 +8,6 @@ import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from decimal import Decimal
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -19,9 +18,7 @@ from fedkd.errors import DataError, ScenarioError, rescope_error_key
 
 if TYPE_CHECKING:
     from fedkd.app.experiment.profile import Columns, DataProfile
-    from fedkd.app.experiment.scaffold import TeacherChoice, TransferChoice
     from fedkd.app.report.terminal.dry_run import DryRun
-    from fedkd.app.scenario.config import AnyScenario
     from fedkd.data.readers.sources import ResolvedSource
 
 _MAX_COLUMNS_LENGTH = 480
@@ -67,13 +64,6 @@ def init(
     backbone: Annotated[
         str | None, typer.Option(help="Frozen vision model, with which images need no public data.")
     ] = None,
-    teacher: Annotated[
-        list[str] | None,
-        typer.Option(
-            help="Classifier or predictions file to distill. Repeatable. With --label, "
-            "the data stays private; otherwise it is public and needs no labels."
-        ),
-    ] = None,
     topics: Annotated[
         int | None, typer.Option(min=2, help="Number of topics to find, instead of classifying.")
     ] = None,
@@ -85,6 +75,7 @@ def init(
     from fedkd.app.experiment.questions import NO_COLUMN
     from fedkd.app.experiment.scaffold import (
         TransferChoice,
+        default_num_clients,
         scaffold_scenario,
         scaffold_topics,
     )
@@ -94,7 +85,6 @@ def init(
     data, resolved, target = _find_paths(data, files or [], can_ask=can_ask)
     sources = [relative_path(source.spec, target.parent) for source in resolved]
     tables = {source.spec: read_columns(source) for source in resolved}
-    columns = tuple(dict.fromkeys(column for table in tables.values() for column in table))
     domain = domain or (NO_COLUMN if len(sources) > 1 else None)
     given = ColumnRoles(
         interview.to_column(text),
@@ -104,18 +94,14 @@ def init(
     )
     name = slugify(target.stem).lstrip("._-") or truncate_name("", target.stem)
     transfer = TransferChoice(public, public_samples, backbone)
-    for_labels = (order, bins, given.domain, given.group, transfer != TransferChoice())
     if topics:
-        _refuse_options("--topics", "--text, --label and --clients", (*for_labels, teacher))
+        if any((order, bins, given.domain, given.group, transfer != TransferChoice())):
+            message = (
+                "$key cannot be combined with options other than --text, --label and --clients."
+            )
+            raise ScenarioError(message, key="--topics")
         text = interview.choose_text(tables, given, can_ask=can_ask)
         _init_topics(scaffold_topics(name, sources, (text, label), topics, clients), target)
-        return
-    if teacher and not label:
-        _refuse_options("--teacher", "--text, unless you pass --label", (*for_labels, clients))
-        text = interview.choose_text(tables, given, can_ask=can_ask)
-        _init_unlabeled(
-            name, sources, text, teacher, target=target, unused=sorted({*columns} - {text})
-        )
         return
     roles, left_out, role_guesses = interview.choose_roles(
         tables, given, can_ask=can_ask, confirm=interactive
@@ -137,12 +123,12 @@ def init(
         elif test is not None and len(source.files["train"]) == 1:  # as in Kaggle's competitions
             sources[index] = relative_path(source.files["train"][0], target.parent)
             left_out[source.origin("test")] = "a test file without labels"
-    teachers = _match_teachers(teacher or [], profile, target.parent)
     if clients is None and profile.domain is None and len(sources) == 1:
-        clients = _choose_num_clients(profile, transfer, len(teachers), ask=interactive)
+        clients = default_num_clients(profile, transfer)
+        if interactive:
+            clients = int(typer.prompt("Number of clients", default=clients, type=int))
     with _drafted_schema(profile, parts, target) as (schema_file, has_violations):
-        scaffold = partial(
-            scaffold_scenario,
+        draft = scaffold_scenario(
             name,
             sources,
             profile,
@@ -152,51 +138,10 @@ def init(
             data_schema=schema_file.name if schema_file else None,
             repair_cells=has_violations,
         )
-        draft = scaffold(teachers=teachers)
-        # Until the user has matched a teacher's classes, only the rest can be verified.
-        plan = _plan_draft(scaffold() if any(t.needs_editing for t in teachers) else draft, target)
-    _print_summary(data, profile, plan, left_out, positions=positions, teachers=teachers)
+        plan = _plan_draft(draft, target)
+    _print_summary(data, profile, plan, left_out, positions=positions)
     _print_guesses([*role_guesses, *bin_guesses, *order_guesses], schema_file, parts)
     _write_scenario(target, draft, plan, schema_file)
-
-
-def _refuse_options(option: str, allowed: str, others: Sequence[object]) -> None:
-    if any(others):
-        raise ScenarioError(
-            f"$key cannot be combined with options other than {allowed}.", key=option
-        )
-
-
-def _choose_num_clients(
-    profile: DataProfile, transfer: TransferChoice, num_teachers: int, *, ask: bool
-) -> int:
-    from fedkd.app.experiment.scaffold import default_num_clients
-
-    if num_teachers > 1:
-        return num_teachers
-    default = default_num_clients(profile, transfer)
-    return int(typer.prompt("Number of clients", default=default, type=int)) if ask else default
-
-
-def _match_teachers(
-    names: Sequence[str], profile: DataProfile, folder: Path
-) -> list[TeacherChoice]:
-    """Load each classifier of ``--teacher``, and match its classes to those of labeled texts."""
-    from fedkd.app.experiment.scaffold import TeacherChoice
-
-    if not names:
-        return []
-    if not profile.text:
-        raise ScenarioError("$key only applies to single texts.", key="--teacher")
-    from fedkd.app.tasks.classification.unlabeled import read_class_names
-    from fedkd.models.teachers.frozen import FrozenTeacher
-
-    choices = []
-    for name in names:
-        own = read_class_names(FrozenTeacher(name=name), ["a text"])
-        path = relative_path(name, folder) if Path(name).exists() else name
-        choices.append(TeacherChoice.match(path, own, list(profile.class_counts)))
-    return choices
 
 
 def _init_topics(draft: str, target: Path) -> None:
@@ -205,54 +150,6 @@ def _init_topics(draft: str, target: Path) -> None:
     with rescope_error_key("data.text_column", "--text"):
         plan = _plan_draft(draft, target)
     print_text(f"documents {dict(plan.data)['documents']}")
-    _write_scenario(target, draft, plan)
-
-
-def _init_unlabeled(
-    name: str,
-    sources: list[str],
-    text: str,
-    teachers: list[str],
-    *,
-    target: Path,
-    unused: Sequence[str],
-) -> None:
-    from fedkd._utils.text import sanitize
-    from fedkd.app.experiment.scaffold import TeacherClasses, scaffold_unlabeled
-    from fedkd.app.report.terminal.table import print_text
-    from fedkd.app.scenario.config import Scenario
-    from fedkd.app.tasks.classification.unlabeled import probe_teachers
-    from fedkd.data.samples import format_truncated
-
-    teachers = [relative_path(t, target.parent) if Path(t).exists() else t for t in teachers]
-    draft = scaffold_unlabeled(name, sources, text, teachers, TeacherClasses())
-    with rescope_error_key("data.text_column", "--text"):
-        scenario = _parse_draft(draft, target)
-        assert isinstance(scenario, Scenario)  # This template has no [topics] table.
-        num_texts, class_names = probe_teachers(scenario)
-        classes = TeacherClasses.align(class_names)
-        draft = scaffold_unlabeled(name, sources, text, teachers, classes)
-        needs_editing = classes.unnamed or classes.are_unmatched
-        plan = None if needs_editing else _plan_draft(draft, target)
-    print_text(f"texts     {text}: {num_texts:,} distinct samples, which every client will see")
-    if unused:
-        columns = sanitize(format_truncated(unused))
-        print_text(f"left out  {columns} (without `--label`, `--teacher` uses no private data)")
-    if plan:
-        print_text(f"classes   {', '.join(plan.class_names)}")
-    for index, teacher in enumerate(teachers):
-        own = [classes.label_maps.get(index, {}).get(label, label) for label in class_names[index]]
-        if index in classes.unnamed:
-            print_text(f"to do     {teacher} has no class names. Fill in its `class_names`.")
-        elif classes.are_unmatched:
-            print_text(f"teacher   {teacher} has {sanitize(format_truncated(own))}")
-        elif missing := [label for label in classes.keep if label not in own]:
-            print_text(f"teacher   {teacher} lacks {sanitize(format_truncated(missing))}")
-    if classes.are_unmatched:
-        print_text(
-            "to do     The teachers' classes differ. Rename synonyms with each teacher's "
-            "`label_map`, or list all classes in `labels.keep`."
-        )
     _write_scenario(target, draft, plan)
 
 
@@ -313,19 +210,15 @@ def _find_paths(
         return data, resolve_sources([relative_path(path, Path()) for path in paths]), target
 
 
-def _parse_draft(draft: str, target: Path) -> AnyScenario:
-    from fedkd.app.scenario.load import parse_scenario
-
-    target.parent.mkdir(parents=True, exist_ok=True)  # or paths such as ../data.csv do not open
-    return parse_scenario(resolve_paths(tomllib.loads(draft), target.parent), str(target), draft)
-
-
 def _plan_draft(draft: str, target: Path) -> DryRun:
     """Plan the generated scenario to verify that it can run before writing it."""
+    from fedkd.app.scenario.load import parse_scenario
     from fedkd.app.tasks.task_type import make_plan
 
+    target.parent.mkdir(parents=True, exist_ok=True)  # or paths such as ../data.csv do not open
     try:
-        return make_plan(_parse_draft(draft, target))
+        values = resolve_paths(tomllib.loads(draft), target.parent)
+        return make_plan(parse_scenario(values, str(target), draft))
     except DataError as error:
         if (error.key or "").startswith("clients"):
             error.add_hint("To use fewer clients, pass `--clients N`.")
@@ -341,7 +234,6 @@ def _print_summary(
     left_out: Mapping[str, str],
     *,
     positions: Mapping[str, Decimal],
-    teachers: Sequence[TeacherChoice],
 ) -> None:
     from fedkd._utils.text import sanitize
     from fedkd.app.experiment.scaffold import describe_labels
@@ -375,9 +267,6 @@ def _print_summary(
     by = profile.domain or ("file" if by_file else "random split")
     print_text(f"clients   {len(clients)}, by {by}: {shown}")
     print_text(f"transfer  {_describe_transfer(plan)}")
-    for teacher in teachers:
-        if teacher.needs_editing:
-            print_text(f"to do     Map the classes of {teacher.name} where it says TODO.")
 
 
 def _print_guesses(guesses: list[str], schema_file: Path | None, tables: Sequence[Columns]) -> None:
@@ -407,7 +296,7 @@ def _describe_transfer(plan: DryRun) -> str:
 
 
 def _write_scenario(
-    target: Path, draft: str, plan: DryRun | None, data_schema: Path | None = None
+    target: Path, draft: str, plan: DryRun, data_schema: Path | None = None
 ) -> None:
     """Save the scenario with its editor schema, and print its warnings and the next steps."""
     from fedkd._utils.files import write_json, write_text
@@ -417,7 +306,7 @@ def _write_scenario(
 
     write_text(target, draft)
     write_json(target.with_name(SCHEMA_FILE), json_schema())
-    for warning in plan.warnings if plan else ():
+    for warning in plan.warnings:
         print_text(f"warning   {warning}")
     if data_schema is not None:
         print_text(

@@ -284,7 +284,7 @@ def profile_sources(
         flags = [flag for flag in ("--text", "--label") if options[flag] is None]
         message = f"Cannot tell which columns of {origin} to use: {', '.join(columns)}."
         hint = f"Pass `{' COLUMN '.join(flags)} COLUMN`."
-        hint += " To distill a pretrained model on unlabeled texts, pass `--teacher NAME`."
+        hint += " To distill a pretrained model on unlabeled texts, see docs/teachers.md."
         raise DataError(message, key=flags[0], code="undetected_column", hint=hint)
     names = ColumnNames(roles.text, roles.label, roles.domain, on_bad_rows="drop")
     names = replace(names, group=roles.group, bins=bins.edges if bins else None)

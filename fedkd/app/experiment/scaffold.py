@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from decimal import Decimal
 
 from fedkd._utils.text import sanitize
@@ -13,15 +13,11 @@ from fedkd.app.experiment.profile import Columns, DataProfile
 from fedkd.app.report.parts import render_template
 from fedkd.data.bins import bin_names
 from fedkd.data.readers.cleaning import sort_class_names
-from fedkd.data.readers.tables import SUFFIXES
 from fedkd.data.schema import DataSchema, apply_schema, draft_schema
 from fedkd.data.types.image import Images
-from fedkd.errors import ScenarioError
-from fedkd.models.teachers.class_names import are_placeholders, match_spellings
 
 SCHEMA_FILE = "fedkd-schema.json"
 DEFAULT_NUM_CLIENTS = 4
-FINE_TUNED_STUDENT = "sentence-transformers/all-MiniLM-L6-v2"
 _MAX_PUBLIC = 2000
 _SMALL_DATASET_SIZE = 1000
 _MAX_SHOWN = 10
@@ -49,35 +45,6 @@ class TransferChoice:
         """Return whether there is neither public data nor a generator for these inputs."""
         has_generator = profile.inputs.name in ("text", "table") or self.backbone
         return not (self.source or self.num_disclosed or has_generator)
-
-
-@dataclass(frozen=True)
-class TeacherChoice:
-    """A pretrained classifier that predicts for a client with labeled data.
-
-    Attributes:
-        name: Its Hub ID, or its path relative to the scenario file.
-        label_map: The renaming of those classes that the data spells differently.
-        unmatched: Its other classes that the data lacks. Only the user can map them.
-        is_unnamed: Whether only the user can name its classes.
-    """
-
-    name: str
-    label_map: Mapping[str, str]
-    unmatched: tuple[str, ...]
-    is_unnamed: bool
-
-    @classmethod
-    def match(cls, name: str, own: Sequence[str], class_names: Sequence[str]) -> TeacherChoice:
-        """Match a classifier's ``own`` classes, if it names any, to those of the data."""
-        label_map = match_spellings(own, class_names)
-        unmatched = tuple(label for label in own if label_map.get(label, label) not in class_names)
-        return cls(name, label_map, unmatched, is_unnamed=not own)
-
-    @property
-    def needs_editing(self) -> bool:
-        """Whether the scenario cannot run before the user completes this teacher's classes."""
-        return self.is_unnamed or bool(self.unmatched)
 
 
 def draft_data_schema(
@@ -111,7 +78,6 @@ def scaffold_scenario(
     transfer: TransferChoice,
     data_schema: str | None = None,
     repair_cells: bool = False,
-    teachers: Sequence[TeacherChoice] = (),
 ) -> str:
     """Return a commented TOML scenario for one dataset, or for one dataset per client.
 
@@ -124,18 +90,10 @@ def scaffold_scenario(
         transfer: Where the transfer set comes from.
         data_schema: Name of the drafted schema file beside the scenario, if there is one.
         repair_cells: Whether the data has cells that violate that schema.
-        teachers: Pretrained teachers: one for all clients, or one each. By default, they train.
-
-    Raises:
-        ScenarioError: If there are several teachers, but not as many clients.
     """
     by_source = len(sources) > 1 and not profile.domain and num_clients in (None, len(sources))
     num_clients = num_clients or default_num_clients(profile, transfer)
     num_clients = len(sources) if by_source else num_clients
-    if len(teachers) not in (0, 1, num_clients):
-        message = f"$key is given $value times, but there are {num_clients} clients."
-        hint = "Pass one teacher for all clients or one for each, or set `--clients`."
-        raise ScenarioError(message, key="--teacher", value=len(teachers), hint=hint)
     client_size = _num_private(profile, transfer) / num_clients
     is_binned_table = profile.bins is not None and profile.inputs.name == "table"
     return render_template(
@@ -155,77 +113,8 @@ def scaffold_scenario(
         num_clients=num_clients,
         linear_teacher=is_binned_table and client_size < _MIN_SIZE_FOR_BINNED_MLP,
         transfer=transfer,
-        teachers=teachers,
-        fine_tuned_student=FINE_TUNED_STUDENT,
         quote=_quote,
         comment=_comment,
-    )
-
-
-@dataclass(frozen=True)
-class TeacherClasses:
-    """The settings that align the classes of several pretrained teachers.
-
-    Attributes:
-        keep: All classes, if some teacher lacks one, and otherwise empty.
-        label_maps: The renaming of each teacher that spells some class differently, by index.
-        unnamed: Indices of the teachers whose classes only the user can name.
-        are_unmatched: Whether no teacher has all classes. They may then be synonyms, or not.
-    """
-
-    keep: tuple[str, ...] = ()
-    label_maps: Mapping[int, Mapping[str, str]] = field(default_factory=dict)
-    unnamed: tuple[int, ...] = ()
-    are_unmatched: bool = False
-
-    @classmethod
-    def align(cls, class_names: Sequence[Sequence[str]]) -> TeacherClasses:
-        """Match the teachers' classes by name, using the first spelling of each.
-
-        Args:
-            class_names: Each teacher's classes in output order, or empty if it has no names.
-        """
-        if all(class_names) and len(set(map(frozenset, class_names))) == 1:
-            return cls()
-        unnamed = tuple(i for i, names in enumerate(class_names) if are_placeholders(names))
-        classes: list[str] = []
-        label_maps = {}
-        sizes = set()
-        for index, names in enumerate(class_names):
-            if index in unnamed:
-                continue
-            if label_map := match_spellings(names, classes):
-                label_maps[index] = label_map
-            mapped = dict.fromkeys(label_map.get(name, name) for name in names)
-            classes += [name for name in mapped if name not in classes]
-            sizes.add(len(mapped))
-        are_unmatched = max(sizes, default=0) < len(classes)
-        keep = tuple(classes) if len(sizes) > 1 and not are_unmatched else ()
-        return cls(keep, label_maps, unnamed, are_unmatched)
-
-
-def scaffold_unlabeled(
-    name: str, sources: list[str], text_column: str, teachers: list[str], classes: TeacherClasses
-) -> str:
-    """Return a TOML scenario that distills pretrained models or files of their predictions.
-
-    Args:
-        name: Name of the scenario.
-        sources: Unlabeled datasets, as names or as paths relative to the scenario file.
-        text_column: Name of their text column.
-        teachers: One pretrained model or file of predictions per client.
-        classes: How their classes are aligned.
-    """
-    return render_template(
-        "unlabeled.toml.jinja",
-        schema_file=SCHEMA_FILE,
-        name=name,
-        sources=map(_quote, sources),
-        text_column=text_column,
-        teachers=teachers,
-        classes=classes,
-        suffixes=SUFFIXES,
-        quote=_quote,
     )
 
 

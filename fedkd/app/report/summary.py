@@ -137,15 +137,6 @@ class Summary:
         return [row for row in self.methods if row.is_method]
 
     @property
-    def best(self) -> SummaryRow | None:
-        """The method with the best mean of the primary metric."""
-        metric = self.primary_metric
-        means = [(row.mean(metric), row) for row in self.students]
-        ranked = [(mean, row) for mean, row in means if mean is not None]
-        choose = max if self.titles[self.primary_metric].higher_is_better else min
-        return choose(ranked, key=lambda pair: pair[0])[1] if ranked else None
-
-    @property
     def methods_in_order(self) -> tuple[SummaryRow, ...]:
         """Each method's row, followed by that of the baseline temperature-scaled to its entropy."""
         ordered: list[SummaryRow] = []

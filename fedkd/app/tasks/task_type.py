@@ -102,9 +102,6 @@ class TaskType(Protocol[ScenarioT]):
     def load_metrics(self, folder: Path) -> Summary:
         """Summarize the metrics of completed seeds, or raise ``DataError`` if there are none."""
 
-    def headline(self, summary: Summary) -> Sequence[str]:
-        """Summarize a run's results in a few sentences for the top of its report."""
-
     def load_student(self, folder: Path) -> Student:
         """Load a saved student for inference."""
 

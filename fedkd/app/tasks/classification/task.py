@@ -22,7 +22,7 @@ from fedkd.app.report.summary import (
     Summary,
     summarize,
 )
-from fedkd.app.report.summary_text import headline, print_results
+from fedkd.app.report.summary_text import print_results
 from fedkd.app.scenario.compatibility import check_conflicts
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.experiments import renumber_methods
@@ -65,7 +65,6 @@ class ClassificationTask:
     server_setup = staticmethod(server_setup)
     client_setup = staticmethod(ClassifierClientSetup)
     print_table = staticmethod(print_results)
-    headline = staticmethod(headline)
 
     def check(self, scenario: Scenario, *, deployed: bool = False) -> None:
         """Validate the methods, the models and their combination without loading any data."""

@@ -104,16 +104,7 @@ def check_classes(classes: tuple[str, ...]) -> tuple[str, ...]:
     return classes
 
 
-def probe_teachers(scenario: Scenario) -> tuple[int, list[tuple[str, ...]]]:
-    """Return the number of unlabeled texts, and the class names of each pretrained classifier."""
-    transfer, _ = load_transfer_set(scenario.data, scenario.seeds[0])
-    teachers = parse_teachers(scenario.teacher, numbered_clients(scenario.clients.count))
-    inputs = transfer.inputs[:NUM_PROBE_TEXTS]
-    names = [read_class_names(t, inputs) for t in teachers if isinstance(t, LabelMappedTeacher)]
-    return len(transfer), names
-
-
-def read_class_names(teacher: LabelMappedTeacher, inputs: Sequence[Any]) -> tuple[str, ...]:
+def _read_class_names(teacher: LabelMappedTeacher, inputs: Sequence[Any]) -> tuple[str, ...]:
     """Return a teacher's class names before ``label_map``, or () if its outputs have none."""
     with rescope_error_key("model", "teacher"), model_errors(teacher):
         return tuple(teacher.class_names or teacher.predict_raw(inputs)[0] or ())
@@ -124,7 +115,7 @@ def _infer_classes(teachers: Sequence[ModelConfig], inputs: Sequence[Any]) -> tu
     found = []
     for teacher in teachers:
         if isinstance(teacher, LabelMappedTeacher):
-            names = read_class_names(teacher, inputs)
+            names = _read_class_names(teacher, inputs)
             if not names:
                 message = "The teacher's outputs have no names. List them in order in $key."
                 raise ModelError(message, key="teacher.class_names")

@@ -60,22 +60,11 @@ class TaskWithoutStudent(ClassificationTask):
         replace(result, methods=dict.fromkeys(result.methods, row)).write()
 
     @staticmethod
-    def headline(summary: Summary) -> tuple[str, ...]:
-        """Say what the run's result is."""
-        text = f"{summary.baseline!r} has no global student. Its result is each seed's arrays.npz"
-        if not summary.methods[0].clients:
-            return (f"{text}, and any models stay with their clients.",)
-        return (
-            f"{text}, and the models in clients/*/model.",
-            "Each is scored on its client's test data (own acc), and on that of all clients (acc).",
-        )
-
-    @staticmethod
     def print_table(folder: Path) -> None:
         """Print each client's scores, traffic and privacy cost."""
         results = load_results(folder)
         print_table(*_client_table(results))
-        headline = TaskWithoutStudent.headline(_summarize(results))
+        headline = _headline(_summarize(results))
         print_notes("", *headline, *describe_leakage(results))
 
     def load_metrics(self, folder: Path) -> Summary:
@@ -95,13 +84,24 @@ class TaskWithoutStudent(ClassificationTask):
             "pages/without_student.html",
             results,
             title=summary.scenario,
-            lead=self.headline(summary),
+            lead=_headline(summary),
             leakage=describe_leakage(results),
             facts=[describe_seeds(results)],
             clients=_client_table(results),
             arrays=[(name, a.shape) for name, a in read_arrays(results[0].folder.arrays).items()],
         )
         return write_page(folder, page)
+
+
+def _headline(summary: Summary) -> tuple[str, ...]:
+    """Say what the run's result is."""
+    text = f"{summary.baseline!r} has no global student. Its result is each seed's arrays.npz"
+    if not summary.methods[0].clients:
+        return (f"{text}, and any models stay with their clients.",)
+    return (
+        f"{text}, and the models in clients/*/model.",
+        "Each is scored on its client's test data (own acc), and on that of all clients (acc).",
+    )
 
 
 def _summarize(results: Sequence[SeedResult]) -> Summary:

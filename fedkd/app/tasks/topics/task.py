@@ -15,7 +15,6 @@ from fedkd.app.tasks.topics.dry_run import dry_run
 from fedkd.app.tasks.topics.prepare import input_hashes, prepare
 from fedkd.app.tasks.topics.report.summary import (
     TOPIC_METRIC_SPECS,
-    headline,
     print_topic_table,
     summarize_topics,
 )
@@ -39,7 +38,6 @@ class TopicTask:
     selection_metrics = staticmethod(selection.selection_metrics)
     evaluate = staticmethod(selection.evaluate_students)
     load_student = staticmethod(predict.load_predictor)
-    headline = staticmethod(headline)
     server_setup = staticmethod(deployment.server_setup)
     client_setup = staticmethod(deployment.TopicClientSetup)
 
