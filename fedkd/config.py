@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Annotated, Any, ClassVar, Self, TypeVar, get_args
+from typing import Annotated, Any, Self, TypeVar, get_args
 
 from pydantic import (
     BaseModel,
@@ -12,7 +12,6 @@ from pydantic import (
     StrictInt,
     ValidationInfo,
     field_validator,
-    model_validator,
 )
 from pydantic.fields import FieldInfo
 
@@ -26,14 +25,9 @@ ClientKeys = tuple[StrictInt | str, ...]  # client indices or names
 
 
 class BaseConfig(BaseModel):
-    """Immutable configuration that rejects unknown keys.
-
-    Attributes:
-        removed: What to do instead of each removed key, or of a value written as "key=value".
-    """
+    """Immutable configuration that rejects unknown keys."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, populate_by_name=True, strict=False)
-    removed: ClassVar[Mapping[str, str]] = {}
 
     @classmethod
     def from_base(cls, table: BaseConfig | None) -> Self:
@@ -41,19 +35,6 @@ class BaseConfig(BaseModel):
         if isinstance(table, cls):
             return table
         return cls(**table.model_dump(by_alias=True, exclude_unset=True) if table else {})
-
-    @model_validator(mode="before")
-    @classmethod
-    def _reject_removed(cls, table: Any) -> Any:
-        if not (cls.removed and isinstance(table, Mapping)):
-            return table
-        for key, value in table.items():
-            for entry, subject in ((key, "$key"), (f"{key}={value}", "$key = $value")):
-                if entry in cls.removed:
-                    message = f"{subject} was removed."
-                    hint = cls.removed[entry]
-                    raise ScenarioError(message, key=key, value=value, code="removed", hint=hint)
-        return table
 
     @field_validator("*", mode="before")
     @classmethod

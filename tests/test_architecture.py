@@ -105,7 +105,7 @@ RUNTIME = ("clients/", "server/", "fedkd/federation/", "fedkd/app/deploy/")
 HOMONYMS = {
     ("fedkd/federation/privacy/mechanisms/pate.py", "votes"),  # those of PATE's teachers
     ("fedkd/federation/releases/generators.py", "votes"),  # a person's, among the classes
-    ("fedkd/federation/rounds.py", "consensus"),  # a removed key
+    ("fedkd/federation/rounds.py", "consensus"),  # the shared soft labels
     # A statistic, whose name is in policies and ledgers.
     ("fedkd/federation/releases/__init__.py", "topic words"),
     ("fedkd/federation/releases/topic_statistics.py", "topic words"),

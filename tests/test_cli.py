@@ -288,7 +288,7 @@ def test_unwritable_output_directory_is_rejected(tmp_path):
 def test_url_as_output_directory_is_rejected_before_anything_is_written(url, tmp_path):
     (tmp_path / "tiny.toml").write_text(SCENARIO)
     for command in (["check"], ["run"], ["sweep", "--grid", "student.epochs=[1]"]):
-        with raises(ScenarioError, key="run.output_dir", value=url, code="removed"):
+        with raises(ScenarioError, key="run.output_dir", value=url, code="invalid_value"):
             run_cli(*command, "tiny.toml", "--set", f"run.output_dir={url}", cwd=tmp_path)
     assert [file.name for file in tmp_path.iterdir()] == ["tiny.toml"]
 

@@ -13,7 +13,7 @@ import sys
 import traceback
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import cache, lru_cache
 from importlib import metadata
 from pathlib import Path
@@ -53,14 +53,12 @@ class Registry(Generic[T]):
         base: Base class of all registered classes.
         builtin_paths: The ``"module:Class"`` path of each built-in class, by name.
         key: Field that declares the name, as in ``name: Literal["majority"] = "majority"``.
-        hints: Advice for names that are no longer built in.
     """
 
     package: str
     base: type[T]
     builtin_paths: Mapping[str, str]
     key: str = "name"
-    hints: Mapping[str, str] = field(default_factory=dict)
 
     def find(self, name: str) -> type[T] | None:
         """Return the class registered under ``name``, or None if there is none.
@@ -95,7 +93,7 @@ class Registry(Generic[T]):
         kind = self.find(name)
         if kind is None:
             noun = self.package.rpartition(".")[2].removesuffix("s")
-            suggestion = None if name in self.hints else suggest(name, self.names())
+            suggestion = suggest(name, self.names())
             hint = f"Available {noun}s: {', '.join(self.names())}."
             if not suggestion:
                 hint += f" For your own, list its file in `plugins` and set its `{self.key}` field."
@@ -105,7 +103,7 @@ class Registry(Generic[T]):
                 value=name,
                 code="unknown_name",
                 suggestion=suggestion,
-                hint=self.hints.get(name, hint),
+                hint=hint,
             )
         return kind
 

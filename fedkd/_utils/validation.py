@@ -157,13 +157,16 @@ def _missing_key(key: str, values: Any, table: type[BaseModel] | None) -> Scenar
 
 def _unknown_key(key: str, value: object, valid_keys: Sequence[str]) -> ScenarioError:
     suggestion = suggest(key.rpartition(".")[2], valid_keys)
+    hint = "If an earlier version of fedkd accepted it, see CHANGELOG.md."
+    if valid_keys and not suggestion:
+        hint += f" Valid keys are: {', '.join(valid_keys)}."
     return ScenarioError(
         "Unknown key $key.",
         key=key,
         value=value,
         code="unknown_key",
         suggestion=suggestion,
-        hint=f"Valid keys are: {', '.join(valid_keys)}." if valid_keys and not suggestion else None,
+        hint=hint,
     )
 
 

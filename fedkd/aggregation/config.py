@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, Literal
 
 from pydantic import Field
 
@@ -25,13 +24,6 @@ class AggregationConfig(BaseAggregationConfig):
 
     A ``[[method]]`` can override these settings in a nested ``aggregation`` table.
     """
-
-    removed: ClassVar[Mapping[str, str]] = {
-        "prior_correction=bias": "Use the default, 'mean-prediction'.",
-        "robust=trimmed-mean": "Use 'agreement' or 'median'.",
-        "robust=geometric-median": "Use 'agreement' or 'median'.",
-        "robust=expguard": "Use 'agreement', which also reweights the teachers.",
-    }
 
     prior_correction: Literal["none", "mean-prediction"] = Field(
         "mean-prediction",

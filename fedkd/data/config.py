@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from itertools import pairwise
-from typing import Annotated, Any, ClassVar, Literal, Self
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, Field, FiniteFloat, model_validator
 
@@ -28,10 +28,6 @@ DEFAULT_TEST_SIZE = 0.2
 
 class BaseTransferConfig(BaseConfig):
     """The unlabeled transfer set on which teachers are queried: public or synthetic samples."""
-
-    removed: ClassVar[Mapping[str, str]] = {
-        "num_selected": "Delete the key. To limit the number of samples, set `max_samples`.",
-    }
 
     from_: str | None = Field(
         None,
@@ -60,12 +56,6 @@ class BaseTransferConfig(BaseConfig):
 
 class TransferConfig(BaseTransferConfig):
     """The unlabeled samples on which classifiers are queried: public or synthetic ones."""
-
-    removed: ClassVar[Mapping[str, str]] = {
-        "use_as_teacher": "Delete the key: the clients' validation now weighs the generator's "
-        "classifier against the teachers. For the teachers alone, set `rounds.protocol = "
-        "'one-shot'`.",
-    }
 
     generator: str | None = Field(
         None,

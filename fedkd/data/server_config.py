@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import ClassVar
-
 from pydantic import Field
 
 from fedkd.config import BaseConfig, PositiveInt
@@ -20,13 +17,6 @@ class ServerConfig(BaseConfig):
 
     In the KNOT paper, this model initializes the student and acts as an additional teacher.
     """
-
-    removed: ClassVar[Mapping[str, str]] = {
-        "validation_fraction": "A quarter of the server's data is held out, or all of it with "
-        "`server.model_path`.",
-        "select_on_validation": "Students stop early on held-out soft labels. To select settings"
-        " on the server's data, set `sweep.objective = 'server/nll'`.",
-    }
 
     from_: str = Field("train", alias="from", description="Dataset split for the server's data.")
     source: str | None = Field(

@@ -55,9 +55,6 @@ def parse_method(
         kind, settings = _method_class(method)
         valid = {*kind.model_fields, *AggregationConfig.model_fields}
         for key in options:
-            if key in ("rounds", "follow_up"):
-                hint = "To query clients, use `fedkd.flower.run_server`. LELP takes `embeddings`."
-                raise ArgumentTypeError("$key was removed.", key=key, code="removed", hint=hint)
             if key not in valid:
                 message = f"$key is not an argument of `distill` or an option of {kind.__name__}."
                 suggestion = suggest(key, [*sorted(valid), *other_names])

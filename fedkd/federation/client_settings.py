@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, ClassVar
+from typing import Annotated
 
 from pydantic import Field
 
@@ -57,11 +57,6 @@ class ServiceSettings(BaseConfig):
 
 class ClientSettings(ServiceSettings):
     """Configuration of one client in a deployment."""
-
-    removed: ClassVar[Mapping[str, str]] = {
-        "adversary": "Delete the table. To simulate an attack, add [[adversary]] to a scenario "
-        "and use `fedkd run`.",
-    }
 
     name: ClientName
     server: str = Field(description="Address of the server, as HOST:PORT.")

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Annotated, ClassVar, Literal, get_args
+from typing import Annotated, Literal, get_args
 
 from pydantic import Field
 
@@ -19,12 +18,6 @@ _DEFAULT_STAGES: tuple[FaultStage, ...] = ("describe", "train", "predict", "bias
 
 class FaultsConfig(BaseConfig):
     """Random faults injected into the replies of simulated clients."""
-
-    removed: ClassVar[Mapping[str, str]] = {
-        "seed": "Faults follow the run's seed. List several in `seeds`.",
-        "delay": "Delete the key. A delay takes half a second; lower `run.timeout` to make it "
-        "fail.",
-    }
 
     rate: Annotated[float, Field(ge=0, le=1)] = Field(
         0.0, description="Probability of injecting a fault into a client's reply."

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Annotated, ClassVar, Self
+from collections.abc import Sequence
+from typing import Annotated, Self
 
 from pydantic import Field, model_validator
 
@@ -21,15 +21,6 @@ class BaseRoundsConfig(BaseConfig):
     The aggregate sent to clients consists of soft labels for transfer samples or, for topic models,
     the first student's topics. Clients send the same kind of data as in the first round.
     """
-
-    removed: ClassVar[Mapping[str, str]] = dict.fromkeys(
-        ("consensus", "uniformity_weight"),
-        "Delete the key: all clients train on the same consensus. To adapt the student to one "
-        "client, run `fedkd personalize`.",
-    ) | {
-        "early_stopping": "Set `rounds.patience`, for example to 1. The task determines the "
-        "metric.",
-    }
 
     count: PositiveInt = Field(3, description="Number of communication rounds.")
     clients_per_round: Annotated[int, Field(ge=1, strict=True)] | None = Field(
@@ -72,11 +63,6 @@ class BaseRoundsConfig(BaseConfig):
 
 class RoundsConfig(BaseRoundsConfig):
     """The number of rounds, their queries, and the local training between them."""
-
-    removed: ClassVar[Mapping[str, str]] = {
-        **BaseRoundsConfig.removed,
-        "private_training": "For 'first-round', set `rounds.revisit_epochs = 0`.",
-    }
 
     count: PositiveInt = Field(
         DEFAULT_NUM_ROUNDS, description="Largest number of rounds in which teachers predict."

@@ -9,19 +9,3 @@ from fedkd.flower.node import Node
 from fedkd.flower.server import run_server
 
 __all__ = ["Node", "client_app", "run_server"]
-
-_REPLACEMENTS = {
-    "DistillationStrategy": "run_server",
-    "AnchoredNode": "Node",
-    "reply_to_follow_up": "client_app",
-    "reply_with_predictions": "client_app",
-    "reply_with_statistics": "client_app",
-    "sample_transfer_set": "client_app",
-}
-
-
-def __getattr__(name: str) -> object:
-    """Name the replacement of a removed class or function."""
-    if name in _REPLACEMENTS:
-        raise ImportError(f"`{name}` was removed. Use `fedkd.flower.{_REPLACEMENTS[name]}`.")
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -27,11 +27,6 @@ METHODS = Registry(
         "lelp": "fedkd.methods.lelp:LELP",
         "symmetric-kl": "fedkd.methods.baselines:SymmetricKL",
     },
-    hints=dict.fromkeys(
-        ("crd", "dist", "dkd", "fitnet", "rkd", "vid"),
-        "It is now a plugin. Copy examples/extra_methods.py from fedkd's repository, and list the "
-        "file in `plugins`.",
-    ),
 )
 
 

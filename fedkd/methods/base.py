@@ -42,7 +42,7 @@ To add a method, subclass :class:`Method`. For example, save this as ``majority.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 
@@ -140,15 +140,6 @@ class Requirements:
 
 class Method(BaseConfig):
     """A distillation method. Its fields are the keys of a scenario's ``[[method]]`` table."""
-
-    removed: ClassVar[Mapping[str, str]] = dict.fromkeys(
-        ("weights=confidence", "weights=entropy", "weights=variance"),
-        "Use 'norm', which also favors confident predictions, or the default, 'size'.",
-    ) | dict.fromkeys(
-        ("calibration=full", "calibration=intercepts"),
-        "Use 'auto'. A temperature is only fitted to labels: the clients' held-out samples, the "
-        "[server] data, or those that you pass to `fedkd calibrate`.",
-    )
 
     name: str
     weights: WeightingScheme = Field("size", description=WEIGHTS_DESCRIPTION)

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, Literal
 
 import torch
 from pydantic import Field
@@ -39,11 +38,6 @@ class SoftTargets(Targets):
 
 class ConsensusMethod(AveragingMethod):
     """Base class for methods that average the teachers into one distribution, the consensus p̄."""
-
-    removed: ClassVar[Mapping[str, str]] = {
-        **AveragingMethod.removed,
-        "class_targets": "This method averages probabilities. To average logits, use 'feddf'.",
-    }
 
     @property
     def requirements(self) -> Requirements:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from tempfile import TemporaryFile
 from typing import Annotated, ClassVar, Literal, Self
@@ -98,13 +98,6 @@ class KNOT(Method, TunableMixin):
     """
 
     quick_tuning: ClassVar[bool] = True
-    removed: ClassVar[Mapping[str, str]] = {
-        **Method.removed,
-        "solver=geomloss_compat": "It did not converge. Use the default, 'auto'.",
-        "debias": "Delete the key. For a loss without entropic bias, set `solver = 'pot'`.",
-        "reach": "Delete the key. To limit the cost of distant classes, lower `labels.power`.",
-        "tolerance": "Delete the key. For an exact loss, set `solver = 'pot'`.",
-    }
 
     name: Literal["knot"] = "knot"
     objective: Literal["sum", "mixture", "barycenter"] = Field(

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import replace
 from itertools import product
-from typing import ClassVar, Literal, Self
+from typing import Literal, Self
 
 import numpy as np
 from pydantic import Field, model_validator
@@ -79,14 +78,6 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
     objective, the loss is that paper's τ² KL(softmax(z/τ) ‖ softmax(f/τ)) for any β. Changing the
     number of subclasses retrains all teachers, and it only beats LELP if real subclasses exist.
     """
-
-    removed: ClassVar[Mapping[str, str]] = {
-        **ConsensusMethod.removed,
-        "label_head": "Students sum their subclass outputs. For a separate class loss, set "
-        "`objective = 'decoupled'`.",
-        "subclass_weight": "Delete the key: the weight follows the teachers' confidence. In your"
-        " own training loop, `lelp_loss` still takes it.",
-    }
 
     name: Literal["lelp"] = "lelp"
     split_at: Literal["client", "server"] = Field(

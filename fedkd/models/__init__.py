@@ -51,10 +51,6 @@ MODELS = Registry(
         "transformer": "fedkd.models.hf.transformer:Transformer",
     },
     key="model",
-    hints={
-        "nli": "The NLI teacher was removed. Use 'prompt', or 'callable' with a function that runs "
-        "the zero-shot-classification pipeline of Transformers."
-    },
 )
 
 

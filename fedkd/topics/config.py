@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Annotated, ClassVar, Literal, Self
+from typing import Annotated, Literal, Self
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import Field, model_validator
 
 from fedkd.config import (
     BaseConfig,
@@ -43,8 +42,6 @@ _NEURAL_KEYS = (
 
 class TopicModelConfig(BaseConfig):
     """Topic model hyperparameters. Defaults differ between teachers and the student."""
-
-    removed: ClassVar[Mapping[str, str]] = {"patience": "Set `epochs` instead."}
 
     model: Literal["lda", "neural"] | None = Field(
         None,
@@ -126,10 +123,6 @@ class PreprocessingConfig(BaseConfig):
     have digits. OCTIS datasets and synthetic corpora are already preprocessed.
     """
 
-    removed: ClassVar[Mapping[str, str]] = {
-        "min_doc_length": "Empty documents are dropped. Filter short ones out of `data.source`.",
-    }
-
     min_df: _DocCount | _DocFraction = Field(
         5,
         description="Minimum document frequency of a word, as a count or a fraction such as 0.01.",
@@ -149,10 +142,6 @@ class PreprocessingConfig(BaseConfig):
 
 class VocabularyConfig(BaseConfig):
     """Construction of the vocabulary shared by the clients and the server."""
-
-    removed: ClassVar[Mapping[str, str]] = {
-        "max_df": "Use `topics.preprocessing.max_df` or `topics.preprocessing.stop_words`.",
-    }
 
     strategy: Literal["threshold", "union", "public"] = Field(
         "threshold",
@@ -190,11 +179,6 @@ class VocabularyConfig(BaseConfig):
 
 class TopicUploadConfig(BaseConfig):
     """The encoding of the word distributions that clients send for public documents."""
-
-    removed: ClassVar[Mapping[str, str]] = {
-        "encoding": "For 'dense', set `top_k = 'all'`.",
-        "num_posterior_samples": "Delete the key. Teachers average ten samples.",
-    }
 
     top_k: PositiveInt | Literal["all"] = Field(
         64,
@@ -243,16 +227,6 @@ class TopicsConfig(BaseConfig):
         description="Baseline topic models to train on the pooled documents of a simulation. "
         "Defaults to ['lda'] with word queries, and to none otherwise.",
     )
-
-    @field_validator("baselines", mode="before")
-    @classmethod
-    def _reject_removed_baselines(cls, names: object) -> object:
-        for name in names if isinstance(names, list | tuple) else ():
-            if name in ("prodlda", "neural-lda", "etm"):
-                message = "The baseline $value in $key was removed."
-                hint = "Use 'lda', or 'centralized-teacher' for a neural model on pooled documents."
-                raise ScenarioError(message, key="baselines", value=name, code="removed", hint=hint)
-        return names
 
     @property
     def queries_words(self) -> bool:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import ClassVar, Literal
+from collections.abc import Sequence
+from typing import Literal
 
 from pydantic import Field
 
@@ -31,11 +31,6 @@ class TopicQuery(BaseConfig):
 
 class TopicMethod(BaseConfig):
     """One student topic model. The keys from ``alpha`` on need ``topics.queries = "documents"``."""
-
-    removed: ClassVar[Mapping[str, str]] = {
-        "hidden_sizes": "Set `topics.student.hidden_sizes`, or compare several with `fedkd sweep`.",
-        "word_loss": "Delete the key. To emphasize the latent loss, raise `latent_weight`.",
-    }
 
     name: Literal["topics"] = "topics"
     display_name: str | None = Field(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from fedkd._utils.registry import parse_config
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.priors import (
     MAX_ACCURACY_DROP,
@@ -18,12 +17,10 @@ from fedkd.aggregation.priors import (
 )
 from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
-from fedkd.errors import ScenarioError
 from fedkd.methods import Requirements
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.transport.ground_cost import LabelSpace
 from server.classification.pipeline import apply_same_aggregation
-from tests.errors import raises
 
 CORRECTED = AggregationConfig(prior_correction="mean-prediction", prior_strength=1.0)
 SPACE: LabelSpace = build_label_space(LabelsConfig(), ("a", "b", "c"))
@@ -167,8 +164,3 @@ def test_cap_client_sizes_limits_each_client_weight(sizes, max_weight, expected)
     np.testing.assert_allclose(
         limited / limited.sum(), np.array(expected) / np.sum(expected), atol=1e-6
     )
-
-
-def test_removed_correction_from_bias_vectors_names_its_replacement() -> None:
-    with raises(ScenarioError, key="aggregation.prior_correction", code="removed"):
-        parse_config(AggregationConfig, {"prior_correction": "bias"}, "aggregation")

@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 
 from fedkd._utils.arrays import softmax
-from fedkd._utils.registry import parse_config
 from fedkd.aggregation import robust
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.means import mixture
@@ -19,8 +18,6 @@ from fedkd.aggregation.robust import (
     leave_one_out_influence,
     weighted_median,
 )
-from fedkd.errors import ScenarioError
-from tests.errors import raises
 
 RNG = np.random.default_rng(0)
 TRUTH = softmax(RNG.normal(size=(300, 4)) * 2)
@@ -79,12 +76,6 @@ def test_integer_weights_equal_repeated_teachers_in_any_order():
     once = weighted_median(np.tile([[3.0], [1.0], [2.0], [1.0]], (1, 40)), probs)
     repeated = probs[[2, 0, 0, 1, 3, 2, 0]]
     np.testing.assert_allclose(weighted_median(np.ones((7, 40)), repeated), once, atol=1e-6)
-
-
-@pytest.mark.parametrize("rule", ["trimmed-mean", "geometric-median", "expguard"])
-def test_removed_rule_names_its_replacement(rule):
-    with raises(ScenarioError, key="aggregation.robust", code="removed", mentions="agreement"):
-        parse_config(AggregationConfig, {"robust": rule}, "aggregation")
 
 
 def test_equally_accurate_teachers_are_not_outliers(make_predictions):

@@ -63,11 +63,6 @@ def test_transfer_set_is_augmented_only_on_request(model, transfer, expected):
     assert augment(config, 10).num_augmented == expected
 
 
-def test_removed_pool_selection_is_refused():
-    with raises(ScenarioError, key="data.transfer.num_selected", value=5, mentions="max_samples"):
-        scenario(transfer={"num_selected": 5})
-
-
 def test_subsampled_rounds_are_refused():
     with raises(ScenarioError, key="data.transfer.num_augmented", value=5):
         config = scenario(

@@ -103,7 +103,7 @@ def test_job_cannot_change_a_unit_to_or_from_the_client(own, job):
 )
 def test_scenario_cannot_use_the_old_name(tmp_path, setting, key):
     deploy(root := tmp_path / "d")
-    with raises(ScenarioError, key=key, value="client-gaussian", code="removed"):
+    with raises(ScenarioError, key=key, value="client-gaussian", code="unknown_name"):
         submit(root, setting)
 
 
@@ -116,7 +116,7 @@ def test_old_policy_keeps_its_unit_and_noise(tmp_path, unit):
 
 
 def test_old_policy_with_a_contradicting_unit_is_not_read_as_record_level(tmp_path):
-    with raises(PolicyError, code="removed"):
+    with raises(PolicyError, code="unknown_name"):
         read(tmp_path, f"unit = 'record'\n{OLD_MECHANISM}")
 
 

@@ -355,7 +355,7 @@ def test_client_loads_only_plugins_listed_in_client_settings(deployment: Path) -
 def test_adversary_table_was_removed_from_client_settings(deployment: Path) -> None:
     client = deployment / "clients" / CLIENTS[0]
     configure(client, adversary={"kind": "flip"})
-    with raises(DeployError, key="adversary", code="removed", mentions="[[adversary]]"):
+    with raises(DeployError, key="adversary", code="unknown_key"):
         approve(client)
 
 

@@ -15,7 +15,7 @@ from torch import nn
 
 import fedkd
 from fedkd._utils.files import read_json
-from fedkd.errors import ArgumentTypeError, DeployError, QuorumError
+from fedkd.errors import DeployError, QuorumError
 from fedkd.federation.protocol.messages import ROUND, description_content
 from tests.callbacks import History
 from tests.errors import events, raises
@@ -258,9 +258,3 @@ def test_invalid_scenario_is_refused_before_any_request(changes, key, tmp_path):
     with raises(ValueError, key=key):
         app.run()
     assert not app.requests
-
-
-@pytest.mark.parametrize("key", ["rounds", "follow_up"])
-def test_distill_names_the_replacement_of_its_callbacks(key):
-    with raises(ArgumentTypeError, key=key, code="removed", mentions="run_server"):
-        fedkd.distill([np.eye(2)], np.eye(2), **{key: print})

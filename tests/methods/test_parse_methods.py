@@ -81,7 +81,7 @@ def test_parse_methods_preserves_order_and_values() -> None:
         ([{"name": "knot", "relative_reg": "big"}], {"key": "method.0.relative_reg"}),
         ([{"name": "knot", "weights": "sizes"}], {"key": "method.0.weights", "suggestion": "size"}),
         *(
-            ([{"name": name, "weights": weights}], {"key": "method.0.weights", "code": "removed"})
+            ([{"name": name, "weights": weights}], {"key": "method.0.weights"})
             for name, weights in (("knot", "confidence"), ("kd", "entropy"), ("lelp", "variance"))
         ),
         ([{"name": "knot", "objective": "max"}], {"key": "method.0.objective"}),
@@ -92,7 +92,7 @@ def test_parse_methods_preserves_order_and_values() -> None:
             {"key": "method.0.normalize_weights"},
         ),
         *(
-            ([{"name": "knot", key: value}], {"key": f"method.0.{key}", "code": "removed"})
+            ([{"name": "knot", key: value}], {"key": f"method.0.{key}"})
             for key, value in (("solver", "geomloss_compat"), ("debias", True), ("reach", 0.5))
         ),
         (
@@ -119,9 +119,9 @@ def test_display_name_disambiguates_duplicate_methods() -> None:
 
 
 @pytest.mark.parametrize("name", ["crd", "dist", "dkd", "fitnet", "rkd", "vid"])
-def test_former_built_in_method_points_to_its_plugin(name: str, monkeypatch) -> None:
+def test_extra_method_needs_its_plugin(name: str, monkeypatch) -> None:
     monkeypatch.setattr(registry, "_plugins", {})
-    with raises(ScenarioError, key="method.0.name", value=name, mentions="extra_methods.py"):
+    with raises(ScenarioError, key="method.0.name", value=name, code="unknown_name"):
         parse_methods(specs({"name": name}))
     registry.load_plugins([PLUGIN])
     assert parse_methods(specs({"name": name}))[0].name == name

@@ -99,13 +99,9 @@ def test_misleading_list_is_refused(entries):
 
 
 @pytest.mark.parametrize(
-    ("flag", "value", "replacement"),
-    [
-        ("pretraining", True, "['defaults', 'pretraining']"),
-        ("instance_weights", False, "['defaults', '-instance_weights']"),
-        ("anchored_rounds", False, "['defaults', '-anchored_rounds', '-validation']"),
-    ],
+    ("flag", "value"),
+    [("pretraining", True), ("instance_weights", False), ("anchored_rounds", False)],
 )
-def test_removed_flag_names_the_equivalent_list(flag, value, replacement):
-    with raises(PolicyError, key=f"allow_{flag}", code="removed", mentions=replacement):
+def test_removed_flag_is_refused(flag, value):
+    with raises(PolicyError, key=f"allow_{flag}", code="unknown_key"):
         parse_policy({f"allow_{flag}": value})

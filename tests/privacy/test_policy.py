@@ -26,10 +26,10 @@ INVALID_POLICIES = {
         "mechanism = { name = 'dp-sgd', temperature = 2 }\n",
         {"key": "mechanism.temperature"},
     ),
-    "removed mechanism": ("mechanism = { name = 'top-k' }\n", {"code": "removed"}),
-    "removed hard labels": ("mechanism = { name = 'argmax' }\n", {"code": "removed"}),
-    "removed choice": ("allowed_mechanisms = ['prototypes']\n", {"code": "removed"}),
-    "removed requests": ("allowed_requests = ['describe']\n", {"code": "removed", "line": 1}),
+    "removed mechanism": ("mechanism = { name = 'top-k' }\n", {"code": "unknown_name"}),
+    "removed hard labels": ("mechanism = { name = 'argmax' }\n", {"code": "unknown_name"}),
+    "removed choice": ("allowed_mechanisms = ['prototypes']\n", {"code": "unknown_name"}),
+    "removed requests": ("allowed_requests = ['describe']\n", {"code": "unknown_key", "line": 1}),
     "bad encoding": ("\xff", {"code": "invalid_toml"}),
 }
 

@@ -173,8 +173,8 @@ def test_clients_per_round_and_client_fraction_are_mutually_exclusive(tmp_path):
     [
         (MINIMAL.replace("[clients]", "[parties]"), "parties", "clients"),
         (
-            MINIMAL + "[student]\nmodel = 'transformer'\nparts = 2",
-            "student.parts",
+            MINIMAL + "[student]\nmodel = 'transformer'\ngradient_accumulation_steps = 2",
+            "student.gradient_accumulation_steps",
             "num_microbatches",
         ),
         (MINIMAL + "[[teacher.override]]\nparties = [0]", "teacher.override.0.parties", "clients"),
@@ -182,7 +182,7 @@ def test_clients_per_round_and_client_fraction_are_mutually_exclusive(tmp_path):
     ],
     ids=["table", "student", "teacher-override", "privacy-override"],
 )
-def test_renamed_key_error_suggests_the_new_name(tmp_path, text, key, suggestion):
+def test_synonym_of_a_key_gets_a_suggestion(tmp_path, text, key, suggestion):
     with raises(ScenarioError, key=key, code="unknown_key", suggestion=suggestion):
         scenario = load_scenario(write(tmp_path, text))
         check_model_specs(scenario.teacher, scenario.student)

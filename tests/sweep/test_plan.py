@@ -154,18 +154,6 @@ def test_nested_and_dotted_grid_keys_are_equivalent() -> None:
     assert SweepConfig(grid={"student": {"hidden_size": [1]}}, objective="test/accuracy") == quoted
 
 
-@pytest.mark.parametrize(
-    "setting",
-    ["space={ a = [1] }", "sampler=tpe", "num_trials=9", "parallel_trials=2", "prune=false"],
-)
-def test_removed_search_keys_name_their_replacements(file: Path, setting: str) -> None:
-    key = f"sweep.{setting.partition('=')[0]}"
-    with raises(
-        ScenarioError, key=key, code="removed", mentions=["sweep.grid", "optuna_search.py"]
-    ):
-        load_scenario(file, [f"sweep.{setting}"])
-
-
 def test_first_method_cannot_affect_another_in_rounds() -> None:
     settings = ['method=[{name="cross-entropy"}, {name="kd"}]', "data.max_samples=300"]
     grid = ["method.1.temperature=[2]", 'method.0.weights=["uniform"]']

@@ -255,19 +255,6 @@ def test_patience_counts_rounds_since_the_best_score(scores, patience, stops):
     assert RoundsConfig(patience=patience).should_stop(scores) == stops
 
 
-@pytest.mark.parametrize(
-    ("rounds", "key", "replacement"),
-    [
-        ({"consensus": "personalized"}, "rounds.consensus", "fedkd personalize"),
-        ({"uniformity_weight": 0.7}, "rounds.uniformity_weight", "fedkd personalize"),
-        ({"early_stopping": {"metric": "agreement"}}, "rounds.early_stopping", "rounds.patience"),
-    ],
-)
-def test_removed_settings_name_their_replacement(rounds, key, replacement, tmp_path):
-    with raises(ScenarioError, key=key, code="removed", mentions=replacement):
-        rounds_scenario(tmp_path, rounds)
-
-
 @pytest.mark.slow
 def test_early_stopping_follows_the_likelihood_of_the_server_validation_set(tmp_path):
     rounds = {"count": 9, "patience": 1, "clients_per_round": 1}

@@ -131,7 +131,7 @@ def test_saved_student_predicts_by_folding_in(run):
 
 
 def test_onnx_export_of_a_topic_model_is_refused(run):
-    with raises(FedkdError, key="student", code="removed"):
+    with raises(FedkdError, key="student", code="topic_model"):
         export(run.folder, onnx=True)
 
 

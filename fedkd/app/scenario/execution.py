@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, ClassVar, Literal, Self
+from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
@@ -61,10 +60,6 @@ class ResourcesConfig(ModelResources):
 class ExecutionConfig(RuntimeConfig):
     """Execution settings: hardware, backend, output directory, retries and parallelism."""
 
-    removed: ClassVar[Mapping[str, str]] = {
-        "backoff": "The delay doubles with each retry. To wait longer, raise `run.max_retries`.",
-    }
-
     backend: Backend = Field(
         "inline",
         description="Run the clients in this process (inline), as Ray tasks (ray) or "
@@ -111,10 +106,10 @@ def check_output_dir(output_dir: str) -> None:
     """
     if _URL.match(output_dir):
         raise ScenarioError(
-            "$key is the URL $value, but writing to cloud storage was removed.",
+            "$key is the URL $value, but fedkd cannot write to cloud storage.",
             key="run.output_dir",
             value=output_dir,
-            code="removed",
+            code="invalid_value",
             hint="Use a local or mounted directory. If you copy the results elsewhere, leave out "
             "the `clients`, `checkpoints` and cache directories, which hold private data.",
         )

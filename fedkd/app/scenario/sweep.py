@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from typing import Any, ClassVar, Self
+from typing import Any, Self
 
 from pydantic import Field, field_validator, model_validator
 
@@ -16,18 +16,6 @@ _UNSWEEPABLE_KEYS = ("name", "seeds", "run", "plugins", "sweep")
 
 class SweepConfig(BaseConfig):
     """A grid search for ``fedkd sweep``. ``fedkd run`` ignores this table."""
-
-    removed: ClassVar[Mapping[str, str]] = dict.fromkeys(
-        ("space", "sampler", "num_trials", "parallel_trials", "prune"),
-        "List the values to try in `sweep.grid`, or call `fedkd.run` from Optuna, as in "
-        "examples/optuna_search.py.",
-    ) | {
-        "method_index": "A sweep scores the method whose keys it varies, or else the first. List "
-        "the [[method]] to score first.",
-        "tradeoff_metric": "Delete the key. The report plots `sweep.objective` against the first "
-        "cost that varies: epsilon, bytes or the student's size.",
-        "name": "To keep several sweeps apart, give each scenario its own `name`.",
-    }
 
     grid: dict[str, Any] = Field(
         {}, description="Values for a grid search, such as { 'student.hidden_size' = [32, 64] }."

@@ -92,16 +92,6 @@ def not_allowed_error(names: Sequence[str]) -> PolicyError:
     )
 
 
-def removed_flag_error(key: str, value: object) -> ScenarioError:
-    """Build the error for an ``allow_*`` flag of fedkd 0.4, with the list that means the same."""
-    names = [key.removeprefix("allow_")]
-    if key.endswith("_rounds"):  # That flag was also the default of `allow_validation`.
-        names.append("validation")
-    entries = [DEFAULTS, *(name if value is True else f"-{name}" for name in names)]
-    hint = f"One list replaces all such flags. For this one, write `allow = {entries}`."
-    return ScenarioError("$key was removed.", key=key, value=value, code="removed", hint=hint)
-
-
 def _included(entries: AllowList) -> list[str]:
     return [entry for entry in entries if not entry.startswith("-")]
 

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import reduce
-from typing import Annotated, Any, ClassVar, Literal, Self
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, Field, field_validator, model_validator
 
@@ -26,9 +25,8 @@ from fedkd.federation.privacy.allow_list import (
     check_syntax,
     inherit,
     is_allowed,
-    removed_flag_error,
 )
-from fedkd.federation.privacy.mechanisms import MECHANISMS, check_not_removed
+from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.federation.privacy.mechanisms.base import Mechanism, PrivacyUnit, SharesBudget
 from fedkd.federation.releases import (
     ARRAY_RELEASES,
@@ -68,7 +66,6 @@ class MechanismSpec(ExtensibleConfig):
 
     def resolve(self) -> Mechanism:
         """Build the configured :class:`~fedkd.federation.privacy.mechanisms.base.Mechanism`."""
-        check_not_removed(self.name, "mechanism.name")
         return MECHANISMS.parse(self.model_dump(), "mechanism")
 
 
@@ -116,15 +113,6 @@ class _PerClientLimits(BaseConfig):
         "participate.",
     )
 
-    @model_validator(mode="before")
-    @classmethod
-    def _reject_flags(cls, table: object) -> object:
-        if isinstance(table, Mapping):
-            flags = [key for key in table if re.fullmatch(r"allow_(?!with)\w+", key)]
-            if flags:
-                raise ScenarioError.from_errors(removed_flag_error(k, table[k]) for k in flags)
-        return table
-
 
 class _PerClientBudget(BaseConfig):
     """The DP settings that may differ between the clients of a scenario."""
@@ -142,13 +130,6 @@ class _PerClientBudget(BaseConfig):
 
 class BasePolicy(_PerClientLimits):
     """The limits on what a client sends, for classifiers and topic models alike."""
-
-    removed: ClassVar[Mapping[str, str]] = {
-        "allowed_requests": "List releases in `allow` instead: 'predictions' (train and "
-        "predict_transfer), 'test_predictions', 'bias', 'embeddings' (follow_up), 'test_metrics' "
-        "(evaluate), 'word_counts' (vocabulary), 'noisy_statistics', 'instance_weights' and any "
-        "opt-ins. A job of fedkd 0.4 must be submitted again."
-    }
 
     vocabulary_epsilon: PositiveFloat | None = Field(
         None,
@@ -211,7 +192,6 @@ class PrivacyPolicy(BasePolicy, _PerClientBudget):
         # fedkd 0.3 wrote its default list, with 'argmax', into the policy of every approved run.
         names = tuple(name for name in names if name != "argmax" or MECHANISMS.find(name))
         for name in names:
-            check_not_removed(name, "allowed_mechanisms")
             MECHANISMS.require(name, "allowed_mechanisms")
         return names
 

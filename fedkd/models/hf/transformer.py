@@ -5,11 +5,11 @@ from __future__ import annotations
 import copy
 import math
 import warnings
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, ClassVar, Literal, Self
+from typing import Any, Literal, Self
 
 import torch
 from pydantic import Field, model_validator
@@ -76,16 +76,6 @@ class Transformer(TrainableModel):
     is_portable = True  # if all weights of a checkpoint are fine-tuned
     default_epochs = 30  # from scratch
     default_min_steps = 100  # in fine-tuning
-
-    removed: ClassVar[Mapping[str, str]] = {
-        "head_learning_rate": "Delete the key. In fine-tuning, the output layer's rate is "
-        f"{HEAD_LEARNING_RATE:g}, and `learning_rate` sets that of the other layers.",
-        "num_devices": "A model trains on one device. Use `num_microbatches` for large batches, "
-        "and `run.backend = 'ray'` to spread the clients over several GPUs.",
-        "warmup_ratio": "Delete the key. Fine-tuning warms up for a tenth of its steps.",
-        "max_grad_norm": "If training is unstable, lower `learning_rate`. DP-SGD has its own "
-        "`privacy.mechanism.max_grad_norm`.",
-    }
 
     model: Literal["transformer"] = "transformer"
     epochs: Epochs = Field(None, description="Maximum epochs (default 30, or 4 if fine-tuning).")

@@ -11,7 +11,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
 from threading import Lock
-from typing import Annotated, Any, ClassVar, Literal
+from typing import Annotated, Any, Literal
 from urllib.request import getproxies, proxy_bypass
 
 import httpx
@@ -46,11 +46,6 @@ class EndpointTeacher(PromptedTeacher):
 
     Only public texts are sent. Responses are cached so that no text is paid for twice.
     """
-
-    removed: ClassVar[Mapping[str, str]] = {
-        "backoff": "The delay starts at one second and doubles. To wait longer, raise "
-        "`max_retries`.",
-    }
 
     cpu_only = True
     sends_texts = True

@@ -80,9 +80,9 @@ class TopicTask:
     def export_student(self, student: Path, file: Path) -> str:
         """Raise :class:`ModelError`, since only classifiers can be exported to ONNX."""
         raise ModelError(
-            "$value is a topic model, whose ONNX export was removed.",
+            "$value is a topic model, which cannot be exported to ONNX.",
             key="student",
             value=str(student),
-            code="removed",
+            code="topic_model",
             hint="Use `fedkd predict`, or `fedkd.load_student` in Python.",
         )
