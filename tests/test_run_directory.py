@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+from dataclasses import asdict
 
+from fedkd._utils.files import write_json
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.errors import EngineError
-from fedkd.federation.run_directory import is_running, lock_run_directory
+from fedkd.federation.run_directory import Manifest, RunDirectory, is_running, lock_run_directory
 from tests.errors import raises
 from tests.system.small import small
 
@@ -26,3 +28,10 @@ def test_run_is_running_while_its_directory_is_locked(tmp_path):
     with lock_run_directory(folder):
         assert is_running(folder)
     assert not is_running(folder)
+
+
+def test_manifest_of_an_earlier_version_is_read(tmp_path):
+    folder = RunDirectory(tmp_path)
+    manifest = Manifest(["a", "b"], None, None, {}, 9, [], None)
+    write_json(folder.manifest, asdict(manifest) | {"common_values": {"ward": ["north"]}})
+    assert folder.read_manifest() == manifest

@@ -105,7 +105,6 @@ class Manifest:
         warnings: Data quality warnings, in their shareable form.
         inputs: Hash of each input file. None in a deployment.
         num_augmented: Number of augmented samples at the end of the transfer set.
-        common_values: The categories and words that a report may name, by table column.
         warning_codes: The code of each of the ``warnings``, by its text.
         cv_reason: Why cross-validation would help, if it would.
     """
@@ -118,7 +117,6 @@ class Manifest:
     warnings: Sequence[str]
     inputs: Mapping[str, str] | None
     num_augmented: int = 0
-    common_values: Mapping[str, Sequence[str]] = field(default_factory=dict)
     warning_codes: Mapping[str, str] = field(default_factory=dict)
     cv_reason: str = ""
 
@@ -301,7 +299,9 @@ class RunDirectory:
 
     def read_manifest(self) -> Manifest:
         """Read the manifest of a prepared run."""
-        return Manifest(**read_json(self.manifest))
+        values = read_json(self.manifest)
+        values.pop("common_values", None)  # Runs of 0.5.0 have it, and must stay readable.
+        return Manifest(**values)
 
     def public_inputs(self, name: str) -> Inputs:
         """Read the samples of the "transfer" or "test" set."""

@@ -9,7 +9,7 @@ from fedkd.generators.embeddings import EmbeddingGenerator, EmbeddingKind
 from fedkd.generators.hashed_texts import HashedTextGenerator, HashedTextKind
 from fedkd.generators.perturbation import Perturbation
 from fedkd.generators.registry import GENERATORS, MAX_GENERATOR_BYTES, load_generator
-from fedkd.generators.tables import ColumnSummary, TableGenerator, TableKind, schema_generator
+from fedkd.generators.tables import TableGenerator, TableKind, schema_generator
 from fedkd.generators.texts import TextGenerator, TextKind
 from fedkd.generators.word_sketch import WordSketch
 
@@ -17,7 +17,6 @@ __all__ = [
     "GENERATORS",
     "MAX_GENERATOR_BYTES",
     "SENSITIVITY",
-    "ColumnSummary",
     "EmbeddingGenerator",
     "EmbeddingKind",
     "Generator",

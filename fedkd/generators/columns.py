@@ -12,7 +12,6 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
 from fedkd._utils.text import find_words
-from fedkd.data.schema.cells import to_datetime
 from fedkd.data.schema.model import MAX_CATEGORIES, Column
 from fedkd.errors import DataError
 from fedkd.generators.base import inverse_cdf
@@ -22,7 +21,6 @@ OTHER = "(other)"  # stands for all values outside a column's frequent ones
 MAX_BOUND = 1e15
 MAX_NAME_LENGTH = 1000
 MAX_OCTAVES = 16  # by which the bins next to zero are subdivided
-_DATE_RANGE = (-719_162, 2_932_896)  # years 1 to 9999, in days since 1970
 
 
 @dataclass(frozen=True, eq=False)
@@ -34,11 +32,6 @@ class Cells(ABC):
     """
 
     column: Column
-
-    @property
-    @abstractmethod
-    def names(self) -> list[str]:
-        """A readable name for each cell but the last."""
 
     @property
     @abstractmethod
@@ -94,21 +87,6 @@ class Bins(Cells):
     def is_exact(self) -> BoolArray:
         """Whether each bin holds a single value, shape (num_bins,)."""
         return self.widths <= self.column.is_whole
-
-    @property
-    def names(self) -> list[str]:
-        """A readable name for each cell but the last."""
-        highs = self.edges[:-1] + self.widths - self.column.is_whole
-        lows = self.edges[:-1]
-        pairs = zip(map(self._format, lows), map(self._format, highs), strict=True)
-        return [low if low == high else f"{low} to {high}" for low, high in pairs]
-
-    def _format(self, value: float) -> str:
-        if self.column.kind == "date":
-            return to_datetime(float(np.clip(value, *_DATE_RANGE))).date().isoformat()
-        if self.column.is_whole:
-            return f"{value:.0f}"
-        return f"{round(float(value), 300):.4g}"  # The bin after zero starts at 5e-324.
 
     def encode(self, values: AnyArray) -> Int64Array:
         """Return the cell of each parsed value, shape (num_samples,)."""
@@ -184,11 +162,6 @@ class Categories(Cells):
         """The number of cells."""
         return len(self.levels) + 1
 
-    @property
-    def names(self) -> list[str]:
-        """A readable name for each cell but the last."""
-        return list(self.levels)
-
     def encode(self, values: AnyArray) -> Int64Array:
         """Return the cell of each parsed value, shape (num_samples,)."""
         cells = {level: cell for cell, level in enumerate((*self.levels, ""))}
@@ -210,11 +183,6 @@ class Word(Cells):
     def size(self) -> int:
         """The number of cells."""
         return 2
-
-    @property
-    def names(self) -> list[str]:
-        """A readable name for each cell but the last."""
-        return [self.word]
 
     def encode(self, values: AnyArray) -> Int64Array:
         """Return the cell of each of the :func:`word_sets`, shape (num_samples,)."""

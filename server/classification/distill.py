@@ -40,8 +40,6 @@ from fedkd.pipeline.rounds import RoundStudent
 from fedkd.pipeline.student import refit_student, student_seed, train_student
 from fedkd.transport.ground_cost import LabelSpace
 
-from .subclass_view import write_subclasses
-
 ROUND_OUTPUTS_FILE = "outputs.npz"  # a round's logits on the queries and test probabilities
 Record = tuple[str, Mapping[str, Any]]
 
@@ -221,14 +219,6 @@ class StudentTrainer:
         if scores:
             record = {"event": "chosen", "method": method.key, "candidate": int(np.argmin(scores))}
             self.folder.log("events", record | {"scores": ", ".join(f"{s:.4f}" for s in scores)})
-        write_subclasses(
-            self.folder,
-            method.key,
-            trained.targets,
-            class_names=self.class_names,
-            clients=predictions.clients,
-            texts=to_inputs(self.transfer).as_text(),
-        )
         student = trained.classifier
         with single_thread():
             probs = predict_proba(student, setup.featurize(student, "test", self.test))
@@ -328,6 +318,6 @@ def distill_student(
     key = [trainer.cache_inputs, previous and previous.student(method.key), method, space]
     key += [fields_except(predictions, "folder", "headers")]
     key += predictions.files(follow_ups=bool(method.requirements.follow_ups))
-    outputs = [str(student.relative_to(folder.root)), f"subclasses/{student.name}.json"]
+    outputs = [str(student.relative_to(folder.root))]
     records = folder.cache.run("students", key, folder.root, outputs, distill)
     return records, time.perf_counter() - start

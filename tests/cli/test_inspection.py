@@ -17,9 +17,7 @@ from fedkd.app.cli.app import app
 from fedkd.app.experiment.predictions import write_predictions
 from fedkd.app.report.charts.html import Mark, StripChart, StripRow
 from fedkd.app.report.sections.risk import threshold_rows
-from fedkd.data.types.spec import InputSpec
 from fedkd.errors import DataError
-from fedkd.models.tabular.inspection import column_importance
 from tests.errors import codes, raises
 
 pytestmark = pytest.mark.slow
@@ -68,7 +66,7 @@ def test_student_of_a_csv_run_predicts_booleans_and_has_coefficients(run):
 
 def test_report_fits_a_binary_table(run):
     page = run.report.read_text(encoding="utf-8")
-    assert all(f'download="{name}.csv"' in page for name in ("thresholds", "coefficients"))
+    assert 'download="thresholds.csv"' in page
     assert page.count('id="risk-false-positive-rate-figure_1"') == 1
     assert 'class="absent"' not in page and 'data-column="Semantic distance' not in page
 
@@ -117,16 +115,6 @@ def test_threshold_table_matches_scikit_learn():
         for label in (True, False)
     ]
     np.testing.assert_allclose(list(map(float, rows["20%"])), scores, atol=1e-3)
-
-
-def test_importance_is_zero_for_an_unused_column():
-    rows = InputSpec("table", ["age", "smoker", "noise"]).read(patients(400, 0), "rows")
-
-    def predict(rows):
-        return np.eye(2)[(rows.categories[:, 0] == "yes").astype(int)]
-
-    expected = {"smoker": pytest.approx(0.5, abs=0.08), "age": 0, "noise": 0}
-    assert column_importance(predict, rows) == expected
 
 
 def test_axis_does_not_magnify_a_negligible_difference():

@@ -10,7 +10,7 @@ from fedkd.data.schema import DataSchema, apply_schema, draft_schema, report_fin
 from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError
 from fedkd.generators import TableKind
-from fedkd.models.tabular.inspection import column_importance, describe_features
+from fedkd.models.tabular.inspection import describe_features
 from fedkd.models.tabular.preprocessing import TableEncoder
 from tests.errors import raises
 
@@ -168,10 +168,5 @@ def test_models_encode_the_difference_like_a_column_that_holds_it():
     np.testing.assert_allclose(exported, expected, atol=1e-6)
 
 
-def test_inspection_attributes_the_effect_to_the_difference():
-    def predict(rows):
-        return np.eye(2)[(gaps(rows) > 10) * 1]
-
-    importance = column_importance(predict, intervals())
-    assert importance == {"end - start": pytest.approx(0.5, abs=0.1), "start": 0}
+def test_feature_is_named_after_the_difference():
     assert describe_features(TableEncoder.from_schema(SCHEMA))[0].name == "end - start"

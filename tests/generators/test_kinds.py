@@ -51,16 +51,20 @@ def test_rows_satisfy_the_schema_and_keep_marginals_and_correlations():
     np.testing.assert_allclose(*ages, atol=2.5)
 
 
-def test_summary_has_the_pooled_distributions():
+def test_table_generator_has_the_pooled_distributions():
     case = make_case("table")
     exact = case.kind.fit(case.compute(perturbation=None), 0)
-    summaries = {column.name: column for column in exact.summarize()}
     frame = case.inputs.to_python()
-    assert summaries.keys() == set(SCHEMA.names) - {"note"}
-    assert summaries["dose"].missing_rate == pytest.approx(frame.dose.isna().mean(), abs=1e-3)
-    expected = frame.ward[case.labels == 1].value_counts(normalize=True)[summaries["ward"].cells]
-    np.testing.assert_allclose(summaries["ward"].probs[1], expected, rtol=1e-5)
-    assert summaries["visit"].cells[0].startswith("2020-01-01")
+    columns = {
+        cells.column.name: (cells, exact.parameters["probs"][:, span])
+        for cells, span in zip(exact.kind.columns, exact.kind.spans, strict=True)
+    }
+    _, probs = columns["dose"]
+    missing_rate = np.average(probs[:, -1], weights=exact.class_counts)
+    assert missing_rate == pytest.approx(frame.dose.isna().mean(), abs=1e-3)
+    wards, probs = columns["ward"]
+    expected = frame.ward[case.labels == 1].value_counts(normalize=True)[list(wards.levels)]
+    np.testing.assert_allclose(probs[1, :-1], expected, rtol=1e-5)
 
 
 def test_schema_alone_gives_valid_rows_that_cover_the_ranges():

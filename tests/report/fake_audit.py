@@ -1,4 +1,4 @@
-"""Writers of synthetic audit and subclass results."""
+"""Writers of synthetic audit results."""
 
 from __future__ import annotations
 
@@ -36,18 +36,6 @@ def write_fake_audit(seed: Path, clients: Sequence[str], auc: float) -> None:
         "notes": ["Only the sum over clients reached the server."],
     }
     write_json(seed / "audit.json", values)
-
-
-def write_fake_subclasses(seed: Path, method: str, heads: Sequence[str]) -> None:
-    """Write subclass statistics for two classes with three subclasses per teacher."""
-    values = {
-        "method": method,
-        "class_names": ["no", "yes"],
-        "heads": heads,
-        "usage": [[[0.6, 0.3, 0.1], [0.2, 0.4, 0.4]]] * len(heads),
-        "examples": [[["a public text"], [], []], [["another one"] * 3, [], ["a last one"]]],
-    }
-    write_json(seed / "subclasses" / "one.json", values)
 
 
 _SUFFIXES = ("", "_low", "_high")

@@ -11,7 +11,7 @@ import pytest
 
 from fedkd.app.report.page import write_report
 from fedkd.app.tasks.topics.report.page import write_topic_report
-from tests.report.fake_audit import write_fake_audit, write_fake_subclasses
+from tests.report.fake_audit import write_fake_audit
 from tests.report.fake_run import METHODS, write_fake_run
 from tests.sweep.fake_results import write_fake_page, write_fake_privacy_page
 from tests.topics.fake_topic_run import write_topic_run
@@ -51,7 +51,6 @@ def open_page(browser, width: int):
 
 def classification_page(folder: Path) -> Path:
     run = write_fake_run(folder, seeds=(0, 1), methods=METHODS[:3], rows=90)
-    write_fake_subclasses(run / "0", METHODS[1], CLIENTS)
     return write_report(run)
 
 

@@ -23,8 +23,7 @@ from fedkd.app.sweep.evaluation import TrialResult
 from fedkd.app.sweep.page import write_sweep_page
 from fedkd.app.sweep.points import SweepFile
 from fedkd.app.sweep.results import EvaluatedTrial
-from fedkd.data.schema import DataSchema, draft_schema
-from fedkd.data.schema.common_values import MIN_PEOPLE_TO_NAME, find_common_values
+from fedkd.data.schema import draft_schema
 from fedkd.errors import (
     DataError,
     LedgerError,
@@ -40,7 +39,6 @@ from tests.deploy.hospitals import deploy
 from tests.deploy.jobs import run_job, submit
 from tests.patients import patients
 from tests.report.fake_run import write_fake_run
-from tests.report.html_page import Page
 from tests.sweep.fake_results import fake_results
 
 CANARY = "quill"
@@ -126,14 +124,12 @@ def test_table_runs_share_no_cell_rare_category_or_path(tmp_path):
         assert any("Mrs Quillfeather" in text and str(root) in text for text in results.warnings)
         html = results.report.read_text(encoding="utf-8")
         assert html.index(f'data-code="{scope}"') < html.index("<h2")
-        assert "north" in Page(html).text, "common categories keep their names"
         assert card(results).data["private_values"] == ["schema"]
         header = results.seeds[0].generator.read_bytes().partition(b"\n")[0]
         assert b"Quill clinic" in header and "DO_NOT_PUBLISH" in json.loads(header)[1]
     assert card(private).data["seeded_noise"] is True and not card(exact).data.get("seeded_noise")
     for text in (card(private).text, str(private), private._repr_html_()):
         assert SEEDED_NOISE in text
-    assert "ward = north" in Page(exact.report.read_text(encoding="utf-8")).text
 
 
 @pytest.mark.slow
@@ -245,15 +241,3 @@ def test_paths_are_masked_but_public_names_are_not(tmp_path):
     assert all(name in text for name in ("hub:a/b", "generated:moods", "org/bert"))
     first, second = (mask.apply({"data.source": name}) for name in ("Quill", "other.csv"))
     assert first["data.source"] in text and first != second
-
-
-def test_value_is_common_if_many_people_have_it_or_it_is_declared():
-    ward = {"name": "ward", "type": "string", "constraints": {"enum": ["a", "b", "c"]}}
-    declared = DataSchema.from_dict({"fields": [ward]})
-    drafted = declared.model_copy(update={"origin": "drafted"})
-    count = MIN_PEOPLE_TO_NAME
-    arrays = {"ward": pd.Series(["a"] * count + ["b"] * count + ["c"]).to_numpy(object)}
-    people = [*map(str, range(count)), *["one patient"] * count, "last"]
-    assert find_common_values(declared, arrays) == {"ward": ["a", "b", "c"]}
-    assert find_common_values(drafted, arrays) == {"ward": ["a", "b"]}
-    assert find_common_values(drafted, arrays, people) == {"ward": ["a"]}

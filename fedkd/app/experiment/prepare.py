@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Int64Array
-from fedkd._utils.columns import Coded, release_memory
+from fedkd._utils.columns import release_memory
 from fedkd._utils.files import write_arrays, write_json, write_text
 from fedkd._utils.format_version import write_marker
 from fedkd._utils.runtime import RuntimeConfig, default_device
@@ -31,11 +31,9 @@ from fedkd.app.tasks.task_type import get_task
 from fedkd.data.config import LabelsConfig
 from fedkd.data.federation import Federation, PublicSets, forget_large_splits
 from fedkd.data.samples import Samples, encode_groups
-from fedkd.data.schema.common_values import find_common_values
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import write_dataset
-from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import FedkdError, shareable_text
 from fedkd.federation.adversaries import attacks_by_client
 from fedkd.federation.misbehavior import Misbehavior
@@ -219,27 +217,8 @@ def write_server_files(
         inputs=inputs,
         cv_reason=cv_reason,
         num_augmented=data.num_augmented,
-        common_values=_common_values(data, tests),
     )
     write_json(folder.manifest, asdict(manifest))
-
-
-def _common_values(data: Federation | PublicSets, tests: Sequence[Samples]) -> dict[str, list[str]]:
-    """Find the values of a table that a report may name, from the real rows on this machine."""
-    if not isinstance(data.transfer.inputs, TableRows):
-        return {}
-    parts = [client.train for client in data.clients] if isinstance(data, Federation) else []
-    if not any(map(len, parts)):
-        parts = [*tests] if data.is_sampled else [data.transfer]
-    tables = [part.inputs for part in parts if len(part)] or [data.transfer.inputs[:0]]
-    schema = to_data_schema(tables[0].schema)
-    cells = [table.cells() for table in tables if isinstance(table, TableRows)]
-    names = (column.name for column in schema.fields if not column.is_numeric)
-    strings = {name: Coded.concat([Coded.of(part[name]) for part in cells]) for name in names}
-    groups = [group for part in parts for group in part.group]
-    return find_common_values(
-        schema, strings, groups if len(groups) == sum(map(len, parts)) else []
-    )
 
 
 def build_client_config(

@@ -26,14 +26,11 @@ from fedkd.app.report.sections.audit import audit_section
 from fedkd.app.report.sections.client_evaluation import client_evaluation_section
 from fedkd.app.report.sections.communication import draw_communication
 from fedkd.app.report.sections.confusions import MAX_METHODS, confusion_section
-from fedkd.app.report.sections.data_summary import data_summary_section
-from fedkd.app.report.sections.features import features_section
 from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.app.report.sections.risk import risk_section
 from fedkd.app.report.sections.rounds import rounds_section
 from fedkd.app.report.sections.scores import measured_metrics, scores_section
 from fedkd.app.report.sections.sites import sites_section
-from fedkd.app.report.sections.subclasses import subclass_section
 from fedkd.app.report.summary import (
     METRIC_SPECS,
     REGRESSION_SPECS,
@@ -87,9 +84,7 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         facts=_facts(results),
         summary=summary,
         scores=scores_section(summary),
-        data_summary=data_summary_section(results[0], labels),
         geometry=draw_labels(labels) if labels is None or project_labels(labels) else None,
-        features=features_section(results[0], summary.students[0].name) if summary.students else "",
         seconds=draw_stage_times(results),
     )
     if results[0].num_held_out:
@@ -124,7 +119,6 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         overview=(overview_header(summary), overview_rows(results, summary)),
         charged_rounds=" ".join(describe_charged_rounds(results, summary)),
         rounds=rounds_section(results),
-        subclasses=subclass_section(results),
         audit=audit_section(results),
     )
 

@@ -6,6 +6,7 @@ import math
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -23,7 +24,6 @@ from fedkd.data.schema.cells import (
     split_amount,
     to_datetime,
 )
-from fedkd.data.schema.common_values import count_words
 from fedkd.data.schema.differences import find_nearly_equal
 from fedkd.data.schema.model import (
     MAX_CATEGORIES,
@@ -327,6 +327,15 @@ def frequent_words(texts: Iterable[str], min_count: int, groups: Sequence[str] =
     frequent = _most_common(count_words(Coded.of(texts), groups), min_count, MAX_WORDS)
     # Out of context, ICU may split a word again, and a schema could not list it.
     return [word for word in frequent if find_words(word) == [word]]
+
+
+def count_words(texts: Coded, groups: Sequence[str] = ()) -> Counter[str]:
+    """Count the rows that have each lowercase word, or the distinct ``groups`` of these rows."""
+    words = texts.apply(lambda text: tuple(set(find_words(text))))
+    if not len(groups):
+        return Counter(chain.from_iterable(words))
+    owned = {(person, word) for person, row in zip(groups, words, strict=True) for word in row}
+    return Counter(word for _, word in owned)
 
 
 def _most_common(counts: Mapping[str, int], min_count: int, limit: int) -> list[str]:

@@ -23,7 +23,7 @@ from fedkd.generators.base import (
     inverse_cdf,
     standard_normal,
 )
-from fedkd.generators.columns import Bins, Cells, Word, divide_column, word_sets
+from fedkd.generators.columns import Bins, Cells, divide_column, word_sets
 
 DEFAULT_BINS = 12  # without DP. More bins reveal more, and the noise leaves little of them.
 MAX_BIN_SHARE = 0.75  # of a column's values, beyond which its range is too wide
@@ -80,46 +80,11 @@ class TableLayout(GeneratorKind):
         return text if self.schema.is_drafted else ""
 
 
-@dataclass(frozen=True)
-class ColumnSummary:
-    """One column's estimated distribution over all clients, from noisy counts.
-
-    Attributes:
-        name: The column's name.
-        cells: Names of its bins or categories.
-        is_ordered: Whether the cells are bins.
-        probs: The fraction of each class in each cell, shape (num_classes, num_cells). The
-            remainder of a row is missing.
-        missing_rate: The fraction of all rows in which the column is missing.
-    """
-
-    name: str
-    cells: list[str]
-    is_ordered: bool
-    probs: Float64Array
-    missing_rate: float
-
-
 class TableGenerator(Generator):
     """A Gaussian copula with per-class histograms as marginals, and an additive classifier."""
 
     kind: TableLayout
     non_negative = ("probs",)
-
-    def summarize(self) -> list[ColumnSummary]:
-        """Describe every column but those of free text. :attr:`class_counts` has the balance."""
-        summaries = []
-        prior = self.class_counts / (self.class_counts.sum() or 1)
-        for cells, span in zip(self.kind.columns, self.kind.spans, strict=True):
-            if not isinstance(cells, Word):
-                probs = self.parameters["probs"][:, span]
-                is_ordered = isinstance(cells, Bins)
-                missing = float(prior @ probs[:, -1])
-                name = cells.column.feature_name
-                summaries.append(
-                    ColumnSummary(name, cells.names, is_ordered, probs[:, :-1], missing)
-                )
-        return summaries
 
     def warnings(self) -> list[Notice]:
         """Also name the columns that the statistics cannot resolve."""

@@ -1,16 +1,15 @@
-"""Coefficients, decision trees and feature importance of table models, in the data's own units."""
+"""Coefficients and decision trees of table models, in the data's own units."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import pandas as pd
 
-from fedkd._utils.arrays import Float64Array
-from fedkd.data.types.table import TableRows, to_data_schema
+from fedkd.data.types.table import to_data_schema
 from fedkd.models.base import Classifier
 from fedkd.models.inputs import VectorInputs
 from fedkd.models.tabular.estimator import EstimatorStudent
@@ -132,30 +131,3 @@ def format_tree(student: EstimatorStudent, class_names: Sequence[Any], max_depth
                 yield from branches(child, depth + 1)
 
     return describe_leaf(0) if tree.node_count == 1 else "\n".join(branches(0, 0))
-
-
-def column_importance(
-    predict: Callable[[TableRows], Float64Array], rows: TableRows, seed: int = 0
-) -> dict[str, float]:
-    """Measure how much a model relies on each column, without labels.
-
-    This is permutation importance (Breiman, 2001) on the model's own predictions.
-
-    Args:
-        predict: Returns class probabilities, shape (num_samples, num_classes).
-        rows: Representative samples.
-        seed: Seed of the permutation.
-
-    Returns:
-        The mean total variation distance, from 0 to 1, by which the predictions move when a column
-        is shuffled, in descending order. Of a relative column, the difference is shuffled.
-    """
-    order = np.random.default_rng(seed).permutation(len(rows))
-    original = predict(rows)
-    importance = {}
-    arrays = rows.feature_arrays()
-    for column in to_data_schema(rows.schema).fields:
-        shuffled = rows.with_feature_arrays(arrays | {column.name: arrays[column.name][order]})
-        distances = np.abs(predict(shuffled) - original).sum(axis=1) / 2
-        importance[column.feature_name] = float(distances.mean())
-    return dict(sorted(importance.items(), key=lambda item: -item[1]))

@@ -19,7 +19,7 @@ import numpy as np
 from fedkd._utils.cache.memory import SizedCache
 from fedkd._utils.columns import Coded
 from fedkd._utils.text import find_words, tokenize
-from fedkd.data.schema.common_values import count_words
+from fedkd.data.schema.draft import count_words
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.models.base import ModelConfig
 from fedkd.models.bow.model import BagOfWords
