@@ -71,15 +71,6 @@ def test_leakage_page_matches_the_committed_results():
     assert leakage.PAGE.read_text("utf-8") == leakage.render() == round_leakage.render()
 
 
-def test_review_is_close_to_the_best_of_the_benchmarks_own_attacks():
-    rows = round_leakage.rows(read_results(round_leakage.RESULTS)).values()
-    reviewed = [row for row in rows if "review" in row]
-    assert reviewed
-    for row in reviewed:
-        assert row["review"] >= max(row["honest"], row["forged"], row["crafted"]) - 0.05
-        assert row["review_replies"] >= max(row["honest"], row["forged"]) - 0.05
-
-
 def test_topic_page_matches_the_committed_results():
     assert federated_topics.PAGE.read_text("utf-8") == federated_topics.render()
 

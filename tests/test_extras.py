@@ -97,7 +97,7 @@ def test_check_finds_one_cell_that_needs_icu(uninstall, tmp_path):
 
 def assert_cannot_approve(client, job, extra):
     assert not receive_job(client, job.to_bytes())
-    review = review_job(client, job.id, attack=False)
+    review = review_job(client, job.id)
     assert "refused" in codes(review) and f"fedkd[{extra}]" in review[-1]
     with needs(extra):
         approve_job(client, job.id)

@@ -2,8 +2,7 @@
 
 python -m benchmarks.quality.leakage [--seeds N]
 
-Each setting is simulated and attacked with ``fedkd audit``. It is then submitted to a deployment
-with the same clients, of which the first runs ``fedkd deploy review``.
+Each setting is simulated and attacked with ``fedkd audit``.
 """
 
 from __future__ import annotations
@@ -16,19 +15,12 @@ from statistics import fmean
 from tempfile import TemporaryDirectory
 from typing import Any
 
-import tomli_w
-
 from benchmarks.evidence import REPORTS, Record, measure_missing, read_results
-from fedkd._utils.files import count_rows, read_json, write_text
+from fedkd._utils.files import read_json, write_text
 from fedkd.app.audit.run import audit_seed
-from fedkd.app.deploy.approval.decisions import receive_job, review_job
-from fedkd.app.deploy.demo import demo_policy, enroll_clients, imitate_client
-from fedkd.app.deploy.enrollment import init_server
-from fedkd.app.deploy.layout import create_job
 from fedkd.app.experiment.runner import open_engine, run_seed
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import parse_scenario
-from fedkd.federation.run_directory import RunDirectory
 
 RESULTS = Path(__file__).parents[1] / "results" / "leakage.json"
 PAGE = REPORTS / "leakage.md"
@@ -66,24 +58,6 @@ def build_scenario(setting: str, seed: int, folder: Path) -> Scenario:
     )
 
 
-def review_aucs(scenario: Scenario, run: RunDirectory, root: Path) -> dict[str, float]:
-    """Return the AUC of each attack in the first client's review of the job. DP has none."""
-    names = read_json(run.manifest)["clients"]
-    sizes = {name: count_rows(run.client(i) / "private.jsonl") for i, name in enumerate(names)}
-    init_server(root / "server", "localhost", 8443)
-    client = enroll_clients(root, sizes)[0]
-    imitate_client(client, scenario, run, 0)
-    write_text(client / "policy.toml", tomli_w.dumps(demo_policy(scenario, 0, client.name, run)))
-    job = create_job(root / "server", scenario)
-    receive_job(client, job.to_bytes())
-    lines = review_job(client, job.id)
-    details = {getattr(line, "code", ""): getattr(line, "details", {}) for line in lines}
-    if details.keys() & {"refused", "membership_not_estimable"}:
-        raise RuntimeError("\n".join(lines))
-    attacks = details.get("membership_auc", {}).get("attacks", {})
-    return {name: round(auc, 3) for name, auc in attacks.items()}
-
-
 def measure(setting: str, seed: int) -> Record:
     """Return the student's accuracy, and each attack's AUC and TPR pooled over the clients."""
     with TemporaryDirectory() as name:
@@ -92,20 +66,18 @@ def measure(setting: str, seed: int) -> Record:
             run = run_seed(scenario, seed, grid_for)
         (scores,) = read_json(run.result)["methods"].values()
         pooled = audit_seed(run, MAX_MEMBERS).pooled
-        review = review_aucs(scenario, run, Path(name) / "deployment")
         return {
             "accuracy": round(scores["accuracy"], 4),
             "auc": {attack: round(result.auc, 3) for attack, result in pooled.items()},
             "tpr": {a: round(r.tpr, 3) for a, found in pooled.items() if (r := found.tpr["1pct"])},
-            "review_auc": max(review.values(), default=None),
         }
 
 
 def table(results: Sequence[Record]) -> str:
     """Tabulate the means over seeds. AUC and TPR are those of the best attack for each."""
     lines = [
-        "| Setting | Accuracy | `audit` AUC | TPR at 1% FPR | Best attack | `review` AUC | Seeds |",
-        "|---|---|---|---|---|---|---|",
+        "| Setting | Accuracy | `audit` AUC | TPR at 1% FPR | Best attack | Seeds |",
+        "|---|---|---|---|---|---|",
     ]
     for setting in SETTINGS:
         runs = [run for run in results if run["setting"] == setting]
@@ -116,14 +88,12 @@ def table(results: Sequence[Record]) -> str:
             for key in ("auc", "tpr")
         )
         best = max(aucs, key=aucs.__getitem__)
-        reviews = [run["review_auc"] for run in runs if run["review_auc"]]
         cells = [
             setting,
             f"{fmean(run['accuracy'] for run in runs):.3f}",
             f"{aucs[best]:.2f}",
             f"{max(rates.values()):.2f}",
             f"`{best}`",
-            f"{fmean(reviews):.2f}" if reviews else "not run",
             str(len(runs)),
         ]
         lines.append(f"| {' | '.join(cells)} |")

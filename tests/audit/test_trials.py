@@ -1,43 +1,44 @@
-"""Tests of the trials and attacks that `fedkd audit` shares with `fedkd deploy review`."""
+"""Tests of the trials and attacks of `fedkd audit` that need a reference model."""
 
 from __future__ import annotations
 
 import numpy as np
+import pandas as pd
 import pytest
 
 from fedkd.app.audit.attacks.queries import TeacherOutputs, chosen_query_scores
 from fedkd.app.audit.attacks.scoring import auc
 from fedkd.app.audit.attacks.statistics import statistic_scores
 from fedkd.app.audit.run import audit_seed
-from fedkd.app.audit.trials import holdout_trials
+from fedkd.app.audit.trials import simulated_trial
 from fedkd.data.samples import Samples
 from fedkd.data.types.text import Texts
 from fedkd.generators import EmbeddingKind
-from tests.deploy.reviews import reviews
+from fedkd.models.training.anchored import AnchoredTask
+from tests.deploy.reviews import WORDS, reviews, write_csv
+from tests.errors import codes
 
 SYNTHETIC = {
     "source": "generated:moods",
     "transfer": {"from": "synthetic", "max_samples": 100},
     "max_samples": 600,
 }
+ONE_CLIENT = {"count": 1, "partition": {"by": "iid"}}
+FOREST = {"model": "sklearn", "estimator": "RandomForestClassifier", "params": {"n_estimators": 5}}
 TWO_CLIENTS = {"count": 2, "partition": {"by": "iid"}}
 
 
 def test_trials_keep_each_person_on_one_side():
     people = [f"p{index // 3}" for index in range(300)]
     texts = Texts(f"{person} visit {index}" for index, person in enumerate(people))
-    trials = holdout_trials(Samples.of(texts, np.arange(300) % 2, people))
-    for trial in trials:
-        count = len(trial.challenge.members)
-        owners = [text.split()[0] for text in trial.challenge.inputs]
-        assert set(owners[:count]) <= set(trial.train.group)
-        assert not set(owners[count:]) & set(trial.train.group)
-        assert not set(owners) & set(trial.reference.group)
-        assert len(trial.train) == 225
-    outsiders = [
-        t for trial in trials for t in trial.challenge.inputs[len(trial.challenge.members) :]
-    ]
-    assert len(set(outsiders)) == len(outsiders) > 250
+    outsiders = Samples.of(Texts(f"outsider {index}" for index in range(100)), np.arange(100) % 2)
+    trial = simulated_trial(Samples.of(texts, np.arange(300) % 2, people), outsiders, 100)
+    count = len(trial.challenge.members)
+    owners = [text.split()[0] for text in trial.challenge.inputs]
+    assert set(owners[:count]) <= set(trial.train.group)
+    assert set(owners[count:]) == {"outsider"}
+    assert not set(owners) & set(trial.reference.group)
+    assert (len(trial.train), len(trial.reference)) == (300, 198)
 
 
 @pytest.mark.parametrize("is_member", [True, False])
@@ -81,11 +82,10 @@ def test_audit_attacks_a_run_on_synthetic_embeddings(run, tmp_path):
 
     texts = [text for text, _ in reviews(50, 0)]
     encoder = {"model": "encoder", "name": write_tiny_bert(tmp_path / "bert", texts)}
-    one_client = {"count": 1, "partition": {"by": "iid"}}
     data = SYNTHETIC | {"max_samples": 240}
     models = {"teacher": encoder, "student": encoder}
     rounds = {"protocol": "anchored", "count": 2}
-    result = audit_seed(run(data=data, clients=one_client, rounds=rounds, **models))
+    result = audit_seed(run(data=data, clients=ONE_CLIENT, rounds=rounds, **models))
     assert set(result.pooled) == {
         "class-sums",
         "second-moments",
@@ -93,3 +93,60 @@ def test_audit_attacks_a_run_on_synthetic_embeddings(run, tmp_path):
         "reference-model",
         "anchored-update",
     }
+
+
+def audit_random_labels(run, folder, hidden_size=0, **tables):
+    """Audit one client with random labels, which a teacher can only memorize."""
+    rng = np.random.default_rng(0)
+    words = [f"w{index}" for index in range(400)]
+    rows = [(" ".join(rng.choice(words, 12)), [*WORDS][index % 2]) for index in range(500)]
+    write_csv(folder / "random.csv", rows)
+    data = {"source": str(folder / "random.csv"), "transfer": {"from": "train", "max_samples": 100}}
+    model = {"model": "bow", "num_features": 4096, "max_steps": 20, "hidden_size": hidden_size}
+    tables |= {"teacher": model, "student": model, "rounds": {"protocol": "one-shot"}}
+    return audit_seed(run(data=data, clients=ONE_CLIENT, labels={}, **tables))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("min_frequency", [2, 1000])
+def test_chosen_queries_find_records_unless_all_words_are_dropped(run, tmp_path, min_frequency):
+    result = audit_random_labels(run, tmp_path, privacy={"min_document_frequency": min_frequency})
+    names = "chosen-queries", "reference-model", "combined", "word-probes"
+    attacks = [result.pooled[name] for name in names]
+    if min_frequency == 2:
+        assert max(attack.low for attack in attacks) > 0.85
+    else:
+        assert max(attack.high for attack in attacks) < 0.8
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("split_at", ["server", "client"])
+def test_audit_covers_embeddings_and_subclasses(run, tmp_path, split_at):
+    lelp = {"name": "lelp", "num_subclasses": 2, "split_at": split_at}
+    result = audit_random_labels(run, tmp_path, hidden_size=8, method=[lelp])
+    assert "combined" in result.pooled and "not_attacked" not in codes(result.notes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("teacher", "num_teachers"), [({"model": "mlp"}, 3), (FOREST, 1)])
+def test_audit_of_a_table_attacks_every_round(run, tmp_path, monkeypatch, teacher, num_teachers):
+    """A teacher of another architecture starts anew, so one round stands for all."""
+    table = pd.DataFrame(np.random.default_rng(0).normal(size=(400, 3)), columns=list("abc"))
+    table.assign(label=table["a"] > 0).to_csv(tmp_path / "table.csv", index=False)
+    folder = run(
+        data=SYNTHETIC | {"source": str(tmp_path / "table.csv"), "input_type": "table"},
+        clients=ONE_CLIENT,
+        labels={},
+        teacher=teacher,
+        student={"model": "mlp", "max_steps": 20},
+        rounds={"protocol": "anchored", "count": 3},
+    )
+    tasks = []
+    monkeypatch.setattr(
+        "fedkd.app.audit.probes.AnchoredTask",
+        lambda *a, **k: tasks.append(a) or AnchoredTask(*a, **k),
+    )
+    statistics = {"class-sums", "counts", "second-moments"}
+    predictions = {"distilled-copy", "reference-model", "anchored-update"}
+    assert set(audit_seed(folder).pooled) == statistics | predictions
+    assert len(tasks) == num_teachers

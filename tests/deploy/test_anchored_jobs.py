@@ -1,34 +1,22 @@
-"""Anchored rounds in deployed jobs: consent, the default bound, and the limit on leakage."""
+"""Anchored rounds in deployed jobs: consent, the default bound, and the review's warning."""
 
 from __future__ import annotations
 
-import numpy as np
 import pytest
-from sklearn.metrics import roc_auc_score
 
 from clients.client import load_client
 from fedkd.algorithms.anchored import TEACHING, VALIDATION
-from fedkd.app.audit import trials
-from fedkd.app.audit.attacks.forgery import crafted_student_scores
 from fedkd.app.deploy.approval.decisions import receive_job
-from fedkd.app.deploy.approval.leakage import measure_leakage
-from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.app.scenario.load import read_scenario
-from fedkd.data.samples import Samples
-from fedkd.data.types.text import Texts
 from fedkd.errors import PolicyError
-from fedkd.models.bow.model import BagOfWords
-from fedkd.models.training.anchored import AnchoredTask
 from tests.deploy import federation, hospitals
 from tests.deploy.coordinator import ask
 from tests.deploy.federation import allow
 from tests.deploy.jobs import approve, details, review, run_job, submit
-from tests.deploy.reviews import configure
 from tests.errors import assert_refused, codes, events, raises
 from tests.runtime.requests import SEND, STEP, StepRequest
 from tests.system.anchored import anchoring_clients, held_out_losses, warned
 
-FOREST = {"model": "sklearn", "estimator": "RandomForestClassifier", "params": {"n_estimators": 5}}
 CONSENT = allow("exact_statistics", "student_evaluation", "anchored_rounds", "validation")
 
 
@@ -87,50 +75,9 @@ def test_more_rounds_than_the_default_are_never_approved_automatically(tmp_path,
         assert receive_job(root / "clients/a", job.to_bytes()) == is_approved
 
 
-@pytest.fixture
-def _one_trial(monkeypatch):
-    monkeypatch.setattr(trials, "ENOUGH_CANDIDATES", trials.MIN_CANDIDATES)
-
-
-@pytest.mark.usefixtures("_one_trial")
-def test_membership_limit_covers_a_student_that_is_crafted_for_the_validation(tmp_path):
-    consent = allow("exact_statistics", "student_evaluation", "validation")
-    root = hospitals.deploy(tmp_path, f"{consent}approval.max_membership_auc = 0.95\n")
-    lines = review(root / "clients/a")
-    (attacks,) = (n.details["attacks"] for n in lines if codes([n]) == ["membership_auc"])
-    assert attacks.pop("crafted-student") > 0.99
-    assert max(attacks.values()) < 0.9
-    assert details(lines, "refused", "key") == {"approval.max_membership_auc"}
-    assert details(lines, "not_attacked", "gaps") == {()}
-
-
-@pytest.mark.parametrize(("min_frequency", "low", "high"), [(2, 0.99, 1), (1000, 0.5, 0.5)])
-def test_crafted_student_finds_texts_unless_all_their_words_are_dropped(min_frequency, low, high):
-    rng = np.random.default_rng(0)
-    texts = Texts([" ".join(f"w{i}" for i in rng.integers(300, size=12)) for _ in range(240)])
-    trial = trials.holdout_trials(Samples.of(texts, np.arange(240) % 2))[0]
-    scores = crafted_student_scores(BagOfWords(), trial, min_frequency)
-    assert (
-        low <= roc_auc_score(np.arange(len(scores)) < len(trial.challenge.members), scores) <= high
-    )
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("_one_trial")
-@pytest.mark.parametrize(
-    ("teacher", "num_teachers"),
-    [({"model": "mlp"}, 3), (FOREST, 1)],
-    ids=["student", "correction"],
-)
-def test_review_attacks_every_round(tmp_path, monkeypatch, teacher, num_teachers):
-    """A teacher of another architecture starts anew, so one round stands for all."""
-    client = hospitals.deploy(tmp_path, CONSENT) / "clients/a"
-    configure(client, teacher=teacher)
-    tasks = []
-    monkeypatch.setattr(
-        "fedkd.app.audit.probes.AnchoredTask",
-        lambda *a, **k: tasks.append(a) or AnchoredTask(*a, **k),
-    )
-    leakage = measure_leakage(JobPlan(client, submit(client.parents[1], "rounds.count=3")))
-    assert "anchored-update" in leakage.results and not leakage.gaps
-    assert len(tasks) == num_teachers
+@pytest.mark.parametrize("consent", [(), ("validation",)])
+def test_review_warns_of_crafted_students_if_the_client_would_validate(tmp_path, consent):
+    root = hospitals.deploy(tmp_path, allow("exact_statistics", *consent))
+    found = codes(review(root / "clients/a"))
+    assert "membership_exposed" in found
+    assert ("crafted_student" in found) == bool(consent)

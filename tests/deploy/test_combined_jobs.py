@@ -69,7 +69,7 @@ def assert_needs_operator(root, job=None):
 
 
 def named(client, job, code):
-    lines = review_job(client, job.id, attack=False)
+    lines = review_job(client, job.id)
     found = (line.details["clients"] for line in lines if getattr(line, "code", "") == code)
     return "".join(name for names in found for name in names)
 
@@ -82,7 +82,7 @@ def test_peers_that_released_in_plain_protect_a_client_that_requires_masks(root,
     assert deliver(root, secure) == "d"
     assert not upload_statistic(root, secure, "abcd").active
     assert named(client, secure, "clients_at_risk") == "bcd"
-    assert "relies_on_peers" in codes(review_job(strict, secure.id, attack=False))
+    assert "relies_on_peers" in codes(review_job(strict, secure.id))
 
 
 @pytest.mark.parametrize("members", ["abc", "abcd"], ids=["withheld", "declared-absent"])
@@ -156,7 +156,7 @@ def test_review_warns_that_a_refresh_exposes_the_changed_records(root, client):
     first = release(root)
     for is_same in (True, False):
         assert_needs_operator(root, job := statistics_job(root))
-        lines = review_job(client, job.id, attack=False)
+        lines = review_job(client, job.id)
         assert details(lines, "combinable_job", "job") == {first.id}
         assert details(lines, "exposed_records", "same_data_version") == {is_same}
         add_patient(client)
@@ -231,5 +231,5 @@ def test_releases_of_fedkd_0_2_count(root, client, mechanism, allows_dp):
     old_state = Path(__file__).with_name("ledgers_0_2") / mechanism
     shutil.copytree(old_state, client / "state", dirs_exist_ok=True)
     assert_needs_operator(root, job := statistics_job(root, SECURE))
-    assert "combinable_job" in codes(review_job(client, job.id, attack=False))
+    assert "combinable_job" in codes(review_job(client, job.id))
     assert bool(deliver(root, statistics_job(root, DP), "a")) == allows_dp

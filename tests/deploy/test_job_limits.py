@@ -79,7 +79,7 @@ def test_client_without_pinned_classes_needs_its_operator_for_those_that_it_lack
     write_csv(client / "private.csv", [row for row in reviews(80, "a") if row[1] == "bad"])
     job = submit(client.parents[1])
     assert not receive_job(client, job.to_bytes())
-    assert details(review_job(client, job.id, attack=False), "new_classes", "count") == {1}
+    assert details(review_job(client, job.id), "new_classes", "count") == {1}
     with raises(PolicyError, code="new_classes"):
         approve_job(client, job.id, automatic=True)
     approve(client, job)

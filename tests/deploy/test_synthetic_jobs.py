@@ -46,7 +46,7 @@ def releases(run, client):
 
 def review_codes(client, job):
     receive_job(client, job.to_bytes())
-    lines = review_job(client, job.id, attack=False)
+    lines = review_job(client, job.id)
     lines = [line for line in lines if getattr(line, "code", "") != "step_declined"]
     return {getattr(line, "details", {}).get("kind") or getattr(line, "code", "") for line in lines}
 

@@ -44,7 +44,7 @@ from tests.deploy.jobs import approve, details, review, run_job, server_run, sub
 from tests.deploy.outages import CONSENT, SMALL
 from tests.deploy.sequences import Session
 from tests.deploy.students import download
-from tests.errors import assert_refused, events, raises
+from tests.errors import assert_refused, codes, events, raises
 from tests.patients import patients
 from tests.runtime.requests import FINAL_STUDENT, SEND, StepRequest
 from tests.runtime.toy import EXAMPLES, toy
@@ -304,11 +304,11 @@ def test_statistics_are_steps_of_the_same_schedule_on_both_sides(root):
     assert list(planned.kinds) == list(client.full_schedule.kinds) == ["table_statistics", "add"]
 
 
-def test_review_and_check_list_the_steps_and_the_audit_admits_its_gap(root):
+def test_review_and_check_list_the_steps_and_their_risk(root):
     lines = review(root / "clients/a")
     assert details(lines, "release", "kind") == {"describe", "add"}
     assert any("a toy sum" in line for line in lines)
-    assert details(lines, "not_attacked", "gaps") == {("the step 'add'",)}
+    assert "membership_exposed" in codes(lines)
     scenario = read_scenario(root / "server/scenario.toml", ["run.backend=remote"])
     assert "a toy sum" in str(make_plan(scenario))
 
@@ -323,7 +323,6 @@ def test_review_and_check_list_the_steps_and_the_audit_admits_its_gap(root):
         (EXACT + "statistics = []", (), "statistics"),
         ("epsilon = 5\nstatistics = [{ name = 'class_sums' }]", COUNT, "statistics"),
         ("allow = ['predictions']", (), "allow.add"),
-        (EXACT + "approval.max_membership_auc = 0.99", (), "approval.max_membership_auc"),
     ],
 )
 def test_job_that_the_policy_rules_out_is_refused_at_approval(root, policy, overrides, key):

@@ -2,8 +2,7 @@
 
 python -m benchmarks.quality.round_leakage [--data NAME ...] [--settings NAME ...] [--seeds N]
 
-Each row is a run of its own, because the noise under DP depends on the number of rounds. Without
-DP, the first client also reviews the job, and the results show if the review misses an attack.
+Each row is a run of its own, because the noise under DP depends on the number of rounds.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from benchmarks.evidence import Record, grid, measure_missing, read_results
-from benchmarks.quality.leakage import PAGE, review_aucs
+from benchmarks.quality.leakage import PAGE
 from benchmarks.quality.round_leakage import attacks
 from benchmarks.quality.settings import MINILM, MLP, PARTITIONS, data_tables
 from fedkd._utils.files import write_text
@@ -47,7 +46,6 @@ SETTINGS: Mapping[str, dict[str, Any]] = {
     "epsilon=8": {"epsilon": 8, **VOTES},
     "epsilon=1": {"epsilon": 1, **VOTES},
 }
-CRAFTED = "crafted-student"
 
 
 def build_scenario(data: str, setting: str, rounds: int, seed: int, folder: Path) -> Scenario:
@@ -75,15 +73,14 @@ def build_scenario(data: str, setting: str, rounds: int, seed: int, folder: Path
 
 @dataclass
 class Benchmark:
-    """Measures rows in ``folder``, and remembers the attacks and reviews that rows share."""
+    """Measures rows in ``folder``, and remembers the attacks that rows share."""
 
     folder: Path
     forgeries: dict[tuple[str, int], Record] = field(default_factory=dict)
-    reviews: dict[tuple[str, int, int], dict[str, float]] = field(default_factory=dict)
 
     def measure(self, data: str, setting: str, rounds: int, seed: int) -> Record:
-        """Return the student's accuracy, the AUC of each attack, and those of the review."""
-        _, run = self._run(data, setting, rounds, seed)
+        """Return the student's accuracy and the AUC of each attack."""
+        run = self._run(data, setting, rounds, seed)
         result = read_result(run)
         (scores,) = result.methods.values()
         record = {
@@ -93,46 +90,28 @@ class Benchmark:
         }
         if "epsilon" in SETTINGS[setting]:
             return record
-        record |= {name: aucs[setting] for name, aucs in self._forge(data, seed).items()}
-        return record | {"review": self._review(data, rounds, seed)}
+        return record | {name: aucs[setting] for name, aucs in self._forge(data, seed).items()}
 
-    def _run(
-        self, data: str, setting: str, rounds: int, seed: int
-    ) -> tuple[Scenario, RunDirectory]:
+    def _run(self, data: str, setting: str, rounds: int, seed: int) -> RunDirectory:
         scenario = build_scenario(data, setting, rounds, seed, self.folder)
         with open_engine(scenario) as grid_for:
-            return scenario, run_seed(scenario, seed, grid_for)
+            return run_seed(scenario, seed, grid_for)
 
     def _forge(self, data: str, seed: int) -> Record:
         """Attack with forgeries, which need only the first round of any job."""
         if (data, seed) not in self.forgeries:
-            _, run = self._run(data, "per client", 1, seed)
+            run = self._run(data, "per client", 1, seed)
             self.forgeries[data, seed] = {
                 "forged": attacks.attack_forged_generator(attacks.Game(run, MAX_FORGED_MEMBERS)),
                 "crafted": attacks.attack_validation(attacks.Game(run, MAX_CRAFTED_MEMBERS)),
             }
         return self.forgeries[data, seed]
 
-    def _review(self, data: str, rounds: int, seed: int) -> dict[str, float]:
-        """Review the job without secure aggregation, since a review attacks the client's part."""
-        key = data, rounds, seed
-        if key not in self.reviews:
-            with TemporaryDirectory() as name:
-                self.reviews[key] = review_aucs(
-                    *self._run(data, "per client", rounds, seed), Path(name)
-                )
-        return self.reviews[key]
-
 
 def compare(runs: Sequence[Record]) -> dict[str, float]:
-    """Return one row's means over seeds. ``review_replies`` leaves out the crafted student."""
-    means = {key: fmean(run[key] for run in runs) for key in ("accuracy", "answered", "honest")}
-    if "review" not in runs[0]:
-        return means
-    means |= {key: fmean(run[key] for run in runs) for key in ("forged", "crafted")}
-    review = {name: fmean(run["review"][name] for run in runs) for name in runs[0]["review"]}
-    replies = (auc for name, auc in review.items() if name != CRAFTED)
-    return means | {"review": max(review.values()), "review_replies": max(replies)}
+    """Return one row's means over seeds. Rows with DP have no forgeries."""
+    keys = ("accuracy", "answered", "honest", "forged", "crafted")
+    return {key: fmean(run[key] for run in runs) for key in keys if key in runs[0]}
 
 
 def rows(results: Sequence[Record]) -> dict[tuple[str, str, int], dict[str, float]]:
@@ -148,13 +127,13 @@ def table(results: Sequence[Record]) -> str:
     """Tabulate the stored rows."""
     lines = [
         "| Data | Setting | Rounds (answered) | Accuracy | Honest job | Forged generator "
-        "| Crafted student | `review` | `review` without a crafted student |",
-        "|---|---|---|---|---|---|---|---|---|",
+        "| Crafted student |",
+        "|---|---|---|---|---|---|---|",
     ]
     for (data, setting, rounds), means in rows(results).items():
         cells = [TITLES[data], setting.replace("epsilon=", "ε = ")]
         cells += [f"{rounds} ({means['answered']:.2g})", f"{means['accuracy']:.3f}"]
-        for key in ("honest", "forged", "crafted", "review", "review_replies"):
+        for key in ("honest", "forged", "crafted"):
             cells.append(f"{means[key]:.2f}" if key in means else "–")
         lines.append(f"| {' | '.join(cells)} |")
     return "\n".join(lines)

@@ -1,6 +1,6 @@
 """Membership inference on a finished run, by an honest and by a hostile coordinator.
 
-Nothing here uses ``fedkd.app.audit``, so these attacks can beat those of ``fedkd deploy review``.
+Nothing here uses ``fedkd.app.audit``, so these attacks can beat those of ``fedkd audit``.
 They read what the server stored, or send forged models to copies of the run's clients. The attacker
 knows two thirds of each client's samples. A higher score means "more likely a member".
 """

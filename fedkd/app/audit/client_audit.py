@@ -1,12 +1,12 @@
 """Compute a client's releases for a trial's training set, and attack them as the server could.
 
-``fedkd deploy review`` and ``fedkd audit`` both use this. Client replicas in a temporary directory
-run the same code as real ones, but have no ledger and send nothing.
+Client replicas in a temporary directory run the same code as real ones, but have no ledger and send
+nothing.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -15,23 +15,17 @@ from tempfile import TemporaryDirectory
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array
-from fedkd._utils.seeds import make_rng
 from fedkd._utils.text import tokenize
 from fedkd.aggregation.open_set import MAX_WEIGHT
 from fedkd.algorithms import client_schedule
 from fedkd.algorithms.anchored import is_teaching, validate
-from fedkd.app.audit.attacks.forgery import (
-    crafted_student_scores,
-    forged_generator_scores,
-    forged_queries,
-)
 from fedkd.app.audit.attacks.membership import confidence_scores
 from fedkd.app.audit.attacks.queries import TeacherOutputs, chosen_query_scores, word_probe_scores
 from fedkd.app.audit.attacks.statistics import statistic_scores
 from fedkd.app.audit.client_statistics import PlannedStatistic, plan_statistic
 from fedkd.app.audit.probes import PROBE_MODULE, probe_anchored, probe_correction
 from fedkd.app.audit.shadow_models import distilled_predictions
-from fedkd.app.audit.trials import Scores, Trial, pool_scores
+from fedkd.app.audit.trials import Scores, Trial
 from fedkd.app.engines.apps import import_app_module
 from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
@@ -47,7 +41,7 @@ from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.releases import EVALUATION, WORDS
 from fedkd.generators import GENERATORS
 from fedkd.losses.subclass.assignment import SubclassConfig
-from fedkd.models import is_pretrained, is_trainable, parse_model, parse_teacher
+from fedkd.models import is_trainable, parse_model, parse_teacher
 from fedkd.models.architecture import has_same_architecture
 from fedkd.models.training.open_set import MIN_BACKGROUND, open_set_config
 
@@ -58,7 +52,7 @@ _STATISTICS = tuple(kind.statistic for kind in GENERATORS.built_in().values())
 
 @dataclass(frozen=True)
 class ClientAudit:
-    """A leakage audit of one client in one job.
+    """A leakage audit of one simulated client that has no pretrained teacher.
 
     Attributes:
         config: The client's settings for the job.
@@ -66,23 +60,20 @@ class ClientAudit:
         public: The job's transfer set, or the template if clients draw it from a generator.
         predicts: Whether the client sends a teacher's predictions.
         follow_ups: The job's queries for embeddings or subclasses.
-        cache_dir: An existing cache of the client's features, if any.
-        trained: The directory of the simulated client, if it was trained on the trials' data.
+        cache_dir: The cache of the client's features.
+        trained: The directory of the simulated client, which was trained on the trial's data.
         peers: The directories of the other simulated clients in a secure sum. Without them, the
             attacker sees this client's own contribution.
-        forges: Whether the attacker also forges the generator and the students, as a job that has
-            not run yet would allow.
     """
 
     config: ClientConfig
     policy: PrivacyPolicy
     public: Inputs | Template
     predicts: bool
-    follow_ups: Sequence[tuple[str, SubclassConfig]] = ()
-    cache_dir: Path | None = None
-    trained: Path | None = None
-    peers: Sequence[Path] = ()
-    forges: bool = False
+    follow_ups: Sequence[tuple[str, SubclassConfig]]
+    cache_dir: Path
+    trained: Path
+    peers: Sequence[Path]
 
     @property
     def can_draw_queries(self) -> bool:
@@ -111,11 +102,6 @@ class ClientAudit:
         return self.anchors and self.predicts and self.can_draw_queries and is_exact
 
     @property
-    def attacks_validation(self) -> bool:
-        """Whether :meth:`attack` covers the validation sums."""
-        return self.validates and self.forges and not self.policy.protected_unit
-
-    @property
     def gaps(self) -> list[str]:
         """The releases from the training set that :meth:`attack` leaves out, as noun phrases."""
         config = self.config
@@ -128,13 +114,12 @@ class ClientAudit:
             gaps.append("anchored rounds")
         elif self.num_anchored > MAX_ATTACKED_ROUNDS:
             gaps.append(f"anchored rounds after the first {MAX_ATTACKED_ROUNDS}")
-        if self.validates and not self.attacks_validation:
+        if self.validates:
             gaps.append("the validation of students")
         if not self.predicts:
             return gaps
         has_rounds = config.rounds is not None and config.rounds.count > 1
         conditions = {
-            "the predictions of a pretrained teacher": is_pretrained(config.teacher.model),
             "predictions for samples of this kind of generator": not self.can_draw_queries,
             "embeddings of synthetic samples": self.follow_ups and config.sampling,
             "the rounds after the first": has_rounds
@@ -144,20 +129,16 @@ class ClientAudit:
         }
         return gaps + [text for text, applies in conditions.items() if applies]
 
-    def attack(self, trials: Iterable[Trial], workspace: Path) -> Scores:
-        """Run every attack that the job allows, and pool the scores of all trials.
+    def attack(self, trial: Trial, workspace: Path) -> Scores:
+        """Run every attack that the job allows.
 
         Args:
-            trials: The training sets and candidates.
+            trial: The training set and candidates.
             workspace: A directory that may hold private data. Nothing is left in it.
         """
+        self.cache_dir.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(dir=workspace, prefix="audit-") as name:
-            root = Path(name).resolve()
-            cache_dir = (self.cache_dir or root / "cache").resolve()
-            cache_dir.mkdir(parents=True, exist_ok=True)
-            job = replace(self, cache_dir=cache_dir)
-            attacks = (_Attacker(job, t, root / str(index)) for index, t in enumerate(trials))
-            return pool_scores(attacker.trial.split(attacker.run()) for attacker in attacks)
+            return trial.split(_Attacker(self, trial, Path(name).resolve()).run())
 
 
 @dataclass(frozen=True)
@@ -180,12 +161,7 @@ class _Attacker:
                 (statistic.encode(known.inputs), known.label),
                 (statistic.encode(self._candidates.inputs), self._candidates.label),
             )
-        if job.attacks_validation:
-            assert job.config.algorithm is not None
-            student = parse_model(job.config.algorithm.student, "student")
-            minimum = job.policy.min_document_frequency
-            scores["crafted-student"] = crafted_student_scores(student, self.trial, minimum)
-        if job.predicts and job.can_draw_queries and not is_pretrained(job.config.teacher.model):
+        if job.predicts and job.can_draw_queries:
             if isinstance(job.public, Template):
                 scores |= self._attack_drawn_queries(job.public)
             else:
@@ -249,31 +225,18 @@ class _Attacker:
         return scores | self._attack_anchored(target, reference, public)
 
     def _attack_drawn_queries(self, template: Template) -> dict[str, Float64Array]:
-        """Attack the predictions for an honest generator, and for one aimed at the candidates."""
-        transfer, forged = self._draw_queries(template)
-        if forged is None:
-            target, reference = self._write_replicas(transfer)
-            scores = {}
-        else:
-            # Only the open-set model learns from the queries, so both attacks share the teachers.
-            background = forged.concat([transfer[: max(0, MIN_BACKGROUND - len(forged))]])
-            target, reference = self._write_replicas(background)
-            scores = forged_generator_scores(
-                self._observe(target, forged, background),
-                self._query(reference, forged),
-                self._candidates.label,
-                len(self.trial.challenge.members),
-            )
+        """Attack the predictions for an honest generator's samples."""
+        transfer = self._draw_queries(template)
+        target, reference = self._write_replicas(transfer)
         own = self._distill(transfer, self._observe(target, transfer, transfer))
         expected = self._distill(transfer, self._query(reference, transfer))
-        scores |= {"distilled-copy": own, "reference-model": own - expected}
+        scores = {"distilled-copy": own, "reference-model": own - expected}
         return scores | self._attack_anchored(target, reference, transfer)
 
-    def _draw_queries(self, template: Template) -> tuple[Inputs, Inputs | None]:
-        """Return the transfer set of an honest generator, and any queries of a forged one."""
+    def _draw_queries(self, template: Template) -> Inputs:
+        """Return the transfer set of an honest generator."""
         config = self.job.config
         assert config.sampling is not None
-        forged = None
         if config.sampling.statistic:
             statistic = self._plan_statistic(config.sampling.statistic)
             if self.job.policy.generator_statistic:
@@ -281,14 +244,10 @@ class _Attacker:
             else:  # The known samples stand in for those of the clients that send statistics.
                 total = statistic.compute(self.trial.reference)
             generator = statistic.kind.fit(total)
-            if self.job.forges:
-                rng = make_rng(config.seed, "", 0, "forged queries")
-                candidates = self._candidates.inputs
-                forged = forged_queries(template, statistic.kind, statistic.encode, candidates, rng)
         else:
             generator = template.uniform_generator(self._num_classes)
         transfer, _ = template.draw(generator, config.sampling.num_samples, config.seed)
-        return transfer, forged
+        return transfer
 
     def _distill(self, transfer: Inputs, outputs: TeacherOutputs) -> Float64Array:
         """Distill a copy of a model, which can be asked anything, and score the candidates."""
@@ -339,7 +298,7 @@ class _Attacker:
         )
         reference = self._write_client("reference", self.trial.reference, transfer, plain)
         # With anchored rounds, the simulated teacher has not seen the held-out members.
-        if job.trained and not (has_odds or job.config.sampling or job.anchors):
+        if not (has_odds or job.config.sampling or job.anchors):
             return job.trained, reference  # Only the open-set model learns from the queries.
         return self._write_client("target", self.trial.train, transfer, job.policy), reference
 
@@ -353,8 +312,7 @@ class _Attacker:
         config = replace(self.job.config, public_dir="public", teacher_dir=".", deployed=False)
         config = replace(config, sampling=None, num_augmented=0)
         replace(config, rounds=None, algorithm=None, pretrain_teacher=False).write(folder)
-        assert self.job.cache_dir is not None
-        (folder / "cache").symlink_to(self.job.cache_dir)
+        (folder / "cache").symlink_to(self.job.cache_dir.resolve())
         return folder
 
     def _query(self, client: Path, queries: Inputs) -> TeacherOutputs:

@@ -68,7 +68,7 @@ def plan_statistic(
     config: ClientConfig,
     policy: PrivacyPolicy,
     public: Inputs | Template,
-    cache_dir: Path | None,
+    cache_dir: Path,
 ) -> PlannedStatistic:
     """Plan a generator's statistic for a trial.
 
@@ -78,7 +78,7 @@ def plan_statistic(
         config: The client's settings for the job.
         policy: The policy under which it serves the job.
         public: The job's transfer set, or its template.
-        cache_dir: The cache of the client's features, if any.
+        cache_dir: The cache of the client's features.
     """
     mechanism = get_mechanism(policy.for_statistics())
     noise = mechanism.scale if mechanism.protection == "noisy-sums" else 0.0

@@ -1,4 +1,4 @@
-"""Run the attacks of ``fedkd deploy review`` on the clients of a simulation."""
+"""Run the attacks that need a reference model on the clients of a simulation."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import numpy as np
 from fedkd._utils.files import count_rows
 from fedkd._utils.progress import Progress
 from fedkd.app.audit.client_audit import ClientAudit
-from fedkd.app.audit.trials import MIN_CANDIDATES, Scores, simulated_trials
+from fedkd.app.audit.trials import MIN_CANDIDATES, Scores, simulated_trial
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.samples import Samples
 from fedkd.data.types.storage import load_dataset
@@ -39,12 +39,12 @@ def attack_clients(
     Returns:
         The scores by client, and notes on what was not attacked.
     """
-    trials = {
-        name: simulated_trials(_load(path, "private"), _load(path, "test"), max_samples)
+    possible = {
+        name: simulated_trial(_load(path, "private"), _load(path, "test"), max_samples)
         for name, path in client_dirs.items()
     }
-    names = [name for name in client_dirs if trials[name]]
-    names.sort(key=lambda name: count_rows(client_dirs[name] / "private.jsonl"))
+    trials = {name: trial for name, trial in possible.items() if trial is not None}
+    names = sorted(trials, key=lambda name: count_rows(client_dirs[name] / "private.jsonl"))
     positions = np.linspace(0, len(names) - 1, min(len(names), MAX_CLIENTS)).round().astype(int)
     scores = {}
     gaps: list[str] = []

@@ -3,8 +3,8 @@
 Evaluating membership inference requires ground truth, so it is only available for simulations.
 Each teacher is queried on private and held-out samples through the normal release path, as if the
 server had planted them in the transfer set. These predictions are saved under ``audit/`` in the run
-directory and are never sent to the server. The attacks of ``fedkd deploy review``, which train
-further models, are added by :mod:`fedkd.app.audit.retraining`.
+directory and are never sent to the server. The attacks that train further models are added by
+:mod:`fedkd.app.audit.retraining`.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ MAX_SAMPLES = 2000
 _ANCHORED_NOTE = (
     "Only `anchored-update` attacks anchored rounds. The other attacks on predictions use "
     "independent teachers, which a server can also ask for. A crafted student reveals more than "
-    "either; `fedkd deploy review` measures that."
+    "either: without DP, it finds a chosen record. The audit does not craft students."
 )
 _AGGREGATE_NOTE = "Secure aggregation was used, so all attacks target the aggregate of all clients."
 

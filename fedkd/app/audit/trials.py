@@ -16,10 +16,9 @@ from fedkd.data.samples import Samples
 Scores = dict[str, tuple[Float64Array, Float64Array]]
 """The scores of the members and of the non-members, by attack."""
 
-NUM_FOLDS = 4
+NUM_FOLDS = 3  # One has the candidates, and the attacker knows the others.
 MIN_CANDIDATES = 50  # per side. With fewer, the 95% interval of an AUC is wider than 0.2.
-MAX_CANDIDATES = 1000  # per side and trial
-ENOUGH_CANDIDATES = 350  # per side, for the TPR at 1% FPR
+MAX_CANDIDATES = 1000  # per side
 _NO_INDICES = np.empty(0, np.int64)
 
 
@@ -56,38 +55,10 @@ def pool_scores(parts: Iterable[Scores]) -> Scores:
     }
 
 
-def holdout_trials(private: Samples) -> list[Trial]:
-    """Split a client's own data into trials, or return none if it has too few samples.
+def simulated_trial(private: Samples, held_out: Samples, max_samples: int) -> Trial | None:
+    """Return a trial on a client's whole training set, unless it has too few candidates.
 
-    Each trial trains on three quarters of the people. Its non-members are the other quarter, and
-    its members are one of the three. Small clients get up to four trials, in which no sample is
-    twice on the same side. The split is fixed, so submitting a job again cannot improve its luck.
-    """
-    if len(private) < MIN_CANDIDATES:
-        return []
-    folds = _assign_folds(private)
-    trials: list[Trial] = []
-    count = 0
-    for held_out in range(NUM_FOLDS):
-        is_candidate = folds == (held_out + 1) % NUM_FOLDS
-        is_train = folds != held_out
-        members, nonmembers, train, reference = (
-            private.select(np.flatnonzero(mask))
-            for mask in (is_candidate, ~is_train, is_train, is_train & ~is_candidate)
-        )
-        challenge = _match(members, nonmembers, MAX_CANDIDATES)
-        if len(challenge.members) and len(reference):
-            trials.append(Trial(train, challenge, reference))
-        count += len(challenge.members)
-        if count >= ENOUGH_CANDIDATES:
-            break
-    return trials if count >= MIN_CANDIDATES else []
-
-
-def simulated_trials(private: Samples, held_out: Samples, max_samples: int) -> list[Trial]:
-    """Return one trial on a client's whole training set, unless it has too few candidates.
-
-    As in :func:`holdout_trials`, the attacker knows two thirds of the training set.
+    The attacker knows two thirds of the training set.
 
     Args:
         private: The client's training set.
@@ -95,29 +66,24 @@ def simulated_trials(private: Samples, held_out: Samples, max_samples: int) -> l
         max_samples: Maximum number of members.
     """
     if min(len(private), len(held_out), max_samples) < MIN_CANDIDATES:
-        return []
-    is_candidate = _assign_folds(private, NUM_FOLDS - 1) == 0
+        return None
+    is_candidate = _assign_folds(private) == 0
     members = private.select(np.flatnonzero(is_candidate))
-    challenge = _match(members, held_out.without(private), min(max_samples, MAX_CANDIDATES))
-    if len(challenge.members) < MIN_CANDIDATES or is_candidate.all():
-        return []
-    return [Trial(private, challenge, private.select(np.flatnonzero(~is_candidate)))]
-
-
-def _match(members: Samples, nonmembers: Samples, max_samples: int) -> ChallengeSet:
-    no_public = members.inputs[:0]
-    return sample_challenge_set(
+    challenge = sample_challenge_set(
         members,
-        nonmembers,
-        no_public,
+        held_out.without(private),
+        members.inputs[:0],
         unseen=_NO_INDICES,
-        max_samples=max_samples,
+        max_samples=min(max_samples, MAX_CANDIDATES),
         seed=0,
         client="",
     )
+    if len(challenge.members) < MIN_CANDIDATES or is_candidate.all():
+        return None
+    return Trial(private, challenge, private.select(np.flatnonzero(~is_candidate)))
 
 
-def _assign_folds(samples: Samples, num_folds: int = NUM_FOLDS) -> Int64Array:
+def _assign_folds(samples: Samples) -> Int64Array:
     """Deal people to folds, stratified by their first label; return shape (num_samples,).
 
     Without a group column, copies of one record count as one person.
@@ -126,4 +92,4 @@ def _assign_folds(samples: Samples, num_folds: int = NUM_FOLDS) -> Int64Array:
     _, first, people = np.unique(keys, return_index=True, return_inverse=True)
     shuffled = make_rng(0, "", 0, "folds of the membership trials").permutation(len(first))
     order = np.lexsort((shuffled, samples.label[first]))
-    return np.asarray(np.argsort(order) % num_folds, np.int64)[people]
+    return np.asarray(np.argsort(order) % NUM_FOLDS, np.int64)[people]

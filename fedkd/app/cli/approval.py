@@ -23,10 +23,6 @@ Reason = Annotated[str, typer.Option(help="Comment to record in the client's led
 def review(
     folder: Folder,
     job: Annotated[str, typer.Argument(help="Job ID. Defaults to all waiting jobs.")] = "",
-    *,
-    attack: Annotated[
-        bool, typer.Option(help="Train teachers to measure the leakage of a job without DP.")
-    ] = True,
 ) -> None:
     """Show what a job asks of this client and what changed since the last approval."""
     from fedkd.app.deploy.approval.decisions import pending_jobs, review_job
@@ -35,7 +31,7 @@ def review(
     if not jobs:
         typer.echo("No job is waiting.")
     for job_id in jobs:
-        lines = review_job(folder, job_id, attack=attack)
+        lines = review_job(folder, job_id)
         print_review(lines)
         arguments = shlex.join([str(folder), job_id])
         if isinstance(lines[-1], Notice) and lines[-1].code == "refused":

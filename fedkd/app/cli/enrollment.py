@@ -90,9 +90,6 @@ def join(
         list[str] | None,
         typer.Option("--set", metavar="KEY=VALUE", help="Set a key of client.toml."),
     ] = None,
-    attack: Annotated[
-        bool, typer.Option("--attack", help="Measure the leakage of a job without DP first.")
-    ] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Consent without being asked.")] = False,
     by: By = "",
     topics: Annotated[
@@ -112,7 +109,6 @@ def join(
         without_dp=without_dp,
         policy=policy,
         overrides=tuple(overrides or ()),
-        attack=attack,
         by=by,
     )
     job = deploy.enrollment.Invitation.read(invitation, fingerprint).job

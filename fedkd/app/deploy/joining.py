@@ -69,7 +69,6 @@ class ClientChoices:
         without_dp: Whether the operator waives DP instead.
         policy: An existing ``policy.toml`` to use unchanged, instead of the three above.
         overrides: Keys of ``client.toml``, in the format of ``--set``.
-        attack: Whether the review measures the leakage of a job without DP.
         by: The operator's name, for the ledger.
     """
 
@@ -79,7 +78,6 @@ class ClientChoices:
     without_dp: bool = False
     policy: Path | None = None
     overrides: Sequence[str] = ()
-    attack: bool = False
     by: str = ""
 
     def check(self) -> None:
@@ -147,7 +145,7 @@ def set_up_client(
         if error.key in ("epsilon", "max_unmasked_epsilon") and not choices.policy:
             error.key = f"--{error.key.replace('_', '-')}"
         raise
-    review = [*describe_changes(job, None), *review_plan(plan, attack=choices.attack)]
+    review = [*describe_changes(job, None), *review_plan(plan)]
     size = plan.seeds[0].config.declared_samples or len(plan.private)
     if not confirm([*review, *_describe_client(plan, values, size)]):
         message = "You did not consent, so nothing was created."
@@ -336,7 +334,7 @@ def _describe_client(plan: JobPlan, values: Table, size: int) -> Iterator[str]:
     else:
         text = (
             "  You waive differential privacy. What you send can reveal whether a person is in "
-            "your data, and facts about them. --attack measures this."
+            "your data, and facts about them."
         )
         yield Notice(text, code="dp_waived")
     yield f"  It allows the replies listed above, with `allow = {list(policy.allow)}`."

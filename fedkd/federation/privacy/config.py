@@ -306,11 +306,6 @@ class ApprovalPolicy(BaseConfig):
         description="The most that one job may spend of `epsilon`. By default, a job spends the ε "
         "that it asks for, or half of `epsilon` if it names none.",
     )
-    max_membership_auc: Annotated[float, Field(gt=0.5, lt=1)] | None = Field(
-        None,
-        description="Refuse jobs without DP unless attacks on the client's own data stay below "
-        "this membership AUC, with 95% confidence. Jobs with DP are judged by their ε alone.",
-    )
     max_automatic_jobs: PositiveInt = Field(
         50,
         description="After this many automatic approvals in a row, a job waits for the operator.",

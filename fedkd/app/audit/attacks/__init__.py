@@ -22,21 +22,16 @@ trained like the teacher, or the expected statistics.
   reference model.
 - ``distilled-copy`` (synthetic samples): Distill a model from the predictions, and threshold its
   confidence.
-- ``forged-generator`` (synthetic samples, only in ``review``): Put a whole class of the generator
-  on each candidate, and score its samples like chosen queries. ``forged-reference-model`` and
-  ``forged-combined`` add the reference model.
 - ``anchored-update`` (anchored rounds without DP): Send the reference model as the student, then
   each teacher as the next student, for up to ten rounds, and measure how much they raise the
   label's probability. The server is assumed to recover each teacher from its replies. A teacher of
   another architecture starts anew, so it gets one round.
-- ``crafted-student`` (validation without DP, only in ``review``): Send a student that predicts one
-  class only next to the candidate, so that the validation sums count the samples there.
 - ``class-sums`` (statistics): Test whether the unknown part of the sums deviates toward the
   candidate (Homer et al., 2008).
 - ``counts`` (histograms and word counts): A Poisson likelihood ratio, in which one empty cell rules
   a candidate out.
 - ``second-moments`` (gram matrices): Compare the candidate's leverage with that among the known
   samples.
-- ``word-counts`` (topic jobs, only in ``review``): ``counts``, on the word frequencies that a
-  client lists or that its responses reveal.
+
+None of them forges a generator or crafts a student, as a hostile server could.
 """

@@ -24,12 +24,6 @@ from fedkd.app.deploy.approval.combination import describe_combinations, job_sco
 from fedkd.app.deploy.approval.consent import find_consent, missing_consent_reason
 from fedkd.app.deploy.approval.data_version import current_version, load_settings
 from fedkd.app.deploy.approval.job_checks import parse_job, student_models
-from fedkd.app.deploy.approval.leakage import (
-    check_leakage,
-    describe_leakage,
-    measure_leakage,
-    refuse_unattended_attack,
-)
 from fedkd.app.deploy.approval.ledger_entries import (
     BY_OPERATOR,
     BY_POLICY,
@@ -39,7 +33,7 @@ from fedkd.app.deploy.approval.ledger_entries import (
     record_revocation,
 )
 from fedkd.app.deploy.approval.plan import JobPlan
-from fedkd.app.deploy.approval.review import describe_changes, describe_plan
+from fedkd.app.deploy.approval.review import describe_changes, describe_exposure, describe_plan
 from fedkd.app.deploy.approval.schema import check_routine_schema, job_schema
 from fedkd.app.deploy.reply_times import coarse_approval_time
 from fedkd.app.deploy.settings import (
@@ -146,11 +140,8 @@ def approved_job(folder: Path, job_id: str) -> Job | None:
     return job
 
 
-def review_job(folder: Path, job_id: str, *, attack: bool = True) -> list[str]:
-    """Describe a job's releases, cost and changes, or why it is refused. Nothing is changed.
-
-    With ``attack``, a job without DP is also tried out and attacked on the client's own data.
-    """
+def review_job(folder: Path, job_id: str) -> list[str]:
+    """Describe a job's releases, cost and changes, or why it is refused. Nothing is changed."""
     job = _read_job(folder, job_id)
     earlier = [other for other, yes in _decisions(folder).items() if yes and other != job_id]
     lines = [f"Job {job_id}, submitted {job.submitted}"]
@@ -159,21 +150,18 @@ def review_job(folder: Path, job_id: str, *, attack: bool = True) -> list[str]:
         lines += [f"  It starts from the student of job {job.ancestors[0]}."]
     lines += describe_changes(job, _read_job(folder, earlier[-1]) if earlier else None)
     try:
-        lines.extend(review_plan(JobPlan(folder, job), attack=attack))
+        lines.extend(review_plan(JobPlan(folder, job)))
     except Exception as error:  # A crafted job must not hide the others.
         key = getattr(error, "key", None)
         return [*lines, Notice(f"Cannot be approved: {error}", code="refused", key=key)]
     return lines
 
 
-def review_plan(plan: JobPlan, *, attack: bool) -> Iterator[str]:
-    """Describe a job's releases and risks. Then raise if an ``attack`` exceeds the policy."""
+def review_plan(plan: JobPlan) -> Iterator[str]:
+    """Describe a job's releases and risks."""
     yield from describe_plan(plan)
     yield from describe_combinations(plan)
-    if attack:
-        leakage = measure_leakage(plan)
-        yield from describe_leakage(plan, leakage)
-        check_leakage(plan, leakage)
+    yield from describe_exposure(plan)
 
 
 def approve_job(
@@ -209,9 +197,7 @@ def approve_job(
             if in_advance and find_consent(folder, job) is None:  # The operator has just decided.
                 return []
             with coarse_approval_time(folder) if in_advance else nullcontext():
-                plan, decision["scope"] = _prepare_job(
-                    folder, job, automatic=automatic, in_advance=in_advance
-                )
+                plan, decision["scope"] = _prepare_job(folder, job, automatic=automatic)
             policy = plan.policy_text
             _record_policy_change(folder, policy)
             decision["policy_sha256"] = hashlib.sha256((policy or "").encode()).hexdigest()
@@ -225,7 +211,7 @@ def approve_job(
     except Exception as error:
         record_job_refusal(folder, job_id, error)
         raise
-    return [] if automatic or in_advance else list(review_plan(plan, attack=False))
+    return [] if automatic or in_advance else list(review_plan(plan))
 
 
 def reject_job(folder: Path, job_id: str, *, by: str = "", reason: str = "") -> None:
@@ -269,9 +255,7 @@ def check_client(folder: Path) -> list[str]:
     ]
 
 
-def _prepare_job(
-    folder: Path, job: Job, *, automatic: bool, in_advance: bool
-) -> tuple[JobPlan, JobScope]:
+def _prepare_job(folder: Path, job: Job, *, automatic: bool) -> tuple[JobPlan, JobScope]:
     """Check a job and write its directories, which are not served yet. Hold the client's lock."""
     # Waiting any later would not help: the server can poll the job, or time the lock.
     with coarse_approval_time(folder) if automatic else nullcontext():
@@ -285,10 +269,6 @@ def _prepare_job(
         if automatic:
             _check_routine(plan)
             check_routine_classes(plan.unknown_classes)
-        if plan.own_policy.approval.max_membership_auc:
-            if automatic or in_advance:
-                refuse_unattended_attack(plan)
-            check_leakage(plan, measure_leakage(plan))
         plan.write()
     return plan, scope
 

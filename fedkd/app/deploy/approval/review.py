@@ -96,7 +96,30 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         yield Notice(text, code="public_duplicates", count=count)
     yield from dict.fromkeys(plan.notes)
     if isinstance(plan.scenario, Scenario):
+        yield from _check_teacher_inputs(plan)
         yield from _describe_coverage(plan)
+
+
+def describe_exposure(plan: JobPlan) -> Iterator[str]:
+    """Say how a coordinator could find a record in the releases of a job without DP."""
+    if plan.mechanism.unit:
+        return
+    text = (
+        "Without DP, assume that the coordinator can tell whether a record is in your data. "
+        "Statistics and predictions can both reveal this, above all if it chooses the queries or "
+        "forges their generator."
+    )
+    yield Notice(text, code="membership_exposed")
+    if any(step.uses_student and step.release for step in plan.schedule):
+        text = (
+            "  This client would run the coordinator's students on your data. A crafted student "
+            "can find a chosen record, even under secure aggregation."
+        )
+        yield Notice(text, code="crafted_student")
+    yield (
+        "  Only `epsilon` in policy.toml bounds this risk. `fedkd audit` measures leakage in a "
+        "simulation, but understates what a hostile coordinator learns."
+    )
 
 
 def _describe_steps(plan: JobPlan) -> Iterator[str]:
@@ -161,6 +184,17 @@ def _describe_teachers(plan: JobPlan) -> Iterator[str]:
             text += "; earlier releases are replayed"
         text = f"  seed {seed.config.seed} {text}"
         yield Notice(text, code="teacher", reused=seed.is_trained, used=plan.uses_teacher)
+
+
+def _check_teacher_inputs(plan: JobPlan) -> Iterator[str]:
+    """Say if the client's teacher cannot read the job's type of input."""
+    transfer = plan.job.public[plan.scenario.seeds[0]].transfer
+    try:
+        with chdir(plan.folder):
+            parse_teacher(plan.settings.teacher, "teacher").check_inputs(transfer, "teacher.model")
+    except FedkdError as error:
+        text = f"Change [teacher] in client.toml: {error}"
+        yield Notice(text, code="unusable_teacher", key=error.key)
 
 
 def _describe_stricter_privacy(plan: JobPlan) -> Iterator[str]:
