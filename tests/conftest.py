@@ -156,10 +156,9 @@ def public_run(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
 
 @pytest.fixture(scope="session", autouse=True)
 def immediate_retries() -> Iterator[None]:
-    """Do not wait before repeating a request to a client or an endpoint."""
+    """Do not wait before repeating a request to a client."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("server.requests.BACKOFF_SECONDS", 0.0)
-        patch.setattr("fedkd.models.teachers.endpoint.BACKOFF_SECONDS", 0.001)
         yield
 
 

@@ -48,7 +48,6 @@ from .pretrained import (
     get_pretrained_teacher,
     predict_pretrained,
     prepare_pretrained,
-    teacher_context,
 )
 from .retraining import (
     PERSONALIZED_LINK,
@@ -191,7 +190,6 @@ class ClassifierClient:
             transfer_id=public_id,
             label_id=self.client.label_id,
             row_range=row_range,
-            mechanism=self._describe_usage(inputs[slice(*row_range)]) or "none",
         )
 
     def release_bias(self, public_id: str) -> Release:
@@ -213,15 +211,13 @@ class ClassifierClient:
             raise ReleaseError(
                 "The teacher made no predictions to estimate its bias from.", code="no_predictions"
             )
-        usage = self._describe_usage(inputs)
-        processing = f"{config.bias_estimator} over {len(inputs)}"
         return Release(
             Bias.kind,
             {"bias": bias_vector(probs, config.bias_estimator).astype(np.float32)},
             transfer_id=public_id,
             label_id=self.client.label_id,
             row_range=(0, len(inputs)),
-            mechanism=f"{processing} random inputs{usage and f', {usage}'}",
+            mechanism=f"{config.bias_estimator} over {len(inputs)} random inputs",
         )
 
     def prior_correction_factors(self, strength: float) -> Float64Array:
@@ -269,7 +265,7 @@ class ClassifierClient:
     def _predict_test(self, inputs: Sequence[Any]) -> Float64Array:
         """Predict private samples, shape (num_samples, num_classes). Zero rows are missing."""
         pretrained = get_pretrained_teacher(self.client)
-        if not inputs or (pretrained is not None and pretrained.sends_texts):
+        if not inputs:
             return np.zeros((len(inputs), len(self.client.config.class_names)))
         if pretrained is not None:
             return predict_pretrained(self.client, pretrained, inputs)
@@ -358,14 +354,6 @@ class ClassifierClient:
     def _class_prior(self, probs: GenericArray) -> Float32Array:
         """Return the class frequencies to send along with ``probs``, shape (num_classes,)."""
         return class_prior(self.client, num_classes=probs.shape[1])
-
-    def _describe_usage(self, inputs: Sequence[Any]) -> str:
-        """Describe a pretrained teacher's API usage for these inputs, or return "" if none."""
-        pretrained = get_pretrained_teacher(self.client)
-        # Token counts depend on the private few-shot examples.
-        if pretrained is None or get_mechanism(self.client.policy).unit:
-            return ""
-        return pretrained.describe_usage(inputs, teacher_context(self.client, pretrained))
 
     def _cached(self, name: str, compute: Callable[[], GenericArray]) -> GenericArray:
         self.train()

@@ -3,23 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import lru_cache
-from pathlib import Path
 from typing import Any
 
-import numpy as np
-
 from fedkd._utils.arrays import Float64Array
-from fedkd._utils.files import append_jsonl, read_rows
+from fedkd._utils.files import append_jsonl
 from fedkd.federation.privacy.policy import check_teacher
 from fedkd.federation.protocol.messages import Metrics
 from fedkd.models import parse_teacher
 from fedkd.models.determinism import single_thread
 from fedkd.models.teachers.base import (
     PretrainedTeacher,
-    TeacherContext,
     query_teacher,
-    sample_few_shot,
 )
 
 from ..client import Client
@@ -45,7 +39,7 @@ def predict_pretrained(
     Logs the number of predictions and the mean probability mass on unmapped classes locally.
     """
     with single_thread():
-        probs, mapped_mass = query_teacher(teacher, inputs, teacher_context(client, teacher))
+        probs, mapped_mass = query_teacher(teacher, inputs, client.config.class_names)
     valid = mapped_mass > 0
     dropped = float(1 - mapped_mass[valid].mean()) if valid.any() else 0.0
     stats = {"num_samples": len(inputs), "num_predicted": int(valid.sum())}
@@ -56,34 +50,5 @@ def predict_pretrained(
 def prepare_pretrained(client: Client, teacher: PretrainedTeacher) -> Metrics:
     """Check that a pretrained teacher works on public texts, and report its training set size."""
     with single_thread():
-        teacher.check(client.public_inputs("transfer"), teacher_context(client, teacher))
+        teacher.check(client.public_inputs("transfer"), client.config.class_names)
     return {"num_samples": client.num_teacher_samples or 0}
-
-
-def teacher_context(client: Client, teacher: PretrainedTeacher) -> TeacherContext:
-    """Bundle the class names, private few-shot examples and cache path for a pretrained teacher."""
-    examples = tuple((text, label) for _, text, label in few_shot_examples(client, teacher))
-    return TeacherContext(client.config.class_names, examples, client.cache_dir)
-
-
-def few_shot_examples(
-    client: Client, teacher: PretrainedTeacher
-) -> tuple[tuple[int, str, int], ...]:
-    """Return the index, text and label of each private few-shot example, in prompt order."""
-    if not teacher.num_shots:
-        return ()
-    file = client.folder / "private.jsonl"
-    seed = client.teacher_setup.seed
-    mtime = file.stat().st_mtime_ns
-    return _sample_examples(file, mtime, teacher.num_shots, len(client.config.class_names), seed)
-
-
-@lru_cache(maxsize=64)
-def _sample_examples(
-    file: Path, mtime: int, num_shots: int, num_classes: int, seed: int
-) -> tuple[tuple[int, str, int], ...]:
-    """Sample few-shot examples. ``mtime`` invalidates the cache when the file changes."""
-    columns = read_rows(file)
-    label = np.asarray(columns.get("label", []), np.int64)
-    indices = sample_few_shot(num_shots, label, num_classes, seed)
-    return tuple((index, str(columns["text"][index]), int(label[index])) for index in indices)

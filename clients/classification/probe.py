@@ -12,7 +12,6 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array, GenericArray, Int64Array
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
-from fedkd.errors import PolicyError
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.protocol.encoding import encode_top_k, quantize_sqrt, value_dtype
 from fedkd.losses.subclass.assignment import SubclassConfig, project_embeddings
@@ -25,7 +24,6 @@ from fedkd.pipeline.follow_up import compute_follow_up
 from ..client import load_latest_client
 from .client import ClassifierClient
 from .open_set import has_open_set, open_set_odds
-from .pretrained import few_shot_examples, get_pretrained_teacher
 
 
 def probe(folder: Path, inputs: Sequence[Any]) -> GenericArray:
@@ -65,17 +63,6 @@ def pooled_data(folders: Sequence[Path], model: ModelConfig) -> tuple[Inputs, In
     parts = [load_latest_client(folder).training_data(model) for folder in folders]
     labels = np.array([label for part in parts for label in part["label"]], np.int64)
     return concat_inputs(part["inputs"] for part in parts), labels
-
-
-def few_shot_indices(folder: Path) -> Int64Array:
-    """Return the indices of the private samples in a pretrained teacher's few-shot prompt."""
-    client = load_latest_client(folder)
-    try:
-        teacher = get_pretrained_teacher(client)
-    except PolicyError:  # The policy prevented this client from participating.
-        teacher = None
-    examples = () if teacher is None else few_shot_examples(client, teacher)
-    return np.array([index for index, _, _ in examples], np.int64)
 
 
 def probe_embeddings(folder: Path, inputs: Sequence[Any], split: SubclassConfig) -> Float64Array:

@@ -22,7 +22,7 @@ from fedkd.models import MODELS, parse_teacher
 
 from ..client import Client
 from ..public_sets import public_fingerprint
-from .pretrained import few_shot_examples, get_pretrained_teacher
+from .pretrained import get_pretrained_teacher
 
 # Settings that never change a teacher's raw outputs, and those that only apply after training.
 _UNRELATED = (
@@ -83,10 +83,9 @@ def cached_outputs(
     key = [_settings(client), client.round_dir / "teacher"]
     teacher = None if is_open_set else get_pretrained_teacher(client)
     if teacher is not None:
-        # Simulated clients with the same teacher and examples share its outputs.
-        key = [_settings(client, "name"), few_shot_examples(client, teacher)]
-        # Endpoints cache single responses instead, so that failed ones are requested again.
-        if teacher.sends_texts or not (teacher.is_self_contained or client.config.code_version):
+        # Simulated clients with the same teacher share its outputs.
+        key = [_settings(client, "name")]
+        if not (teacher.is_self_contained or client.config.code_version):
             cache = replace(cache, shares_stages=False)
     outputs = [f"predictions/{name}.npy"]
     file = client.round_dir / outputs[0]

@@ -12,7 +12,6 @@ from fedkd.errors import ModelError
 EXTRAS = {
     "bitsandbytes": ("quantization", "Quantization"),
     "datasets": ("datasets", "Reading a Hugging Face dataset"),
-    "gguf": ("gguf", "A GGUF model"),
     "icu4py": ("icu", "Splitting text that may be Chinese, Japanese or Thai into words"),
     "onnx": ("onnx", "An ONNX model"),
     "onnxruntime": ("onnx", "An ONNX model"),

@@ -41,5 +41,5 @@ def make_rng(run_seed: int, client: str, round_index: int, purpose: str) -> np.r
 
 
 def teacher_seed(run_seed: int, client: str) -> int:
-    """Return the seed for a client's teacher: its weights, or its few-shot examples."""
+    """Return the seed for a client's teacher."""
     return derive_seed(run_seed, client, 0, "teacher")

@@ -144,7 +144,7 @@ EXEMPT = {
     "tested with a continuous target": "labels.bins",
     "tested with a synthetic transfer set": "privacy.statistics_only",
     "tested with a plugin": "data.transfer.generator algorithm.name",
-    "tested with an endpoint": "data.labeled",
+    "tested with a pretrained teacher": "data.labeled",
     "they have no other valid value": "topics:method.0.name student.loss student.*classes",
 }
 

@@ -31,7 +31,6 @@ from tests.cache.tiny import (
     write_data,
 )
 from tests.errors import codes, raises, run_cli
-from tests.fake_endpoint import listing, serve
 from tests.system.small import write_scenario
 
 PLUGIN = """
@@ -107,9 +106,7 @@ def test_deleting_the_cache_affects_only_later_runs(tmp_path):
 
 
 @pytest.mark.slow
-def test_sweep_over_students_trains_each_teacher_and_sends_each_prompt_once(
-    tmp_path, monkeypatch, capsys
-):
+def test_sweep_over_students_trains_and_queries_each_teacher_once(tmp_path, monkeypatch, capsys):
     titles, fit = Counter(), trainer.fit
 
     def counting_fit(model, inputs, loss, settings, **options):
@@ -118,16 +115,22 @@ def test_sweep_over_students_trains_each_teacher_and_sends_each_prompt_once(
         return fit(model, inputs, loss, settings, **options)
 
     monkeypatch.setattr(trainer, "fit", counting_fit)
-    with serve(lambda prompt, number: listing(a=0.5, b=0.3, c=0.1)) as server:
-        endpoint = {"clients": [4], "model": "endpoint", "url": server.url, "name": "any"}
-        scenario = tiny(tmp_path, {"clients.count": 5, "teacher.override": [endpoint]})
-        file = write_scenario(tmp_path / "tiny.toml", scenario)
-        run_cli("sweep", file, "--grid", "student.hidden_size=[0,4,8]")
+    queried, predict = [], guess
+
+    def recording(texts):
+        queried.append(tuple(texts))
+        return predict(texts)
+
+    monkeypatch.setitem(globals(), "guess", recording)
+    function = {"clients": [4], "model": "callable", "function": f"{__name__}:guess"}
+    changes = {"clients.count": 5, "teacher.override": [function], "run.code_version": "1"}
+    file = write_scenario(tmp_path / "tiny.toml", tiny(tmp_path, changes))
+    run_cli("sweep", file, "--grid", "student.hidden_size=[0,4,8]")
     fits = {key: count for key, count in titles.items() if key[0].startswith("teacher")}
     assert len({title for title, _ in fits}) == 4 and set(fits.values()) == {1}
     assert computed(tmp_path)["students"] == 3  # So few samples make each trial one-shot.
     assert "10/15 teachers" in "".join(capsys.readouterr())
-    assert len(server.prompts) == len(set(server.prompts)) >= 60
+    assert queried.count(max(queried, key=len)) == 1
 
 
 def test_new_client_and_refreshed_data_train_one_teacher_each(tmp_path):

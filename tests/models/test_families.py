@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
 import torch
-from transformers import AutoConfig, AutoModel, AutoModelForCausalLM
+from transformers import AutoConfig, AutoModel
 
 from fedkd.models import classifier
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hf.sentence_encoder import load_sentence_encoder
 from fedkd.models.hf.tokenization import train_tokenizer
 from fedkd.models.hf.transformer import Transformer
-from fedkd.models.teachers.base import TeacherContext, query_teacher
-from fedkd.models.teachers.prompt import CausalLMTeacher
 from fedkd.models.training import trainer
 from fedkd.models.training.embeddings import embed, head_weights, last_layer
 from tests.models.families import FAMILIES
@@ -25,21 +22,20 @@ from .conftest import LABELS, make, sentences
 
 TEXTS, Y_TRUE = sentences(12)
 LONG = " ".join(TEXTS * 8)
-CAUSAL = ("llama", "mistral", "qwen2", "gemma", "phi", "gpt2", "opt", "falcon", "bloom")
 
 
-def write_tiny(folder: Path, family: str, auto_class: Any = AutoModel, **changes: int) -> str:
-    """Save a tiny model, built with the given auto class, and a tokenizer."""
+def write_tiny(folder: Path, family: str) -> str:
+    """Save a tiny model and a tokenizer."""
     tokenizer = train_tokenizer(TEXTS, 300, 10**6)
     config = AutoConfig.for_model(
         family,
         vocab_size=len(tokenizer),
         pad_token_id=tokenizer.pad_token_id,
         eos_token_id=tokenizer.sep_token_id,
-        **FAMILIES[family] | changes,
+        **FAMILIES[family],
     )
     with fork_rng(3):
-        auto_class.from_config(config).save_pretrained(folder)
+        AutoModel.from_config(config).save_pretrained(folder)
     tokenizer.save_pretrained(folder)
     return str(folder)
 
@@ -71,19 +67,3 @@ def test_architecture_supports_training_embedding_and_reloading(
     built.save(tmp_path / "saved", LABELS)
     loaded = classifier.load_classifier(tmp_path / "saved")
     np.testing.assert_allclose(trainer.predict_proba(loaded, texts), probs, atol=1e-6)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("family", CAUSAL)
-def test_causal_lm_batched_predictions_match_unbatched(family: str, tmp_path: Path) -> None:
-    limits = {key: 256 for key in FAMILIES[family] if "positions" in key or "max_position" in key}
-    name = write_tiny(tmp_path, family, AutoModelForCausalLM, **limits)
-    words = {"bad": "awful", "fine": "usual", "good": "lovely"}  # distinct first tokens
-    teacher = CausalLMTeacher(
-        name=name, shots_per_class=1, calibrate=False, batch_size=4, verbalizer=words
-    )
-    context = TeacherContext(LABELS, tuple(zip(TEXTS[:3], range(3), strict=True)))
-    batched = query_teacher(teacher, TEXTS, context)[0]
-    unbatched = np.concatenate([query_teacher(teacher, [text], context)[0] for text in TEXTS[-3:]])
-    np.testing.assert_allclose(batched[-3:], unbatched, atol=1e-6)
-    assert np.ptp(batched, axis=0).all()

@@ -18,10 +18,8 @@ from fedkd.models.spec import ModelSpec, TeacherSpec
 from fedkd.models.tabular.estimator import SklearnModel
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.teachers.callable import CallableTeacher
-from fedkd.models.teachers.endpoint import EndpointTeacher
 from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.models.teachers.predictions_file import PredictionsFileTeacher
-from fedkd.models.teachers.prompt import CausalLMTeacher
 from fedkd.models.vision.backbone import BackboneModel
 from fedkd.models.vision.cnn import CNN
 from tests.errors import raises
@@ -36,11 +34,9 @@ def test_registry_lists_built_in_models_and_defaults_to_bow() -> None:
         "bow": BagOfWords,
         "callable": CallableTeacher,
         "encoder": EncoderModel,
-        "endpoint": EndpointTeacher,
         "frozen": FrozenTeacher,
         "mlp": MLP,
         "sklearn": SklearnModel,
-        "prompt": CausalLMTeacher,
         "transformer": Transformer,
     }
     sgd = {"learning_rate": 0.015, "batch_size": 64, "patience": 3}
@@ -135,8 +131,8 @@ def test_override_between_transformer_and_bow_does_not_inherit_hidden_size(
         ({"teacher": {"override": [{"sizes": 1}]}}, {"key": "teacher.override.0.sizes"}),
         ({"student": {"hidden_sizes": [3]}}, {"key": "student.hidden_sizes"}),
         (
-            {"teacher": {"model": "frozen", "name": "a", "shots_per_class": 4}},
-            {"key": "teacher.shots_per_class"},
+            {"teacher": {"model": "frozen", "name": "a", "num_features": 4}},
+            {"key": "teacher.num_features"},
         ),
         (
             {"teacher": {"override": [{"model": "transformer", "num_features": 8}]}},

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 import torch
 
 from fedkd.errors import ModelError
 from fedkd.methods.base import cross_entropy
 from fedkd.models.hf.encoder import EncoderModel
-from fedkd.models.teachers.base import TeacherContext, query_teacher
+from fedkd.models.teachers.base import query_teacher
+from fedkd.models.teachers.callable import CallableTeacher
 from fedkd.models.teachers.frozen import FrozenTeacher
-from fedkd.models.teachers.prompt import CausalLMTeacher
 from fedkd.models.training import trainer
 from tests.errors import raises
 from tests.hub import MINILM, SMOLLM2, SST2, from_hub
@@ -41,21 +43,19 @@ def test_minilm_student_generalizes_to_unseen_words() -> None:
 
 
 def test_sst2_teacher_predicts_sentiment_with_label_map() -> None:
-    name, context = from_hub(SST2), TeacherContext(LABELS)
+    name = from_hub(SST2)
     with raises(ModelError, code="unmapped_classes", value=["NEGATIVE", "POSITIVE"]):
-        query_teacher(FrozenTeacher(name=name), UNSEEN, context)
+        query_teacher(FrozenTeacher(name=name), UNSEEN, LABELS)
     teacher = FrozenTeacher(name=name, label_map={"POSITIVE": "good", "NEGATIVE": "bad"})
-    assert query_teacher(teacher, UNSEEN, context)[0].argmax(axis=1).tolist() == [0, 0, 1, 1]
+    assert query_teacher(teacher, UNSEEN, LABELS)[0].argmax(axis=1).tolist() == [0, 0, 1, 1]
 
 
-def test_smollm2_teacher_predicts_sentiment_from_few_shot_examples() -> None:
-    pairs = zip(POSITIVE, NEGATIVE, strict=True)
-    examples = tuple((text, label) for pair in pairs for label, text in enumerate(pair))
-    teacher = CausalLMTeacher(
-        name=from_hub(SMOLLM2),
-        verbalizer={"good": "positive", "bad": "negative"},
-        template="Review: {text}\nSentiment:",
-        instruction="",
+def test_language_model_example_predicts_sentiment(monkeypatch) -> None:
+    monkeypatch.syspath_prepend(Path(__file__).parents[2] / "examples")
+    from_hub(SMOLLM2)
+    teacher = CallableTeacher(
+        function="language_model_teacher:predict",
+        label_map={"positive": "good", "negative": "bad"},
     )
-    predictions, _ = query_teacher(teacher, UNSEEN, TeacherContext(LABELS, examples))
+    predictions, _ = query_teacher(teacher, UNSEEN, LABELS)
     assert predictions.argmax(axis=1).tolist() == [0, 0, 1, 1]

@@ -75,11 +75,11 @@ def test_input_paths_are_relative_to_scenario_file_not_working_directory(key, va
 
 def test_dataset_and_model_names_are_not_resolved_as_paths():
     Path("project/sst2").mkdir()
-    sources, teacher = ("sst2", "hub:a/b@v1.0"), {"model": "endpoint", "name": "sst2"}
+    sources, teacher = ("sst2", "hub:a/b@v1.0"), {"model": "frozen", "name": "a/sst2"}
     write({"data.source": sources, "teacher": teacher, "labels.encoder": "a/b-v1.5"})
     scenario = load_scenario(FILE)
     assert (scenario.data.source, scenario.labels.encoder) == (sources, "a/b-v1.5")
-    assert scenario.teacher.settings["name"] == "sst2"
+    assert scenario.teacher.settings["name"] == "a/sst2"
 
 
 def test_path_overrides_are_relative_to_the_working_directory():

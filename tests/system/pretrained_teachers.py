@@ -1,8 +1,7 @@
 """A federation of five clients, four of which have pretrained teachers.
 
 The teachers are a scikit-learn pipeline exported to ONNX, a Transformers model with different class
-names, a Parquet file of predictions, a language model prompted with four private examples per
-class, and a bag-of-words model trained during the run.
+names, a Parquet file of predictions, a function, and a bag-of-words model trained during the run.
 """
 
 from __future__ import annotations
@@ -44,12 +43,10 @@ class FiveClients:
 
     Attributes:
         folder: Directory for the datasets and teachers.
-        language_model: Directory, GGUF file or Hub name of the fourth client's model.
         transfer: Size of the transfer set.
     """
 
     folder: Path
-    language_model: str
     transfer: int
 
     def write(
@@ -103,11 +100,7 @@ class FiveClients:
             {"name": str(self.folder / "pipeline.onnx"), "label_map": {"0": "neg", "1": "pos"}},
             {"name": str(self.folder / "bert"), "label_map": {"BAD": "neg", "GOOD": "pos"}},
             {"model": "predictions", "path": str(self.folder / "predictions.parquet")},
-            {
-                **{"model": "prompt", "name": self.language_model, "shots_per_class": 4},
-                **{"instruction": "", "template": "Review: {text}\nSentiment:"},
-                "verbalizer": {"neg": "negative", "pos": "positive"},
-            },
+            {"model": "callable", "function": "tests.custom_teacher:guess_sentiment"},
         ]
         override = [{"clients": [i], "model": "frozen"} | table for i, table in enumerate(teachers)]
         files = {name: str(self.folder / f"{name}.csv") for name in ("train", "test")}

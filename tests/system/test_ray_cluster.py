@@ -35,7 +35,6 @@ from tests.system.film_reviews import generate_reviews
 from tests.system.ray_nodes import HAS_JOB_SERVER, ROOT, RUN, SUBMIT, Cluster, wait_until
 from tests.system.small import MIXED_TEACHERS, run, same_result, small, write_scenario
 from tests.tiny_bert import write_tiny_bert
-from tests.tiny_llama import write_tiny_llama
 from tests.topics.small_run import small_topics, small_word_queries
 
 pytestmark = pytest.mark.slow
@@ -226,8 +225,7 @@ def test_mixed_teachers_encoder_student_and_fedavg_match_inline_backend(out):
     from tests.system.pretrained_teachers import FiveClients
 
     texts, label = generate_reviews(260)
-    llama = write_tiny_llama(out / "llama", [*texts, "Review: Sentiment: negative"], 512)
-    clients = FiveClients(out, llama, transfer=40)
+    clients = FiveClients(out, transfer=40)
     clients.write(texts, label, num_pretrain=40, num_train=190, epochs=1)
     values = clients.scenario("inline").model_dump(by_alias=True, exclude_unset=True)
     function = {"model": "callable", "function": "tests.custom_teacher:guess_sentiment"}

@@ -22,8 +22,7 @@ from fedkd.federation.privacy.policy import check_teacher
 from fedkd.models import parse_model, parse_teacher
 from fedkd.models.spec import ModelSpec
 from fedkd.models.teachers.base import (
-    LabelMappedTeacher,
-    TeacherContext,
+    PretrainedTeacher,
     parse_predictions,
     query_teacher,
 )
@@ -32,11 +31,10 @@ from fedkd.models.teachers.predictions_file import PredictionsFileTeacher
 from tests.errors import raises
 
 LABELS = ("bad", "good")
-CONTEXT = TeacherContext(LABELS)
 TEXTS = ["a fine day", 'she said, "no"', "NA", "über\nzwei Zeilen"]
 
 
-class Stub(LabelMappedTeacher):
+class Stub(PretrainedTeacher):
     """A teacher that returns the same prediction for every text."""
 
     model: str = "stub"
@@ -70,7 +68,7 @@ def test_teacher_classes_are_mapped_by_name(
     names: Any, raw_probs: Any, settings: dict[str, Any], probs: Any, mapped_mass: float
 ) -> None:
     predictions, mass = query_teacher(
-        Stub(names=names, raw_probs=raw_probs, **settings), ["any"], CONTEXT
+        Stub(names=names, raw_probs=raw_probs, **settings), ["any"], LABELS
     )
     np.testing.assert_allclose(predictions, [probs])
     assert mass == pytest.approx([mapped_mass])
@@ -95,13 +93,13 @@ def test_unmatched_teacher_class_names_are_rejected(
     names: Any, settings: dict[str, Any], fields: dict[str, Any]
 ) -> None:
     with raises(ModelError, **fields):
-        query_teacher(Stub(names=names, raw_probs=(0.9, 0.1), **settings), ["any"], CONTEXT)
+        query_teacher(Stub(names=names, raw_probs=(0.9, 0.1), **settings), ["any"], LABELS)
 
 
 @pytest.mark.parametrize("raw_probs", [(2.0, 1.0), (-0.1, 1.1), (np.nan, 1.0)])
 def test_query_teacher_rejects_invalid_probabilities(raw_probs: tuple[float, ...]) -> None:
     with raises(ModelError, code="invalid_predictions"):
-        query_teacher(Stub(names=LABELS, raw_probs=raw_probs), ["any"], CONTEXT)
+        query_teacher(Stub(names=LABELS, raw_probs=raw_probs), ["any"], LABELS)
 
 
 @pytest.mark.usefixtures("hard_labels")
@@ -140,8 +138,8 @@ def test_predictions_file_matches_by_text_and_abstains_on_missing_texts(
     good = [0.1, 0.6, 0.9]
     columns = {"text": [TEXTS[row] for row in order], "good": good, "bad": [1 - g for g in good]}
     teacher = write(tmp_path / f"predictions{suffix}", columns)
-    teacher.check(TEXTS, CONTEXT)
-    predictions, mapped_mass = query_teacher(teacher, TEXTS, CONTEXT)
+    teacher.check(TEXTS, LABELS)
+    predictions, mapped_mass = query_teacher(teacher, TEXTS, LABELS)
     np.testing.assert_allclose(predictions[:, 1], [0.6, 0, 0.9, 0.1])
     np.testing.assert_allclose(mapped_mass, [1, 0, 1, 1])
 
@@ -160,23 +158,23 @@ def test_predictions_file_assigns_remaining_mass_to_missing_classes(
     floats = {name: pa.array(column, pa.float64()) for name, column in columns.items()}
     file = write(tmp_path / "a.parquet", {"text": TEXTS[: len(rows)]} | floats)
     teacher = file.model_copy(update={"output_type": values})
-    np.testing.assert_allclose(query_teacher(teacher, TEXTS[: len(rows)], CONTEXT)[0], rows)
+    np.testing.assert_allclose(query_teacher(teacher, TEXTS[: len(rows)], LABELS)[0], rows)
 
 
 def test_predictions_file_accepts_duplicates_and_surrounding_whitespace(tmp_path: Path) -> None:
     texts = [f" {TEXTS[0]}", f"{TEXTS[0]}\n", TEXTS[1]]
     teacher = write(tmp_path / "a.csv", {"text": texts, "good": [1.0, 1.0, 0.0], "bad": [0, 0, 1]})
-    assert query_teacher(teacher, TEXTS[:2], CONTEXT)[0].tolist() == [[0, 1], [1, 0]]
+    assert query_teacher(teacher, TEXTS[:2], LABELS)[0].tolist() == [[0, 1], [1, 0]]
 
 
 def test_predictions_file_with_ids_requires_matching_transfer_hash(tmp_path: Path) -> None:
     teacher = write(tmp_path / "a.csv", {"id": [2, 0], "good": [1.0, 0.0], "bad": [0.0, 1.0]})
     with raises(ModelError, key="teacher.transfer_hash", mentions=fingerprint(TEXTS)[:12]):
-        teacher.check(TEXTS, CONTEXT)
+        teacher.check(TEXTS, LABELS)
     with_hash = teacher.model_copy(update={"transfer_hash": fingerprint(TEXTS)[:12]})
-    with_hash.check(TEXTS, CONTEXT)
-    assert query_teacher(with_hash, TEXTS, CONTEXT)[0].tolist() == [[1, 0], [0, 0], [0, 1], [0, 0]]
-    assert not query_teacher(with_hash, TEXTS[::-1], CONTEXT)[0].any()
+    with_hash.check(TEXTS, LABELS)
+    assert query_teacher(with_hash, TEXTS, LABELS)[0].tolist() == [[1, 0], [0, 0], [0, 1], [0, 0]]
+    assert not query_teacher(with_hash, TEXTS[::-1], LABELS)[0].any()
 
 
 @pytest.mark.parametrize(
@@ -196,7 +194,7 @@ def test_check_rejects_invalid_predictions_file(
     columns: dict[str, Any], fields: dict[str, str], tmp_path: Path
 ) -> None:
     with raises(ModelError, **fields):
-        write(tmp_path / "a.csv", columns).check(["a"], CONTEXT)
+        write(tmp_path / "a.csv", columns).check(["a"], LABELS)
 
 
 @pytest.mark.parametrize(
@@ -211,7 +209,7 @@ def test_check_rejects_invalid_predictions_file(
 def test_rounded_predictions_are_normalized(name: str, content: str, tmp_path: Path) -> None:
     (tmp_path / name).write_text(content)
     teacher = PredictionsFileTeacher(path=str(tmp_path / name))
-    probs = teacher.predict_proba(["007"], TeacherContext(("a", "b", "c")))
+    probs = teacher.predict_proba(["007"], ("a", "b", "c"))
     np.testing.assert_allclose(probs, [[97 / 99, 1 / 99, 1 / 99]])
 
 
@@ -219,7 +217,7 @@ def test_rounded_predictions_are_normalized(name: str, content: str, tmp_path: P
 def test_malformed_predictions_table_is_rejected(rows: str, tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text(f"text,{rows}")
     with raises(ModelError, key="teacher.path"):
-        PredictionsFileTeacher(path=str(tmp_path / "a.csv")).check(["a"], CONTEXT)
+        PredictionsFileTeacher(path=str(tmp_path / "a.csv")).check(["a"], LABELS)
 
 
 def test_callable_teacher_imports_function_and_hashes_its_source(
@@ -232,7 +230,7 @@ def test_callable_teacher_imports_function_and_hashes_its_source(
     (tmp_path / "user_teacher.py").write_text(code, encoding="utf-8")
     monkeypatch.syspath_prepend(tmp_path)
     teacher = CallableTeacher(function="user_teacher:predict")
-    assert query_teacher(teacher, ["four", ""], CONTEXT)[0].tolist() == [[0.6, 0.4], [1, 0]]
+    assert query_teacher(teacher, ["four", ""], LABELS)[0].tolist() == [[0.6, 0.4], [1, 0]]
     assert parse_predictions([{"a": 1}, {"b": 1}])[0] == ("a", "b")
     before = digest(teacher)
     (tmp_path / "user_teacher.py").write_text(code + "\n", encoding="utf-8")
@@ -240,4 +238,4 @@ def test_callable_teacher_imports_function_and_hashes_its_source(
     del sys.modules["user_teacher"]
     for name in ("no_such_module:predict", "user_teacher:missing"):
         with raises(ModelError, key="teacher.function", value=name):
-            CallableTeacher(function=name).check(["a"], CONTEXT)
+            CallableTeacher(function=name).check(["a"], LABELS)

@@ -1,4 +1,4 @@
-"""Cache results per text, such as embeddings and API responses, in one SQLite file per model."""
+"""Cache the embedding of each text in one SQLite file per model."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def cached_results(
     compute: Callable[[Sequence[str]], Iterable[bytes]],
     chunk_size: int,
 ) -> dict[str, bytes]:
-    """Return each text's result, computing missing ones in chunks. Empty results are not stored.
+    """Return each text's result, computing missing ones in chunks.
 
     Processes on one machine compute different texts concurrently, and each text only once.
 
@@ -77,7 +77,7 @@ def cached_results(
             found |= call_on_driver(read_results, file, claimed)  # another process may be faster
             if chunk := [text for text in claimed if text not in found]:
                 found.update(zip(chunk, compute(chunk), strict=True))
-                rows = [(missing[t], found[t], zlib.crc32(found[t])) for t in chunk if found[t]]
+                rows = [(missing[t], found[t], zlib.crc32(found[t])) for t in chunk]
                 call_on_driver(_insert, file, rows)
         for text in claimed:
             del missing[text]

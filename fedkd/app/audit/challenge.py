@@ -12,8 +12,6 @@ from fedkd.data.samples import Samples
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 
-NUM_CONTROLS = 10  # maximum number of non-members per few-shot example
-
 
 @dataclass(frozen=True)
 class ChallengeSet:
@@ -21,7 +19,7 @@ class ChallengeSet:
 
     Attributes:
         members: Indices into the private samples.
-        nonmembers: Indices into the test samples, or the private samples for a few-shot teacher.
+        nonmembers: Indices into the test samples.
         label: Labels of the members, followed by those of the non-members.
         inputs: Samples in the same order as ``label``.
     """
@@ -83,47 +81,3 @@ def sample_challenge_set(
         np.concatenate([labels[0][members], labels[1][nonmembers]]),
         concat_inputs([private.inputs[members], held_out.inputs[nonmembers]]),
     )
-
-
-def sample_few_shot_challenge(
-    private: Samples,
-    public: Inputs,
-    *,
-    examples: Int64Array,
-    max_samples: int,
-    seed: int,
-    client: str,
-) -> ChallengeSet:
-    """Build a challenge set whose members are the few-shot examples in a teacher's prompt.
-
-    Each member is matched with up to ten other private samples of its class. Classes with too few
-    other samples and samples that occur in the transfer set are excluded.
-
-    Args:
-        private: The client's private samples.
-        public: The transfer set.
-        examples: Indices of the few-shot examples in ``private``, shape (num_examples,).
-        max_samples: Maximum number of non-members, although each member gets at least one.
-        seed: Seed of the run.
-        client: Client name, which selects the random stream.
-    """
-    keys = private.inputs.duplicate_keys()
-    label = private.label
-    skip = set(public.duplicate_keys())
-    members = np.array([i for i in examples if keys[i] not in skip], np.int64)
-    skip |= {keys[i] for i in members}
-    rng = make_rng(seed, client, 0, "controls")
-    others = np.array([r for r in rng.permutation(len(keys)) if keys[r] not in skip], np.int64)
-    by_label = {
-        c: (members[label[members] == c], others[label[others] == c])
-        for c in np.unique(label[members])
-    }
-    sides = [side for side in by_label.values() if len(side[1]) >= len(side[0])]
-    count = sum(len(side[0]) for side in sides)
-    ratio = min([NUM_CONTROLS, *(len(other) // len(shots) for shots, other in sides)])
-    ratio = max(1, min(ratio, max_samples // max(count, 1)))
-    empty = np.empty(0, np.int64)
-    members = np.concatenate([empty, *(shots for shots, _ in sides)])
-    nonmembers = np.concatenate([empty, *(other[: ratio * len(shots)] for shots, other in sides)])
-    indices = np.concatenate([members, nonmembers])
-    return ChallengeSet(members, nonmembers, label[indices], private.inputs[indices])

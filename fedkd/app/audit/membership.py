@@ -28,7 +28,6 @@ class AttackInputs:
         target_probs: Predictions as seen by the server, shape (num_samples, num_classes).
         other_probs: The other clients' predictions, stacked. Empty under secure aggregation.
         shadow_probs: The shadow models' predictions, shape (num_models, num_samples, num_classes).
-        pooled: Whether to include this client in the metrics pooled over clients.
         odds: Open-set odds as seen by the server, shape (num_samples,). Constant if there are none.
     """
 
@@ -37,7 +36,6 @@ class AttackInputs:
     target_probs: Float64Array
     other_probs: Float64Array
     shadow_probs: Float64Array
-    pooled: bool = True
     odds: Float64Array | None = None
 
     def scores(self) -> Iterator[tuple[str, Float64Array]]:
@@ -90,8 +88,7 @@ def run_membership_attacks(
             seed=derive_seed(seed, client, 0, attack),
             num_attacks=num_seeds * len(attacks),
         )
-    unpooled = {client for client, data in inputs.items() if not data.pooled}
-    pools = pool_scores({name: sides} for client, name, sides in attacks if client not in unpooled)
+    pools = pool_scores({name: sides} for _, name, sides in attacks)
     pooled = {name: evaluate_attack(*s, delta=delta, seed=seed) for name, s in pools.items()}
     return by_client, pooled
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -13,7 +12,7 @@ from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd._utils.files import write_arrays, write_text
 from fedkd._utils.progress import Progress
 from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE
-from fedkd.app.audit.challenge import ChallengeSet, sample_challenge_set, sample_few_shot_challenge
+from fedkd.app.audit.challenge import ChallengeSet, sample_challenge_set
 from fedkd.app.audit.membership import AttackInputs
 from fedkd.app.audit.shadow_models import shadow_predictions
 from fedkd.app.engines.apps import import_app_module
@@ -54,7 +53,6 @@ def collect_attack_inputs(
     predictions: Mapping[str, ReceivedPredictions],
     student: TrainableModel,
     *,
-    few_shot: Mapping[str, Int64Array],
     max_samples: int,
     seed: int,
     num_classes: int,
@@ -67,8 +65,6 @@ def collect_attack_inputs(
         client_dirs: Directories of the clients whose training samples are known, by name.
         predictions: Released predictions, from which the shadow models are distilled.
         student: Configuration of the shadow models.
-        few_shot: Indices of each prompted teacher's few-shot examples, shape (num_examples,).
-            These teachers are slow, so they are only queried on the challenge set of their client.
         max_samples: Maximum number of members per challenge set.
         seed: Seed of the run.
         num_classes: Number of classes.
@@ -80,13 +76,17 @@ def collect_attack_inputs(
     sizes = list(map(len, private.values()))
     sets = {}
     for client, path in client_dirs.items():
-        if client in few_shot:
-            sample = partial(sample_few_shot_challenge, private[client], examples=few_shot[client])
-        else:
-            test = Samples.of(**load_dataset(path / "test.jsonl", missing_ok=True))
-            unseen = probe.validation_indices(path)
-            sample = partial(sample_challenge_set, private[client], test, unseen=unseen)
-        sets[client] = sample(transfer, max_samples=max_samples, seed=seed, client=client)
+        test = Samples.of(**load_dataset(path / "test.jsonl", missing_ok=True))
+        unseen = probe.validation_indices(path)
+        sets[client] = sample_challenge_set(
+            private[client],
+            test,
+            transfer,
+            unseen=unseen,
+            max_samples=max_samples,
+            seed=seed,
+            client=client,
+        )
     samples = concat_inputs(challenge.inputs for challenge in sets.values())
     ends = np.cumsum([len(challenge.inputs) for challenge in sets.values()], dtype=np.int64)
     spans = [slice(end - len(s.inputs), end) for end, s in zip(ends, sets.values(), strict=True)]
@@ -94,10 +94,9 @@ def collect_attack_inputs(
     odds = np.ones(teacher_probs.shape[:2])
     with Progress("querying teachers", len(client_dirs), stage=True) as progress:
         for index, (client, path) in enumerate(client_dirs.items()):
-            rows = spans[index] if client in few_shot else slice(None)
-            if batch := samples[rows]:
-                teacher_probs[index, rows] = decode(probe.probe(path, batch), num_classes)
-                odds[index, rows] = probe.probe_odds(path, batch)
+            if samples:
+                teacher_probs[index] = decode(probe.probe(path, samples), num_classes)
+                odds[index] = probe.probe_odds(path, samples)
             progress.advance(postfix=client)
     _write_probes(folder.root / "audit", sets, teacher_probs)
     attacked = [client for client in sets if client in predictions and sets[client].inputs]
@@ -115,19 +114,17 @@ def collect_attack_inputs(
     inputs = {}
     means = [probe.probe_odds(path, transfer).mean() for path in client_dirs.values()]
     for index, (client, challenge) in enumerate(sets.items()):
-        queried = [i for i, other in enumerate(client_dirs) if i == index or other not in few_shot]
-        probs = teacher_probs[queried, spans[index]]
-        target = queried.index(index)
+        probs = teacher_probs[:, spans[index]]
         # This approximates the clients' instance weights, which also have per-class scales.
-        weights = np.array([sizes[i] * odds[i, spans[index]] / means[i] for i in queried])
+        weights = np.array([sizes[i] * odds[i, spans[index]] / means[i] for i in range(len(sets))])
         total = weights.sum(axis=0)
         if secure_aggregation:
             target_probs = np.einsum("kn,knc->nc", weights / total, probs)
             other_probs = probs[:0]
             visible_odds = total
         else:
-            target_probs = probs[target]
-            other_probs = np.delete(probs, target, axis=0)
+            target_probs = probs[index]
+            other_probs = np.delete(probs, index, axis=0)
             visible_odds = odds[index, spans[index]]
         inputs[client] = AttackInputs(
             num_members=len(challenge.members),
@@ -135,7 +132,6 @@ def collect_attack_inputs(
             target_probs=target_probs,
             other_probs=other_probs,
             shadow_probs=shadows.get(client, probs[:0]),
-            pooled=client not in few_shot,
             odds=visible_odds,
         )
     return inputs

@@ -280,32 +280,25 @@ def _query_teachers(
 ) -> tuple[dict[str, AttackInputs], list[Notice]]:
     """Return the trained teachers' predictions for members and non-members, and any caveats."""
     manifest = read_json(folder.manifest)
-    client_dirs = {name: folder.client(index) for index, name in enumerate(manifest["clients"])}
-    few_shot = {
-        client: import_app_module(PROBE_MODULE).few_shot_indices(client_dirs[client])
-        for client, info in manifest["clients"].items()
-        if is_pretrained(info["teacher"])
-    }
+    client_dirs = {}
+    notes = []
+    for index, (client, info) in enumerate(manifest["clients"].items()):
+        if is_pretrained(info["teacher"]):
+            message = f"The training data of the pretrained teacher of {client} is unknown."
+            notes.append(Notice(message, code="unknown_members", client=client))
+        else:
+            client_dirs[client] = folder.client(index)
     inputs = collect_attack_inputs(
         folder,
-        {p: path for p, path in client_dirs.items() if p not in few_shot or len(few_shot[p])},
+        client_dirs,
         predictions,
         parse_model(scenario.student, "student"),
-        few_shot=few_shot,
         max_samples=max_samples,
         seed=int(read_json(folder.result)["seed"]),
         num_classes=len(manifest["class_names"]),
         secure_aggregation=aggregated,
     )
-    return inputs, [_describe_members(client, len(rows)) for client, rows in few_shot.items()]
-
-
-def _describe_members(client: str, num_shots: int) -> Notice:
-    if not num_shots:
-        message = f"The training data of the pretrained teacher of {client} is unknown."
-        return Notice(message, code="unknown_members", client=client)
-    message = f"For {client}, only the {num_shots} few-shot examples count as members."
-    return Notice(message, code="few_shot_members", client=client)
+    return inputs, notes
 
 
 def read_predictions(

@@ -155,8 +155,6 @@ def client_task_options(
     else:
         model = scenario.teacher.for_client(index, names[index]).settings
     key = repr((name, model, hash_directory(state, "private.jsonl", POLICY_FILE)))
-    if model["model"] == "endpoint":  # All clients and seeds share its cached responses.
-        key = repr((model.get("url"), model.get("name")))
     files = {"reads": [folder.public], "writes": [state]}
     return {"name": name, "role": role, "model": model, "key": key, **files}
 

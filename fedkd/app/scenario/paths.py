@@ -133,9 +133,7 @@ def _find_paths(values: Table) -> Iterator[tuple[PathKind, list[str], Any, str |
     """Yield the kind, key path, parent table or list, and key of each string that can be a path."""
     for kind, patterns in _PATH_KEYS.items():
         for location, parent, key in (m for p in patterns for m in _match(values, *p.split("."))):
-            model = parent.get("model", values[location[0]].get("model")) if key == "name" else None
-            if model != "endpoint":  # whose `name` is sent to an API
-                yield kind, location, parent, key
+            yield kind, location, parent, key
 
 
 def _match(node: Any, first: str, *rest: str) -> Iterator[tuple[list[str], Any, str | int]]:

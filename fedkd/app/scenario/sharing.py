@@ -14,7 +14,7 @@ from fedkd.app.scenario.settings import read_scenario_values
 # For keys that are not known to be paths, such as a plugin's: a path, a URL or a Python file.
 _LOCATION = re.compile(r"^([/~]|\.\.?/|[A-Za-z]:\\|\\\\|\w+://)|^\S+\.py(:|$)")
 _HUB_ID = re.compile(r"[\w-][\w.-]*(/[\w.-]+)?(@\S+)?|[\w-]+:\d+")
-_MODEL_FILE = re.compile(r"\.(onnx|skops|gguf)$")
+_MODEL_FILE = re.compile(r"\.(onnx|skops)$")
 _DIRECTORY_KEYS = ("input_dir", "output_dir")
 
 

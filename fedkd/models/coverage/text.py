@@ -99,7 +99,7 @@ def _load_tokenizer(model: Any, texts: Sequence[str]) -> tuple[Any, int] | None:
     if model.model == "encoder":
         own = open_sentence_encoder(model.name, model.max_length)
         return own.tokenizer, own.max_tokens
-    if model.model not in ("transformer", "frozen", "prompt"):
+    if model.model not in ("transformer", "frozen"):
         return None
     path = next(iter(model.files()), None)
     if path is None:  # trained from scratch

@@ -126,14 +126,13 @@ def check_model_dir(folder: Path, name: str, *, as_encoder: bool = False) -> Non
     """Check every directory that loading a model reads, including an adapter's base model.
 
     Args:
-        folder: The model's directory, or a GGUF file in it.
+        folder: The model's directory.
         name: The model's configured name, for error messages.
         as_encoder: Whether sentence-transformers will build the modules that it lists.
 
     Raises:
         ModelError: If a module type, an option or the type of a student's file is not listed.
     """
-    folder = folder.parent if folder.is_file() else folder
     is_student = any((place / METADATA_FILE).is_file() for place in (folder, *folder.parents))
     modules = _check_modules(folder, name) if as_encoder or is_student else []
     _check_directory(folder, name, is_student=is_student)

@@ -8,19 +8,15 @@ from collections.abc import Container, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import torch
-from pydantic import Field
 from safetensors import safe_open
 
-from fedkd._utils.imports import import_optional, require
+from fedkd._utils.imports import import_optional
 from fedkd._utils.memory_limit import memory_limit
-from fedkd._utils.runtime import default_device
-from fedkd.config import BaseConfig, PositiveInt
 from fedkd.errors import ModelError
 from fedkd.models.allocation import AllocationLimit
-from fedkd.models.base import MaxLength, Precision
 from fedkd.models.hf.allow_list import check_model_dir
 from fedkd.models.hf.hub import (
     CONFIG_FILES,
@@ -34,7 +30,6 @@ from fedkd.models.hf.hub import (
 from fedkd.models.runtime import explain_out_of_memory
 
 NO_TOKEN_LIMIT = 2**30
-GGUF_SUFFIX = ".gguf"
 MAX_VALUES_PER_WEIGHT = 16  # in a network, per saved one. Weights can be tied or packed.
 _UNWRAP = "Remove wrappers (Opacus, torch.compile, DDP) before `save_pretrained`."
 # An adapter does not save its model's configuration, so these sizes are read from its weights.
@@ -87,7 +82,7 @@ def load_model(
 
     Args:
         auto_class: Name of the loading class, such as ``"AutoModel"``.
-        folder: Model directory or GGUF file.
+        folder: Model directory.
         name: Model name for error messages.
         config: The result of :func:`load_config`.
         dtype: Type of the weights.
@@ -152,50 +147,6 @@ def _check_weights(
         )
 
 
-class InferenceConfig(BaseConfig):
-    """Memory settings of a pretrained teacher."""
-
-    batch_size: PositiveInt = Field(16, description="Number of texts per forward pass.")
-    max_length: MaxLength = None
-    dtype: Precision = Field("float32", description="Precision of a Transformers model's weights.")
-    quantization: Literal["8bit", "4bit"] | None = Field(
-        None, description="Quantize a Transformers model's weights with bitsandbytes."
-    )
-    device_map: Literal["auto"] | None = Field(
-        None, description="Split a Transformers model over all visible GPUs and the CPU."
-    )
-
-    @property
-    def inference(self) -> InferenceConfig:
-        """Only the settings of the loaded model, which are hashable."""
-        keys = InferenceConfig.model_fields.keys() - {"max_length"}
-        return InferenceConfig(**self.model_dump(include=keys))
-
-    def load_on_device(self, auto_class: str, folder: Path, name: str, config: Any) -> Any:
-        """Call :func:`load_model` with these settings, loading directly onto ``run.device``.
-
-        Args:
-            auto_class: Name of a Transformers class, such as "AutoModelForCausalLM".
-            folder: Local directory of the checkpoint.
-            name: The model's configured name, for error messages.
-            config: The Transformers configuration of the model.
-
-        Raises:
-            ModelError: If the checkpoint cannot be loaded.
-        """
-        device = default_device().type
-        dtype = getattr(torch, self.dtype)
-        options: dict[str, Any] = {}
-        if device != "cpu" or self.quantization:
-            use_device_map = device != "cpu" and self.device_map
-            options["device_map"] = self.device_map if use_device_map else device
-        if self.quantization:
-            require("bitsandbytes")
-            bits = {f"load_in_{self.quantization}": True, "bnb_4bit_compute_dtype": dtype}
-            options["quantization_config"] = import_transformers().BitsAndBytesConfig(**bits)
-        return load_model(auto_class, folder, name, config, dtype, **options)
-
-
 def limit_memory(folder: Path, name: str, dtype: torch.dtype = torch.float32) -> AllocationLimit:
     """Return a context that refuses to build a network much larger than the saved weights.
 
@@ -203,7 +154,7 @@ def limit_memory(folder: Path, name: str, dtype: torch.dtype = torch.float32) ->
         ModelError: If the weights exceed the machine's total RAM.
     """
     folder = find_dir_with(folder, WEIGHTS) or folder
-    files = [folder] if folder.suffix == GGUF_SUFFIX else list(folder.glob("*.safetensors"))
+    files = list(folder.glob("*.safetensors"))
     with wrap_load_errors(name, SAFETENSORS_FILES[0]):
         num_weights = sum(map(_count_weights, files))
     needed = dtype.itemsize * num_weights
@@ -220,21 +171,16 @@ def limit_memory(folder: Path, name: str, dtype: torch.dtype = torch.float32) ->
 
 
 def _count_weights(file: Path) -> int:
-    if file.suffix == GGUF_SUFFIX:
-        reader = import_optional("gguf").GGUFReader(file)
-        return sum(int(tensor.n_elements) for tensor in reader.tensors)
     with safe_open(file, "pt") as tensors:
         return sum(math.prod(tensors.get_slice(key).get_shape()) for key in tensors.keys())  # noqa: SIM118
 
 
 def _path_kwargs(folder: Path, files: tuple[str, ...]) -> dict[str, Any]:
     """Return the arguments of ``from_pretrained`` that read a checkpoint, but never its code."""
-    options = {"trust_remote_code": False}  # By default, Transformers offers to run it.
-    if folder.suffix == GGUF_SUFFIX:
-        location = {"pretrained_model_name_or_path": str(folder.parent), "gguf_file": folder.name}
-    else:
-        location = {"pretrained_model_name_or_path": str(find_dir_with(folder, files) or folder)}
-    return location | options
+    return {
+        "pretrained_model_name_or_path": str(find_dir_with(folder, files) or folder),
+        "trust_remote_code": False,  # By default, Transformers offers to run it.
+    }
 
 
 # RoBERTa-style models start their position IDs at pad_token_id + 1.

@@ -1,1 +1,1 @@
-"""Pretrained teachers: models, endpoints, functions and prediction files."""
+"""Pretrained teachers: models, functions and prediction files."""

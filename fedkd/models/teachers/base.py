@@ -1,7 +1,7 @@
-"""Base classes for pretrained teachers, which fedkd queries but never trains.
+"""The base class for pretrained teachers, which fedkd queries but never trains.
 
-To add a teacher type, subclass :class:`PretrainedTeacher`, or :class:`LabelMappedTeacher` if the
-model defines its class names. See :mod:`fedkd.models.base` for a plugin example.
+To add a teacher type, subclass :class:`PretrainedTeacher`.
+See :mod:`fedkd.models.base` for a plugin example.
 """
 
 from __future__ import annotations
@@ -9,16 +9,14 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar, Literal
 
 import numpy as np
 from pydantic import Field
 
-from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
+from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd._utils.remote_files import fetch_input
-from fedkd._utils.seeds import make_rng
 from fedkd.config import PositiveInt
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
@@ -33,32 +31,15 @@ MIN_MASS = 1e-6  # a prediction with less mass on the scenario's classes counts 
 TOLERANCE = 1e-3  # allowed deviation of a sum of probabilities from 1
 
 
-@dataclass(frozen=True)
-class TeacherContext:
-    """Client-side information passed to a pretrained teacher.
-
-    Attributes:
-        class_names: Class names in the order used by the federation.
-        examples: Private few-shot examples as (text, class index) pairs.
-        cache_dir: Directory for caching expensive queries.
-    """
-
-    class_names: tuple[str, ...]
-    examples: tuple[tuple[str, int], ...] = ()
-    cache_dir: Path | None = None
-
-
 class PretrainedTeacher(ModelConfig):
-    """Base class for inference-only teachers.
+    """Base class for inference-only teachers, whose classes are matched to the scenario's by name.
 
     Attributes:
-        sends_texts: Whether queries leave the client's machine, which limits them to public texts.
         accepts_any_text: Whether it can predict on arbitrary texts, unlike a predictions file.
         is_self_contained: Whether its settings and ``files`` determine its predictions. If not,
             other runs only reuse them under the same ``run.code_version``.
     """
 
-    sends_texts: ClassVar[bool] = False
     accepts_any_text: ClassVar[bool] = True
     is_self_contained: ClassVar[bool] = False
 
@@ -68,40 +49,6 @@ class PretrainedTeacher(ModelConfig):
         "size, and as the size of the data in its client's statistics. The default is the size "
         "of that data without public samples, and otherwise the median of the other teachers.",
     )
-
-    @property
-    def num_shots(self) -> int:
-        """Number of few-shot examples per class. The teacher sees no other private samples."""
-        return 0
-
-    @abstractmethod
-    def predict_proba(self, inputs: Sequence[Any], context: TeacherContext) -> Float64Array:
-        """Return class probabilities, shape (num_samples, num_classes).
-
-        A row may sum to less than 1 if the teacher has extra classes. Zeros mean no prediction.
-        """
-
-    def check(self, inputs: Sequence[Any], context: TeacherContext) -> Sequence[str]:
-        """Smoke-test the teacher on public texts and return any warnings.
-
-        Raises:
-            FedkdError: If the teacher cannot predict on these texts.
-        """
-        require_predictions(self, query_teacher(self, longest_samples(inputs), context)[0])
-        return ()
-
-    def estimate_seconds(self, num_texts: int) -> float:
-        """Return a lower bound on the time to predict on ``num_texts`` texts, or 0 if unknown."""
-        return 0.0
-
-    def describe_usage(self, inputs: Sequence[Any], context: TeacherContext) -> str:
-        """Describe the API usage incurred for these texts, or return "" if there was none."""
-        return ""
-
-
-class LabelMappedTeacher(PretrainedTeacher):
-    """A pretrained teacher whose classes are matched to the scenario's classes by name."""
-
     label_map: dict[str, str] = Field(
         {}, description="Maps teacher class names to the scenario's, as in { POSITIVE = 'good' }."
     )
@@ -118,14 +65,26 @@ class LabelMappedTeacher(PretrainedTeacher):
     def predict_raw(self, inputs: Sequence[Any]) -> tuple[Sequence[str] | None, Float64Array]:
         """Return the model's class names (None if unknown) and its unmapped probabilities."""
 
-    def predict_proba(self, inputs: Sequence[Any], context: TeacherContext) -> Float64Array:
-        """Return probabilities of the scenario's classes, shape (num_samples, num_classes)."""
+    def predict_proba(self, inputs: Sequence[Any], class_names: Sequence[str]) -> Float64Array:
+        """Return probabilities of the scenario's classes, shape (num_samples, num_classes).
+
+        A row may sum to less than 1 if the teacher has extra classes. Zeros mean no prediction.
+        """
         names, probs = self.predict_raw(inputs)
-        columns = self.map_outputs(names, probs.shape[1], context.class_names)
-        mass = np.zeros((len(probs), len(context.class_names)))
+        columns = self.map_outputs(names, probs.shape[1], class_names)
+        mass = np.zeros((len(probs), len(class_names)))
         for source, target in columns.items():
             mass[:, target] += probs[:, source]
         return mass
+
+    def check(self, inputs: Sequence[Any], class_names: Sequence[str]) -> Sequence[str]:
+        """Smoke-test the teacher on public texts and return any warnings.
+
+        Raises:
+            FedkdError: If the teacher cannot predict on these texts.
+        """
+        require_predictions(self, query_teacher(self, longest_samples(inputs), class_names)[0])
+        return ()
 
     def map_outputs(
         self, names: Sequence[str] | None, num_outputs: int, class_names: Sequence[str]
@@ -191,25 +150,8 @@ def longest_samples(samples: Sequence[Any]) -> Inputs:
     return inputs[np.argsort(list(map(len, inputs.content_keys())), kind="stable")[-2:]]
 
 
-def sample_few_shot(
-    shots_per_class: int, label: Int64Array, num_classes: int, seed: int
-) -> list[int]:
-    """Sample few-shot examples of each class, and return their shuffled indices.
-
-    Args:
-        shots_per_class: Maximum number of examples per class.
-        label: Class indices of the candidates, shape (num_samples,).
-        num_classes: Number of classes.
-        seed: Seed for the selection and its order.
-    """
-    rng = make_rng(seed, "", 0, "examples")
-    order = rng.permutation(len(label))
-    shots = [order[label[order] == c][:shots_per_class] for c in range(num_classes)]
-    return [int(i) for i in rng.permutation(np.concatenate([np.empty(0, np.int64), *shots]))]
-
-
 def query_teacher(
-    teacher: PretrainedTeacher, inputs: Sequence[Any], context: TeacherContext
+    teacher: PretrainedTeacher, inputs: Sequence[Any], class_names: Sequence[str]
 ) -> tuple[Float64Array, Float64Array]:
     """Query a pretrained teacher, then validate and renormalize its predictions.
 
@@ -221,9 +163,9 @@ def query_teacher(
         ModelError: If the teacher's outputs are not valid probabilities.
     """
     if not inputs:
-        return np.zeros((0, len(context.class_names))), np.zeros(0)
-    mass = np.asarray(teacher.predict_proba(inputs, context), np.float64)
-    shape = (len(inputs), len(context.class_names))
+        return np.zeros((0, len(class_names))), np.zeros(0)
+    mass = np.asarray(teacher.predict_proba(inputs, class_names), np.float64)
+    shape = (len(inputs), len(class_names))
     total = mass.sum(axis=1) if mass.shape == shape else np.zeros(0)
     if mass.shape != shape or not (mass >= 0).all() or not (total <= 1 + TOLERANCE).all():
         got = mass.shape if mass.shape != shape else (float(mass.min()), float(total.max()))

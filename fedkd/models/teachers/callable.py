@@ -15,11 +15,11 @@ from fedkd._utils.arrays import Float64Array
 from fedkd._utils.session import SESSION_MODULE, current_session
 from fedkd.data.types import to_inputs
 from fedkd.errors import ModelError
-from fedkd.models.teachers.base import LabelMappedTeacher, parse_predictions
+from fedkd.models.teachers.base import PretrainedTeacher, parse_predictions
 from fedkd.models.teachers.columns import model_behind, select_columns
 
 
-class CallableTeacher(LabelMappedTeacher):
+class CallableTeacher(PretrainedTeacher):
     """A Python function that maps a list of texts, or other inputs, to class probabilities.
 
     It returns either a list of ``{class: probability}`` dicts, or an array of shape

@@ -14,19 +14,28 @@ from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import modification_stamp
+from fedkd._utils.imports import require
 from fedkd._utils.remote_files import fetch_input
 from fedkd._utils.runtime import default_device
+from fedkd.config import PositiveInt
 from fedkd.data.types import to_inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import ModelError, rescope_error_key
 from fedkd.models import classifier
+from fedkd.models.base import MaxLength, Precision
 from fedkd.models.hf.hub import auxiliary_files, resolve_model_dir
-from fedkd.models.hf.loading import InferenceConfig, load_config, load_tokenizer, token_limit
+from fedkd.models.hf.loading import (
+    import_transformers,
+    load_config,
+    load_model,
+    load_tokenizer,
+    token_limit,
+)
 from fedkd.models.hf.tokenization import unpadded_batches
 from fedkd.models.hf.transformer import AUTO_CLASS
 from fedkd.models.runtime import num_threads, use_hardware
 from fedkd.models.serialization import METADATA_FILE
-from fedkd.models.teachers.base import LabelMappedTeacher, require_file
+from fedkd.models.teachers.base import PretrainedTeacher, require_file
 from fedkd.models.teachers.onnx import OnnxClassifier
 from fedkd.models.training import trainer
 
@@ -34,7 +43,7 @@ NamedProbs = tuple[tuple[str, ...] | None, Float64Array]
 PredictFunction = Callable[[Sequence[str]], NamedProbs]
 
 
-class FrozenTeacher(InferenceConfig, LabelMappedTeacher):
+class FrozenTeacher(PretrainedTeacher):
     """A trained classifier from a Transformers or fedkd directory, or an ONNX or skops file."""
 
     input_types = None
@@ -48,6 +57,15 @@ class FrozenTeacher(InferenceConfig, LabelMappedTeacher):
     )
     trusted_types: tuple[str, ...] = Field(
         (), description="Additional Python types to trust when loading a skops file."
+    )
+    batch_size: PositiveInt = Field(16, description="Number of texts per forward pass.")
+    max_length: MaxLength = None
+    dtype: Precision = Field("float32", description="Precision of a Transformers model's weights.")
+    quantization: Literal["8bit", "4bit"] | None = Field(
+        None, description="Quantize a Transformers model's weights with bitsandbytes."
+    )
+    device_map: Literal["auto"] | None = Field(
+        None, description="Split a Transformers model over all visible GPUs and the CPU."
     )
 
     def files(self) -> Iterable[Path]:
@@ -109,7 +127,7 @@ def _open_transformer(folder: Path, teacher: FrozenTeacher) -> PredictFunction:
             hint="Set `model` to 'encoder' or 'transformer' to train a classification head.",
             code="not_a_classifier",
         )
-    module = teacher.load_on_device(AUTO_CLASS, folder, name, config)
+    module = _load_on_device(folder, teacher, config)
     text_config = module.config.get_text_config()
     if getattr(text_config, "pad_token_id", None) is None:
         text_config.pad_token_id = -1  # Decoders refuse batches without one, even unpadded ones.
@@ -128,6 +146,21 @@ def _open_transformer(folder: Path, teacher: FrozenTeacher) -> PredictFunction:
         return names, torch.from_numpy(logits).softmax(dim=1).numpy()
 
     return predict
+
+
+def _load_on_device(folder: Path, teacher: FrozenTeacher, config: Any) -> Any:
+    """Load a Transformers classifier directly onto ``run.device``, in the teacher's precision."""
+    device = default_device().type
+    dtype = getattr(torch, teacher.dtype)
+    options: dict[str, Any] = {}
+    if device != "cpu" or teacher.quantization:
+        use_device_map = device != "cpu" and teacher.device_map
+        options["device_map"] = teacher.device_map if use_device_map else device
+    if teacher.quantization:
+        require("bitsandbytes")
+        bits = {f"load_in_{teacher.quantization}": True, "bnb_4bit_compute_dtype": dtype}
+        options["quantization_config"] = import_transformers().BitsAndBytesConfig(**bits)
+    return load_model(AUTO_CLASS, folder, teacher.name, config, dtype, **options)
 
 
 def _open_skops(file: Path, trusted: tuple[str, ...]) -> PredictFunction:

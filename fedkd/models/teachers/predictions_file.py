@@ -23,8 +23,7 @@ from fedkd.data.types import to_inputs
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DataError, ModelError, Notice
 from fedkd.models.teachers.base import (
-    LabelMappedTeacher,
-    TeacherContext,
+    PretrainedTeacher,
     require_file,
     require_predictions,
 )
@@ -34,7 +33,7 @@ MIN_TOLERANCE = 0.01  # of a row sum; covers bfloat16 and rounded log-probabilit
 ValueScale = Literal["probabilities", "log-probabilities", "logits"]
 
 
-class PredictionsFileTeacher(LabelMappedTeacher):
+class PredictionsFileTeacher(PretrainedTeacher):
     """Precomputed predictions in a CSV, JSON, Parquet or NPZ file, with one column per class.
 
     Rows are identified by a ``text`` column or by ``id``, the zero-based index in the transfer set.
@@ -60,7 +59,7 @@ class PredictionsFileTeacher(LabelMappedTeacher):
         """Return the path of the predictions file."""
         return (fetch_input(self.path),)
 
-    def check(self, texts: Sequence[str], context: TeacherContext) -> Sequence[str]:
+    def check(self, texts: Sequence[str], class_names: Sequence[str]) -> Sequence[str]:
         """Validate the file against the transfer set and warn about texts without a prediction."""
         if not self._table().by_text and not self._matches_hash(texts):
             raise ModelError(
@@ -70,7 +69,7 @@ class PredictionsFileTeacher(LabelMappedTeacher):
                 hint=f"Add a `text` column, or set `transfer_hash = {fingerprint(texts)[:12]!r}` "
                 "if the file was made for this transfer set.",
             )
-        probs = self.predict_proba(texts, context)
+        probs = self.predict_proba(texts, class_names)
         require_predictions(self, probs)
         missing = int((~probs.any(axis=1)).sum())
         if not missing:

@@ -10,7 +10,6 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.seeds import teacher_seed
 from fedkd._utils.user_code import find_function
 from fedkd.app.scenario.algorithm import check_sent_student
 from fedkd.app.scenario.config import Scenario
@@ -237,9 +236,6 @@ class ClassifierClientSetup(ClientSetup[Scenario]):
                 teacher,
                 self.transfer,
                 self.public.class_names,
-                private,
-                seed=teacher_seed(config.seed, config.name),
-                timeout=self.scenario.run.timeout,
             )
         if self.public.labeled:
             file = folder / config.public_dir / LABELED_FILE

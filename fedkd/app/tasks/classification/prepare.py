@@ -11,7 +11,6 @@ from fedkd._utils.cache.keys import digest, function_files, source_files
 from fedkd._utils.cache.stages import shared_cache_dir
 from fedkd._utils.files import hash_files, list_files
 from fedkd._utils.registry import plugin_modules
-from fedkd._utils.seeds import teacher_seed
 from fedkd._utils.user_code import short_name
 from fedkd.app.scenario.algorithm import check_sent_student
 from fedkd.app.scenario.config import Scenario
@@ -40,7 +39,6 @@ from fedkd.config import client_key_path
 from fedkd.data.catalog.recipes import bundled_schema
 from fedkd.data.federation import Federation, split_federation
 from fedkd.data.readers.sources import resolve_sources
-from fedkd.data.samples import Samples
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ModelError, Notice, ScenarioError, rescope_error_key
@@ -59,10 +57,8 @@ from fedkd.models.shallow import DenseClassifier
 from fedkd.models.spec import TeacherSpec
 from fedkd.models.teachers.base import (
     PretrainedTeacher,
-    TeacherContext,
     longest_samples,
     model_errors,
-    sample_few_shot,
 )
 from fedkd.models.teachers.callable import CallableTeacher
 from fedkd.models.training import trainer
@@ -210,10 +206,6 @@ def build_federation(scenario: Scenario, seed: int, split: Federation | None = N
             teacher,
             federation.transfer.inputs,
             federation.class_names,
-            client.train,
-            seed=teacher_seed(seed, client.name),
-            cache_dir=cache_dir,
-            timeout=None if scenario.run.backend == "inline" else scenario.run.timeout,
         )
     ]
     has_server_teacher = scenario.server is not None and scenario.server.use_as_teacher
@@ -430,11 +422,6 @@ def check_pretrained_teacher(
     teacher: PretrainedTeacher,
     transfer: Inputs,
     class_names: tuple[str, ...],
-    private: Samples,
-    *,
-    seed: int,
-    timeout: float | None,
-    cache_dir: Path | None = None,
 ) -> Sequence[str]:
     """Check that a pretrained teacher can predict the transfer set; return any warnings.
 
@@ -442,24 +429,10 @@ def check_pretrained_teacher(
         teacher: The teacher's configuration.
         transfer: The transfer set.
         class_names: Names of the federation's classes, in order.
-        private: The client's labeled samples, from which few-shot examples are drawn.
-        seed: Seed for drawing these examples.
-        timeout: Time limit of a request in seconds, or None for no limit.
-        cache_dir: Directory in which the teacher may cache its results.
 
     Raises:
-        FedkdError: If the teacher fails or would need more than ``timeout`` seconds.
+        FedkdError: If the teacher fails.
     """
     teacher.check_inputs(transfer, "teacher.model")
-    seconds = teacher.estimate_seconds(len(transfer))
-    if timeout is not None and seconds > timeout:
-        raise ModelError(
-            f"$key is $value, but the teacher needs at least {seconds:.0f} seconds for "
-            f"{len(transfer)} texts. Increase the timeout.",
-            key="run.timeout",
-            value=timeout,
-        )
-    indices = sample_few_shot(teacher.num_shots, private.label, len(class_names), seed)
-    examples = tuple((private.inputs[i], int(private.label[i])) for i in indices)
     with rescope_error_key("model", "teacher"), model_errors(teacher):
-        return teacher.check(transfer, TeacherContext(class_names, examples, cache_dir))
+        return teacher.check(transfer, class_names)

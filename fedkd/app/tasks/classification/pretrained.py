@@ -17,7 +17,7 @@ from fedkd.errors import ModelError, Notice, ScenarioError, rescope_error_key
 from fedkd.federation.releases import EVALUATION
 from fedkd.models import ModelConfig, TrainableModel, classifier
 from fedkd.models.serialization import read_metadata
-from fedkd.models.teachers.base import LabelMappedTeacher, PretrainedTeacher
+from fedkd.models.teachers.base import PretrainedTeacher
 
 MAX_SIZE_RATIO = 2  # between the size that a client reports and that of its data
 
@@ -78,7 +78,7 @@ def _check_test_leakage(
 ) -> Iterator[Notice]:
     """Warn if the test set is held out from files that pretrained classifiers may have seen."""
     pairs = zip(federation.clients, teachers, strict=True)
-    names = [c.name for c, teacher in pairs if isinstance(teacher, LabelMappedTeacher)]
+    names = [c.name for c, teacher in pairs if isinstance(teacher, PretrainedTeacher)]
     if not (names and scenario.data.has_test_set):
         return
     splits = (source.files for source in resolve_sources(scenario.data.source))

@@ -42,9 +42,7 @@ from fedkd.models.personalization.blend import Blend
 from fedkd.models.personalization.own_model import OwnModel, blend_with_own_model
 from fedkd.models.teachers.base import (
     PretrainedTeacher,
-    TeacherContext,
     query_teacher,
-    sample_few_shot,
 )
 from fedkd.models.training.trainer import predict_proba
 
@@ -108,18 +106,13 @@ class Site:
             return predict_proba(model, inputs)
 
     def predict_pretrained(self) -> Float64Array | None:
-        """Return a pretrained teacher's test probabilities, if it predicts them all on site."""
+        """Return a pretrained teacher's test probabilities, if it predicts them all."""
         teacher = parse_teacher(self.config.teacher, "teacher")
-        if not isinstance(teacher, PretrainedTeacher) or teacher.sends_texts or not len(self.test):
+        if not isinstance(teacher, PretrainedTeacher) or not len(self.test):
             return None
         names = self.config.class_names
-        examples: tuple[tuple[str, int], ...] = ()
-        if teacher.num_shots:
-            shots = sample_few_shot(teacher.num_shots, self.train.label, len(names), self._seed)
-            examples = tuple((self.train.text[i], int(self.train.label[i])) for i in shots)
         with single_thread():
-            context = TeacherContext(names, examples, self.cache_dir)
-            probs, mapped_mass = query_teacher(teacher, self.test.inputs, context)
+            probs, mapped_mass = query_teacher(teacher, self.test.inputs, names)
         return probs if (mapped_mass > 0).all() else None
 
     def outcomes(

@@ -15,7 +15,7 @@ from fedkd.data.server_data import ServerDataset, split_server_data
 from fedkd.data.transfer import TransferSplit, held_out_start, unique_indices
 from fedkd.errors import DataError, ModelError, ScenarioError, rescope_error_key
 from fedkd.models import ModelConfig, parse_teachers
-from fedkd.models.teachers.base import LabelMappedTeacher, PretrainedTeacher, model_errors
+from fedkd.models.teachers.base import PretrainedTeacher, model_errors
 from fedkd.models.teachers.class_names import are_placeholders
 
 NUM_PROBE_TEXTS = 16
@@ -104,7 +104,7 @@ def check_classes(classes: tuple[str, ...]) -> tuple[str, ...]:
     return classes
 
 
-def _read_class_names(teacher: LabelMappedTeacher, inputs: Sequence[Any]) -> tuple[str, ...]:
+def _read_class_names(teacher: PretrainedTeacher, inputs: Sequence[Any]) -> tuple[str, ...]:
     """Return a teacher's class names before ``label_map``, or () if its outputs have none."""
     with rescope_error_key("model", "teacher"), model_errors(teacher):
         return tuple(teacher.class_names or teacher.predict_raw(inputs)[0] or ())
@@ -114,7 +114,7 @@ def _infer_classes(teachers: Sequence[ModelConfig], inputs: Sequence[Any]) -> tu
     """Return the teachers' common class names after ``label_map``, or () if none has any."""
     found = []
     for teacher in teachers:
-        if isinstance(teacher, LabelMappedTeacher):
+        if isinstance(teacher, PretrainedTeacher):
             names = _read_class_names(teacher, inputs)
             if not names:
                 message = "The teacher's outputs have no names. List them in order in $key."
