@@ -58,7 +58,6 @@ TESTS_OF_CHARTS = (
     "tests/cli/test_inspection.py",
     "tests/data/test_bins.py",
     "tests/sites/",
-    "tests/sweep/test_results.py",
     "tests/system/test_rounds.py",
     "tests/system/test_without_test_set.py",
     "tests/topics/test_report.py",

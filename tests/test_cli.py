@@ -123,7 +123,7 @@ def test_check_rejects_invalid_sweeps(workspace, override, fields):
         run_cli("check", "tiny.toml", "--set", grid, "--set", override, cwd=workspace)
 
 
-def test_sweep_prints_the_warnings_of_its_best_trial(tmp_path):
+def test_sweep_prints_the_warnings_of_its_trials(tmp_path):
     (tmp_path / "tiny.toml").write_text(SCENARIO)
     changes = (
         "--set",
@@ -136,7 +136,7 @@ def test_sweep_prints_the_warnings_of_its_best_trial(tmp_path):
         "data.max_samples=100",
     )
     result = fedkd("sweep", "tiny.toml", "--grid", "student.epochs=[1]", *changes, cwd=tmp_path)
-    assert result.returncode == 0 and "epochs = 1" in result.stdout
+    assert result.returncode == 0 and re.search(r"^1 +1 +knot", result.stdout, re.M)
     (seed,) = tmp_path.glob("runs/tiny/*/0")
     warnings = RunDirectory(seed).warnings()
     assert warnings and all(warning in result.stderr for warning in warnings)

@@ -7,11 +7,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+import fedkd
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.app.tasks.classification.deployment import server_setup
 from fedkd.app.tasks.classification.dry_run import dry_run
 from fedkd.app.tasks.classification.prepare import build_federation
-from fedkd.app.tasks.classification.selection import evaluate_students
 from fedkd.app.tasks.classification.transfer import augment_transfer_set, student_samples
 from fedkd.app.tasks.task_type import get_task
 from fedkd.data.federation import PublicSets
@@ -87,11 +87,16 @@ def test_student_trains_on_the_chosen_samples(tmp_path, monkeypatch, test_size, 
         training, "fit", lambda *a, **k: histories.append(fit(*a, **k)) or histories[-1]
     )
     config = scenario(tmp_path, test_size=test_size, rounds={"protocol": "one-shot"})
-    total = run(config).read_manifest().num_transfer
+    folder = run(config)
+    total = folder.read_manifest().num_transfer
     assert [history.num_train for history in histories] == [total - 8 - num_held_out]
     assert histories[0].best_epoch > 0
-    metrics = evaluate_students(config, 0, ["transfer/cross_entropy"])["cross-entropy"]
-    assert metrics["transfer/cross_entropy"] < np.log(7) - 0.02  # better than a uniform guess
+    inputs = folder.public_inputs("transfer")
+    files = folder.transfer_predictions.glob("*/probs.npy")
+    teachers = np.mean([np.load(file) for file in files], axis=0, dtype=np.float64)
+    student = fedkd.load_student(folder.root).output_probabilities(inputs)
+    losses = -(teachers * np.log(student)).sum(axis=1)
+    assert losses[:8].mean() < np.log(7) - 0.02  # beats a uniform guess on the validation samples
 
 
 def test_only_an_unrelated_transfer_set_is_off_domain(tmp_path):

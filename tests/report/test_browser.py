@@ -73,7 +73,7 @@ def privacy_sweep_page(folder: Path) -> Path:
 
 def grid_sweep_page(folder: Path) -> Path:
     scores = [[0.5 + 0.01 * index, 0.52 + 0.02 * index] for index in range(14)]
-    return write_fake_page(folder, scores, [1e3 * index**2 for index in range(14)])
+    return write_fake_page(folder, scores)
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,6 @@ from fedkd.app.report.page import write_report
 from fedkd.app.scenario.sharing import PathMask
 from fedkd.app.sweep.evaluation import TrialResult
 from fedkd.app.sweep.page import write_sweep_page
-from fedkd.app.sweep.points import SweepFile
 from fedkd.app.sweep.results import EvaluatedTrial
 from fedkd.data.schema import draft_schema
 from fedkd.errors import (
@@ -38,7 +37,6 @@ from tests.classification.scenarios import build
 from tests.deploy.hospitals import deploy
 from tests.deploy.jobs import run_job, submit
 from tests.patients import patients
-from tests.report.fake_run import write_fake_run
 from tests.sweep.fake_results import fake_results
 
 CANARY = "quill"
@@ -179,19 +177,15 @@ def test_server_of_a_deployment_stores_nothing_about_a_clients_bad_cells(tmp_pat
 
 @pytest.mark.usefixtures("blank_charts")
 def test_sweep_shares_neither_swept_paths_nor_error_messages(tmp_path):
-    results = fake_results(tmp_path, [[0.9], [0.8]], [1, 2])
+    results = fake_results(tmp_path, [[0.9], [0.8]])
     error = DataError("Cannot read 'Mrs Quillfeather'.", key="data.schema")
     outcomes = [results.trials[0].result, TrialResult({}, str(error), shareable_error(error))]
     trials = tuple(
         EvaluatedTrial(replace(entry.trial, params={"data.source": f"Quill{index}.csv"}), outcome)
         for index, (entry, outcome) in enumerate(zip(results.trials, outcomes, strict=True))
     )
-    write_fake_run(trials[0].trial.scenario.folder(), seeds=(0,), rows=60)
     shared = replace(results, keys=("data.source",), trials=trials).shareable()
-    source = SweepFile(
-        tmp_path / "Quill.toml", ("data.schema=Quill.json", "run.output_dir='Quill'")
-    )
-    assert "data.schema)" in write_sweep_page(shared, source).read_text(encoding="utf-8")
+    assert "data.schema)" in write_sweep_page(shared).read_text(encoding="utf-8")
     assert not leaks(tmp_path, ["report.html"])
     assert "Quill" not in json.dumps(shared.to_dict())
 

@@ -93,13 +93,11 @@ def test_path_overrides_are_relative_to_the_working_directory():
 
 def test_sweep_paths_are_relative_to_scenario_file_or_to_cwd_on_command_line():
     shutil.copy("project/data.csv", "data.csv")
-    values = {"data.source": "data.csv"}
     plan = plan_sweep(write({"sweep.grid": {"data.source": ["data.csv"]}}))
-    trial = plan.source.make_trial(values)
+    trial = plan.trials[0]
     assert Path(trial.scenario.data.source).samefile("project/data.csv")
-    assert load_scenario(FILE, trial.overrides).config_hash == trial.scenario.config_hash
     plan = plan_sweep(write(), grid=['data.source=["data.csv"]'])
-    assert Path(plan.source.make_trial(values).scenario.data.source).samefile("data.csv")
+    assert Path(plan.trials[0].scenario.data.source).samefile("data.csv")
 
 
 def test_moved_project_reuses_its_results_until_the_data_change():

@@ -13,20 +13,18 @@ from fedkd.app.report.summary import METRIC_SPECS
 from fedkd.app.sweep.curves import CurvePoint, PrivacyCurves
 from fedkd.app.sweep.evaluation import TrialResult
 from fedkd.app.sweep.page import write_sweep_page
-from fedkd.app.sweep.points import SweepFile, Trial
+from fedkd.app.sweep.points import Trial
 from fedkd.app.sweep.privacy import write_curves
 from fedkd.app.sweep.results import EvaluatedTrial, SweepResults
 from tests.report.fake_audit import write_fake_audit
 from tests.report.fake_run import write_fake_run
 from tests.system.small import small
 
-SCORE, COST = "transfer/agreement", "bytes"
+SCORE = "test/accuracy"
 
 
-def fake_results(
-    folder: Path, scores: list[list[float]], costs: list[float], *, higher: bool = True
-) -> SweepResults:
-    """Build sweep results from each trial's per-seed scores and cost."""
+def fake_results(folder: Path, scores: list[list[float]]) -> SweepResults:
+    """Build sweep results from each trial's per-seed scores."""
     scenario, seeds = small(folder), range(len(scores[0]))
     trials = [
         EvaluatedTrial(
@@ -34,26 +32,20 @@ def fake_results(
                 {"student.hidden_size": 2**index},
                 scenario.model_copy(update={"name": f"point-{index}"}),
             ),
-            TrialResult({seed: {"knot": {SCORE: row[seed], COST: cost}} for seed in seeds}),
+            TrialResult({seed: {"knot": {SCORE: row[seed]}} for seed in seeds}),
         )
-        for index, (row, cost) in enumerate(zip(scores, costs, strict=True))
+        for index, row in enumerate(scores)
     ]
-    metrics = {SCORE: Metric("Agreement", higher), COST: Metric("Bytes", False)}
-    metrics["size"] = Metric("Size", False)
-    keys, method = ("student.hidden_size",), 0
+    metrics = {SCORE: Metric("Accuracy")}
+    keys = ("student.hidden_size",)
     return SweepResults(
-        "small", folder / "sweep", keys, tuple(seeds), metrics, method, tuple(trials)
+        "small", folder / "sweep", keys, tuple(seeds), metrics, SCORE, tuple(trials)
     )
 
 
-def write_fake_page(folder: Path, scores: list[list[float]], costs: list[float]) -> Path:
-    """Write a sweep report and the run directories that it links to."""
-    results = fake_results(folder, scores, costs)
-    for evaluated in results.trials:
-        run_dir = evaluated.trial.scenario.folder()
-        write_fake_run(run_dir, seeds=results.seeds, rows=60)
-        (run_dir / "report.html").write_text("trial report")
-    return write_sweep_page(results, SweepFile("small.toml"))
+def write_fake_page(folder: Path, scores: list[list[float]]) -> Path:
+    """Write the report of a grid with these per-seed scores."""
+    return write_sweep_page(fake_results(folder, scores))
 
 
 def fake_curves(settings: Sequence[str] = ("",)) -> PrivacyCurves:
@@ -82,7 +74,7 @@ def fake_curves(settings: Sequence[str] = ("",)) -> PrivacyCurves:
 
 def write_fake_privacy_page(folder: Path, clients: Sequence[str]) -> Path:
     """Write the page of an audited sweep over epsilon."""
-    results = fake_results(folder, [[0.8, 0.9], [0.7, 0.8]], [1, 2])
+    results = fake_results(folder, [[0.8, 0.9], [0.7, 0.8]])
     for index, evaluated in enumerate(results.trials):
         trial = evaluated.trial
         write_fake_run(

@@ -129,18 +129,13 @@ def test_one_seed_has_the_interval_of_the_test_set():
 
 
 def test_python_sweep_warns_of_a_failed_trial_and_prints_the_others(tmp_path, monkeypatch):
-    results = fake_results(tmp_path, [[0.875], [0.5]], [1, 2])
+    results = fake_results(tmp_path, [[0.875], [0.5]])
     failed = replace(results.trials[1], result=TrialResult({}, "the cause"))
     results = replace(results, trials=(results.trials[0], failed))
     monkeypatch.setattr("fedkd.app.sweep.api.run_sweep", lambda plan: results)
     with pytest.warns(RuntimeWarning, match="the cause"):
         fedkd.sweep("quickstart", {"rounds.count": [1, 2]}, {"run.output_dir": tmp_path})
     assert "0.875" in repr(results) and len(repr(results)) < 1000
-
-
-def test_objective_on_validation_data_ranks_budgets_instead():
-    changes = ["sweep.objective=transfer/agreement"]
-    assert not plan_sweep("quickstart", changes, grid=["privacy.epsilon=[1, 8]"]).budgets
 
 
 def test_figure_marks_every_score_once_in_one_panel_per_setting():

@@ -33,7 +33,8 @@ def file(tmp_path: Path) -> Path:
 def test_trial_equals_scenario_loaded_with_same_overrides(file: Path) -> None:
     values = {"student.hidden_size": 8, "clients.partition": {"by": "dirichlet", "alpha": 0.1}}
     trial = SweepFile(file, ("seeds=[1]",)).make_trial(values)
-    same = load_scenario(file, ["seeds=[1]", *trial.overrides])
+    partition = "clients.partition={ by = 'dirichlet', alpha = 0.1 }"
+    same = load_scenario(file, ["seeds=[1]", "student.hidden_size=8", partition])
     assert trial.scenario == same
     assert trial.scenario.folder() == same.folder() != load_scenario(file).folder()
 
@@ -98,19 +99,14 @@ def test_format_params_uses_shortest_unambiguous_keys() -> None:
         ([], [f"student.hidden_size={list(range(1, 600))}"], {"key": "sweep", "value": 599}),
         (["run.backend=remote"], ["student.hidden_size=[8]"], {"key": "run.backend"}),
         (
-            ["sweep.objective=transfer/agrement"],
+            ["sweep.objective=test/acuracy"],
             ["student.epochs=[1]"],
-            {"key": "sweep.objective", "suggestion": "transfer/agreement"},
+            {"key": "sweep.objective", "suggestion": "test/accuracy"},
         ),
         (
             ["sweep.objective=server/accuracy"],
             ["student.epochs=[1]"],
             {"key": "sweep.objective", "value": "server/accuracy"},
-        ),
-        (
-            [],
-            ['student=[{ model = "bow" }, { model = "bow", max_steps = 9 }]'],
-            {"key": "sweep.objective", "value": None},
         ),
     ],
 )
@@ -121,12 +117,10 @@ def test_plan_sweep_rejects_invalid_settings(
         plan_sweep(file, overrides, grid=grid)
 
 
-def test_sweep_scores_the_method_whose_keys_it_varies(file: Path) -> None:
+def test_sweep_can_vary_the_keys_of_several_methods(file: Path) -> None:
     methods = 'method=[{name="cross-entropy"}, {name="kd"}]'
-    grid = ["method.1.temperature=[1,2]"]
-    assert plan_sweep(file, [methods], grid=grid).settings.scored_method == 1
-    with raises(ScenarioError, key="sweep.grid", value="method.0.weights"):
-        plan_sweep(file, [methods], grid=[*grid, 'method.0.weights=["size","uniform"]'])
+    grid = ["method.1.temperature=[1,2]", 'method.0.weights=["size","uniform"]']
+    assert len(plan_sweep(file, [methods], grid=grid).trials) == 4
 
 
 def test_plan_sweep_rejects_trials_with_identical_configuration() -> None:
@@ -152,10 +146,3 @@ def test_sweep_config_requires_lists_of_distinct_values(values: object) -> None:
 def test_nested_and_dotted_grid_keys_are_equivalent() -> None:
     quoted = SweepConfig(grid={"student.hidden_size": [1]}, objective="test/accuracy")
     assert SweepConfig(grid={"student": {"hidden_size": [1]}}, objective="test/accuracy") == quoted
-
-
-def test_first_method_cannot_affect_another_in_rounds() -> None:
-    settings = ['method=[{name="cross-entropy"}, {name="kd"}]', "data.max_samples=300"]
-    grid = ["method.1.temperature=[2]", 'method.0.weights=["uniform"]']
-    with raises(ScenarioError, key="sweep.grid", value="method.0.weights"):
-        plan_sweep("quickstart", settings, grid=grid)

@@ -10,7 +10,6 @@ import json
 import logging
 import os
 import shutil
-import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from contextvars import ContextVar
@@ -74,11 +73,10 @@ class StageCache:
             shutil.rmtree(paths[0], ignore_errors=True)
             found = _restore(entry, folder) if entry else None
             if found is None:
-                start = time.perf_counter()
                 devices: set[str] = set()
                 USED_DEVICES.set(devices)
                 found = {"stage": stage, "key": key, "code": code_hash(), "value": compute()}
-                found |= {"seconds": time.perf_counter() - start, "devices": sorted(devices)}
+                found["devices"] = sorted(devices)
                 found["files"] = [str(f.relative_to(folder)) for f in list_files(paths).values()]
                 if entry:
                     _store(entry, folder, found)
@@ -97,7 +95,7 @@ def shared_cache_dir(output_dir: str | Path) -> Path | None:
 
 
 def read_stamps(folder: Path, within: str = "**") -> list[dict[str, Any]]:
-    """Return the ``stage``, ``seconds``, ``devices`` and optional ``reused`` of a run's stages."""
+    """Return the ``stage``, ``devices`` and optional ``reused`` of a run's stages."""
     return list(filter(None, map(read_json_or_none, folder.glob(f"{within}/{STAMPS_DIR}/*.json"))))
 
 

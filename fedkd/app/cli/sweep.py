@@ -22,14 +22,14 @@ def sweep(
     yes: Annotated[bool, typer.Option("--yes", help="Allow more than 500 runs.")] = False,
     quiet: Quiet = False,
 ) -> None:
-    """Find the best hyperparameters, or plot each method against the privacy budget."""
+    """Compare a grid of settings, or plot each method against the privacy budget."""
     log: LogFunction = (lambda line: None) if quiet else typer.echo
     log(f"sweeping {file}")  # Give feedback before the slow imports.
     from fedkd.app.experiment.results import run_warnings
+    from fedkd.app.sweep.page import print_sweep_table
     from fedkd.app.sweep.plan import plan_sweep
     from fedkd.app.sweep.privacy import print_curves
     from fedkd.app.sweep.runner import run_sweep
-    from fedkd.app.sweep.summary import print_sweep_table
 
     plan = plan_sweep(file, overrides or [], grid=grid or [], allow_large=yes)
     with disable_progress() if quiet else nullcontext():
@@ -37,8 +37,10 @@ def sweep(
     if results.curves:
         print_curves(results.curves, results.folder)
     else:
-        print_sweep_table(results, plan.source)
-        for text in run_warnings(results.trials[results.ranking[0]].trial.folders):
+        print_sweep_table(results)
+        completed = (entry.trial for entry in results.trials if not entry.result.error)
+        warnings = (text for trial in completed for text in run_warnings(trial.folders))
+        for text in dict.fromkeys(warnings):
             typer.echo(f"warning  {text}", err=True)
     for outcome in results.trials:
         if outcome.result.error:

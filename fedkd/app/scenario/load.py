@@ -263,10 +263,10 @@ def apply_override(values: dict[str, Any], override: str) -> None:
     if not separator or not key.strip():
         raise ScenarioError("$key expects KEY=VALUE, got $value.", key="--set", value=override)
     parent, last = _find_parent(values, key.strip(), override)
-    parent[last] = parse_value(text)
+    parent[last] = _parse_value(text)
 
 
-def parse_value(text: str) -> Any:
+def _parse_value(text: str) -> Any:
     """Parse the value of a ``--set`` as TOML, or else as a string without quotes."""
     try:
         return tomllib.loads(f"v = {text}")["v"]

@@ -1,8 +1,7 @@
-"""The ``[sweep]`` table: the grid and objective of a hyperparameter sweep."""
+"""The ``[sweep]`` table: the grid of settings to compare, and the metric to plot."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Self
 
@@ -22,9 +21,8 @@ class SweepConfig(BaseConfig):
     )
     objective: str | None = Field(
         None,
-        description="Metric to optimize, such as 'transfer/agreement', 'server/accuracy' or "
-        "'test/accuracy'. Defaults to a metric that needs no labels. A sweep over epsilon plots "
-        "it instead, if it is unset or a test metric.",
+        description="Test metric to plot, such as 'test/auroc'. Defaults to the run's main metric. "
+        "A sweep does not optimize it, since selecting on the test set would inflate the score.",
     )
 
     @field_validator("grid", mode="after")
@@ -32,17 +30,6 @@ class SweepConfig(BaseConfig):
     def _join_keys(cls, table: dict[str, Any]) -> dict[str, Any]:
         """Flatten unquoted dotted keys, which TOML parses as nested tables."""
         return dict(_flatten(table))
-
-    @property
-    def swept_methods(self) -> dict[str, int]:
-        """The index of the method that each swept key such as ``method.2.alpha`` belongs to."""
-        matches = (re.match(r"method\.(\d+)(\.|$)", key) for key in self.grid)
-        return {match.string: int(match[1]) for match in matches if match}
-
-    @property
-    def scored_method(self) -> int:
-        """The index of the method whose student ranks the trials."""
-        return max(self.swept_methods.values(), default=0)
 
     @model_validator(mode="after")
     def _check_grid(self) -> Self:

@@ -25,7 +25,7 @@ def sweep(
     """Run a scenario for each combination of values, like ``fedkd sweep``.
 
     A sweep over ``privacy.epsilon`` gives one curve per method, with DP-FedAvg and the statistics
-    alone as baselines. Any other sweep ranks its trials. Completed runs are reused.
+    alone as baselines. Any other sweep tabulates test scores. Completed runs are reused.
 
     Args:
         scenario: The scenario, as in :func:`run`.

@@ -7,11 +7,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from fedkd.app.report.metrics import Metric
-from fedkd.app.scenario.config import AnyScenario, TopicScenario
+from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.scenario.load import load_scenario
 from fedkd.app.scenario.sweep import SweepConfig
 from fedkd.app.sweep.curves import BudgetRuns, list_trials, plan_budgets
-from fedkd.app.sweep.evaluation import COST_METRICS
 from fedkd.app.sweep.points import (
     SweepFile,
     Trial,
@@ -21,8 +20,6 @@ from fedkd.app.sweep.points import (
     iter_grid,
     iter_one_at_a_time,
 )
-from fedkd.app.sweep.results import TEST_ACCURACY
-from fedkd.app.tasks.classification.selection import HELD_OUT_LOSS
 from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import ScenarioError, closest
 
@@ -34,16 +31,14 @@ class SweepPlan:
     """A validated sweep.
 
     Attributes:
-        source: Scenario file from which trials are created.
         scenario: Base scenario, without trial parameters.
         settings: The ``[sweep]`` table, including command-line overrides.
         trials: The trials, in grid order.
-        metrics: The objective followed by the candidate trade-off metrics, by name.
-        budgets: The runs of each privacy budget, if the sweep draws curves over epsilon instead of
-            ranking its trials. ``trials`` then also has the runs without DP.
+        metrics: The test metrics that the trials may have, by name.
+        budgets: The runs of each privacy budget, if the sweep draws curves over epsilon.
+            ``trials`` then also has the runs without DP.
     """
 
-    source: SweepFile
     scenario: AnyScenario
     settings: SweepConfig
     trials: tuple[Trial, ...]
@@ -136,60 +131,37 @@ def check_sweep(
     if max_runs is None or count_trials(settings.grid) <= max_runs:
         trials = source.check(iter_grid(settings.grid))
         check_unique(trials)
-    _check_scored_method(settings)
     scenarios = [trial.scenario for trial in trials]
-    if not _draws_curves(scenarios, settings):
-        return SweepPlan(source, scenario, settings, trials, _select_metrics(scenarios, settings))
-    on_test_set = settings.model_copy(update={"objective": settings.objective or TEST_ACCURACY})
-    metrics = _select_metrics(scenarios, on_test_set)
+    _check_objective(scenarios, settings.objective)
+    metrics = {name: spec for other in scenarios for name, spec in _test_metrics(other).items()}
+    if not _draws_curves(scenarios):
+        return SweepPlan(scenario, settings, trials, metrics)
     budgets = plan_budgets(trials)
-    return SweepPlan(source, scenario, settings, list_trials(budgets, trials), metrics, budgets)
+    return SweepPlan(scenario, settings, list_trials(budgets, trials), metrics, budgets)
 
 
-def _draws_curves(scenarios: Sequence[AnyScenario], settings: SweepConfig) -> bool:
-    """Return whether trials differ in epsilon, so that a ranking would pick the least private."""
+def _draws_curves(scenarios: Sequence[AnyScenario]) -> bool:
+    """Return whether the trials differ in epsilon, and have test scores to plot against it."""
     epsilons = {scenario.plan.privacy.epsilon for scenario in scenarios}
-    is_tuning = not (settings.objective or TEST_ACCURACY).startswith("test/")
-    is_tested = all(scenario.data.has_test_scores for scenario in scenarios)
-    return len(epsilons) > 1 and is_tested and not is_tuning
+    return len(epsilons) > 1 and all(scenario.data.has_test_scores for scenario in scenarios)
 
 
-def _check_scored_method(settings: SweepConfig) -> None:
-    """Refuse swept keys that cannot affect the student that ranks the trials."""
-    scored = settings.scored_method
-    for key, index in settings.swept_methods.items():
-        if index != scored:
-            raise ScenarioError(
-                f"$key varies $value, which cannot affect the scored student of method {scored}.",
-                key="sweep.grid",
-                value=key,
-                hint="Sweep the keys of one method at a time.",
-            )
+def _test_metrics(scenario: AnyScenario) -> dict[str, Metric]:
+    """Return a trial's metrics by names such as "test/accuracy", the scenario's own ones first."""
+    specs = get_task(scenario).sweep_metrics(scenario)
+    return {f"test/{name}": specs[name] for name in (*scenario.metrics, *specs) if name in specs}
 
 
-def _select_metrics(scenarios: Sequence[AnyScenario], settings: SweepConfig) -> dict[str, Metric]:
-    """Return the sweep's objective and trade-off metrics, which every scenario must provide."""
-    first, *others = (get_task(scenario).selection_metrics(scenario) for scenario in scenarios)
-    costs = dict(COST_METRICS)
-    if any(isinstance(scenario, TopicScenario) for scenario in scenarios):
-        del costs["epsilon"]  # Topic model releases have no DP guarantee.
-    available = {n: m for n, m in first.items() if all(n in other for other in others)} | costs
-    if settings.scored_method:  # Clients only validate the first method's students.
-        available.pop(HELD_OUT_LOSS, None)
-    objective = settings.objective or next(iter(available))
-    if settings.objective is None and objective.startswith("test/"):
-        raise ScenarioError(
-            "$key is required because no validation data scores this student in every trial.",
-            key="sweep.objective",
-            hint="Set `server.max_samples` to get validation data, or use 'test/accuracy'.",
-        )
-    if objective not in available:
+def _check_objective(scenarios: Sequence[AnyScenario], objective: str | None) -> None:
+    """Refuse to plot a metric that some trial lacks."""
+    first, *others = map(_test_metrics, scenarios)
+    available = [name for name in first if all(name in other for other in others)]
+    if objective is not None and objective not in available:
         raise ScenarioError(
             "$key is $value, which is not a metric available in every trial.",
             key="sweep.objective",
             value=objective,
             suggestion=closest(objective, available),
-            hint=f"Available metrics: {', '.join(available)}.",
+            hint=f"Available metrics: {', '.join(available)}. To select settings on validation "
+            "data, see examples/optuna_search.py.",
         )
-    tradeoffs = [name for name in costs if name != "seconds"]
-    return {name: available[name] for name in dict.fromkeys((objective, *tradeoffs))}

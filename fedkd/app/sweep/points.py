@@ -11,10 +11,8 @@ from typing import Any
 
 import tomli_w
 
-from fedkd._utils.toml_files import is_overridden
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.scenario.load import add_error_locations, load_trial
-from fedkd.app.scenario.settings import flatten_keys
 from fedkd.app.tasks.task_type import get_task, make_plan
 from fedkd.errors import FedkdError, ScenarioError
 from fedkd.federation.run_directory import RunDirectory
@@ -30,17 +28,6 @@ class Trial:
 
     params: TrialParams
     scenario: AnyScenario
-
-    @property
-    def overrides(self) -> tuple[str, ...]:
-        """The parameters as ``key=value`` arguments for ``fedkd run --set``."""
-        params = dict(self.params)
-        base = self.scenario.run.input_dir
-        if base is not None:  # unlike [sweep], overrides are relative to the working directory
-            for key, value in flatten_keys(self.scenario.model_dump(mode="json", by_alias=True)):
-                if f"{base}/./" in str(value) and is_overridden(key.split("."), list(self.params)):
-                    params[key] = value
-        return tuple(f"{key}={to_toml(value)}" for key, value in params.items())
 
     @property
     def name(self) -> str:

@@ -10,21 +10,21 @@ from fedkd._utils.progress import LogFunction, announce
 from fedkd.app.engines.tasks import coordinate
 from fedkd.app.experiment.reuse import describe_reuse
 from fedkd.app.experiment.runner import start_workers
+from fedkd.app.report.metrics import Metric
 from fedkd.app.sweep.curves import list_statistics, read_curves
 from fedkd.app.sweep.evaluation import run_trial
 from fedkd.app.sweep.page import write_sweep_page
 from fedkd.app.sweep.plan import SweepPlan
 from fedkd.app.sweep.points import Trial
 from fedkd.app.sweep.privacy import write_curves
-from fedkd.app.sweep.results import TEST_ACCURACY, EvaluatedTrial, SweepResults, size_metric
+from fedkd.app.sweep.results import EvaluatedTrial, SweepResults
 from fedkd.errors import DataError
 from fedkd.federation.run_directory import lock_run_directory
 
 
 def _run_trials(plan: SweepPlan, trials: Sequence[Trial], noun: str) -> list[EvaluatedTrial]:
     """Run the trials, concurrently on Ray, and return their results in grid order."""
-    names = (*plan.metrics, TEST_ACCURACY, size_metric(next(iter(plan.metrics))))
-    jobs = [(trial, names, f"{noun} {i}/{len(trials)}") for i, trial in enumerate(trials, 1)]
+    jobs = [(trial, plan.metrics, f"{noun} {i}/{len(trials)}") for i, trial in enumerate(trials, 1)]
     evaluated = []
     with start_workers(plan.scenario):
         for (trial, _, label), result in zip(jobs, coordinate(run_trial, jobs), strict=True):
@@ -37,13 +37,31 @@ def _completed(evaluated: Sequence[EvaluatedTrial]) -> list[Trial]:
     return [entry.trial for entry in evaluated if not entry.result.error]
 
 
+def _measured_metrics(plan: SweepPlan, evaluated: Sequence[EvaluatedTrial]) -> dict[str, Metric]:
+    """Return the metrics that some student has, or raise ``DataError`` if none can be plotted."""
+    if not _completed(evaluated):
+        error = evaluated[0].result.error
+        raise DataError(f"No trial succeeded. {error}", code="all_trials_failed")
+    seeds = (students for entry in evaluated for students in entry.result.seeds.values())
+    measured = {name for students in seeds for scores in students.values() for name in scores}
+    objective = plan.settings.objective
+    if not measured or (objective and objective not in measured):
+        raise DataError(
+            "$key is $value, but no trial produced this metric.",
+            key="sweep.objective",
+            value=objective or next(iter(plan.metrics)),
+            hint="Choose another metric.",
+        )
+    return {name: metric for name, metric in plan.metrics.items() if name in measured}
+
+
 def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> SweepResults:
     """Run a sweep and write ``sweep.json``, ``report.html`` and any privacy-utility plot.
 
     Each trial is an ordinary run, so completed runs are reused, including those of ``fedkd run``.
 
     Raises:
-        FedkdError: If no trial produces a value for the objective.
+        FedkdError: If no trial succeeds, or none has the metric to plot.
     """
     settings = plan.settings
     check_writable(plan.folder, is_dir=True)
@@ -57,32 +75,23 @@ def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> Sweep
             evaluated += _run_trials(plan, statistics, "control")
         if reused := describe_reuse({f for item in evaluated for f in item.trial.folders}):
             log(f"reused   {reused}")
+        metrics = _measured_metrics(plan, evaluated)
         results = SweepResults(
             scenario=plan.scenario.name,
             folder=plan.folder,
             keys=tuple(settings.grid),
             seeds=plan.scenario.seeds,
-            metrics=plan.metrics,
-            method=settings.scored_method,
+            metrics=metrics,
+            objective=settings.objective or next(iter(metrics)),
             trials=tuple(evaluated),
         )
-        if not results.ranking:
-            errors = [trial.result.error for trial in evaluated if trial.result.error]
-            if errors:
-                raise DataError(f"No trial succeeded. {errors[0]}", code="all_trials_failed")
-            raise DataError(
-                "$key is $value, but no trial produced this metric for all seeds.",
-                key="sweep.objective",
-                value=results.objective,
-                hint="Choose another objective.",
-            )
         if plan.budgets:
             curves = read_curves(plan.budgets, _completed(evaluated), settings.objective)
-            results = replace(results, curves=curves)
+            results = replace(results, curves=curves, objective=f"test/{curves.metric_name}")
         shared = results.shareable()
         write_json(plan.folder / "sweep.json", shared.to_dict())
         if shared.curves:
             write_curves(shared, shared.curves)
         else:
-            write_sweep_page(shared, plan.source)
+            write_sweep_page(shared)
     return results

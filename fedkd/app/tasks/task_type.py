@@ -6,7 +6,7 @@ Only this module dispatches on the task type. Other code uses the :class:`TaskTy
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol
@@ -67,16 +67,8 @@ class TaskType(Protocol[ScenarioT]):
     def add_baselines(self, scenario: ScenarioT, seed: int, folder: RunDirectory) -> None:
         """Train the baselines outside the federated protocol and add them to the result."""
 
-    def selection_metrics(self, scenario: ScenarioT) -> Mapping[str, Metric]:
-        """Return the metrics for hyperparameter selection by name, the preferred one first.
-
-        Only the metrics named ``test/...`` use the test set.
-        """
-
-    def evaluate(
-        self, scenario: ScenarioT, seed: int, names: Collection[str]
-    ) -> Mapping[str, Mapping[str, float]]:
-        """Compute each student's model selection metrics for a completed seed."""
+    def sweep_metrics(self, scenario: ScenarioT) -> Mapping[str, Metric]:
+        """Return the test metrics that a sweep can plot, by name, the main one first."""
 
     @property
     def client_config_key(self) -> str:

@@ -12,9 +12,11 @@ from fedkd._utils.arrays import AnyArray
 from fedkd._utils.text import sanitize
 from fedkd.algorithms import ALGORITHMS
 from fedkd.app.report.formatting import pad
+from fedkd.app.report.metrics import Metric
 from fedkd.app.report.opening import opening_html
 from fedkd.app.report.results import SeedResult, load_results
 from fedkd.app.report.summary import (
+    AGREEMENT_SPECS,
     DECISION_SPECS,
     METRIC_SPECS,
     REGRESSION_SPECS,
@@ -34,7 +36,6 @@ from fedkd.app.tasks.classification.baselines import (
 from fedkd.app.tasks.classification.deployment import ClassifierClientSetup, server_setup
 from fedkd.app.tasks.classification.dry_run import dry_run
 from fedkd.app.tasks.classification.prepare import input_hashes, prepare
-from fedkd.app.tasks.classification.selection import evaluate_students, selection_metrics
 from fedkd.app.tasks.classification.unlabeled import check_classes
 from fedkd.data.types.base import Inputs
 from fedkd.distillation.classifier import TrainedClassifier
@@ -60,8 +61,6 @@ class ClassificationTask:
     prepare = staticmethod(prepare)
     has_baselines = staticmethod(has_baselines)
     add_baselines = staticmethod(add_baselines)
-    selection_metrics = staticmethod(selection_metrics)
-    evaluate = staticmethod(evaluate_students)
     server_setup = staticmethod(server_setup)
     client_setup = staticmethod(ClassifierClientSetup)
     print_table = staticmethod(print_results)
@@ -87,6 +86,13 @@ class ClassificationTask:
     def render_opening(self, results: Sequence[SeedResult]) -> str:
         """Render the sentence and the charts that open the report."""
         return opening_html(results, summarize(results))
+
+    def sweep_metrics(self, scenario: Scenario) -> dict[str, Metric]:
+        """Return the metrics that a sweep can plot. Without a test set, they measure agreement."""
+        if not scenario.data.has_test_scores:
+            return AGREEMENT_SPECS
+        specs = (REGRESSION_SPECS if scenario.labels.bins else {}) | METRIC_SPECS | RISK_SPECS
+        return {name: spec for name, spec in specs.items() if spec.higher_is_better is not None}
 
     def load_metrics(self, folder: Path) -> Summary:
         """Summarize the metrics of all methods and baselines across completed seeds."""

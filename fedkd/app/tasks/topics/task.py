@@ -6,11 +6,14 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fedkd._utils.arrays import AnyArray
+from fedkd.app.report.metrics import Metric
 from fedkd.app.report.results import SeedResult, load_results
-from fedkd.app.report.summary import Summary
+from fedkd.app.report.summary import (
+    Summary,
+)
 from fedkd.app.scenario.compatibility import check_conflicts
 from fedkd.app.scenario.config import TopicScenario
-from fedkd.app.tasks.topics import baselines, deployment, selection, word_plan
+from fedkd.app.tasks.topics import baselines, deployment, word_plan
 from fedkd.app.tasks.topics.dry_run import dry_run
 from fedkd.app.tasks.topics.prepare import input_hashes, prepare
 from fedkd.app.tasks.topics.report.summary import (
@@ -35,8 +38,6 @@ class TopicTask:
     has_baselines = staticmethod(baselines.has_baselines)
     add_baselines = staticmethod(baselines.add_baselines)
     print_table = staticmethod(print_topic_table)
-    selection_metrics = staticmethod(selection.selection_metrics)
-    evaluate = staticmethod(selection.evaluate_students)
     load_student = staticmethod(predict.load_predictor)
     server_setup = staticmethod(deployment.server_setup)
     client_setup = staticmethod(deployment.TopicClientSetup)
@@ -58,6 +59,10 @@ class TopicTask:
     def render_opening(self, results: Sequence[SeedResult]) -> str:
         """Return nothing, so that a notebook shows the metrics."""
         return ""
+
+    def sweep_metrics(self, scenario: TopicScenario) -> dict[str, Metric]:
+        """Return the metrics that a sweep can plot."""
+        return TOPIC_METRIC_SPECS
 
     def load_metrics(self, folder: Path) -> Summary:
         """Summarize each model's metrics across completed seeds."""
