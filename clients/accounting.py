@@ -8,7 +8,6 @@ from dataclasses import dataclass
 
 from fedkd._utils.files import read_json_or_none, write_json, write_text
 from fedkd.errors import BudgetError
-from fedkd.federation.privacy import laplace_threshold
 from fedkd.federation.privacy.accountant import (
     PrivacyEvent,
     as_gaussian,
@@ -21,7 +20,6 @@ from fedkd.federation.privacy.budget import (
     check_protected,
     check_unit,
     check_unmasked_epsilon,
-    word_release_cost,
 )
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.guarantee import weakest_unit
@@ -97,8 +95,6 @@ class ClientAccountant:
         policy = self.policy
         ledger = self.budget.ledger
         repeated = ledger.has_released(draft)  # The same noise on the same values is charged once.
-        if release.privacy_cost.mechanism == laplace_threshold.NAME:
-            return word_release_cost(release.privacy_cost, ledger.events, policy, repeated=repeated)
         mechanism = get_mechanism(policy)
         if mechanism.unit is None:
             return PrivacyCost(mechanism.name, mechanism.parameters)
@@ -116,7 +112,7 @@ class ClientAccountant:
             unmasked = compute_unmasked_epsilon(spent, policy.delta)
             parameters["epsilon_unmasked"] = unmasked if math.isfinite(unmasked) else None
         total = compute_epsilon(spent, policy.delta)
-        bound = total if math.isfinite(total) else None  # Vocabulary releases can exhaust delta.
+        bound = total if math.isfinite(total) else None  # Old vocabularies can exhaust delta.
         return PrivacyCost(name, parameters, unit, policy.delta, cost, bound)
 
     def release_event(

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import fedkd
-from fedkd import aggregation, algorithms, calibration, flower, losses, metrics, testing, topics
+from fedkd import aggregation, algorithms, calibration, flower, losses, metrics, testing
 
 PAGE = Path(__file__).with_name("api.md")
 INTRO = """# Python API
@@ -17,7 +17,7 @@ Import these names from `fedkd` unless their signature shows a subpackage. This 
 from their docstrings.
 """
 MAX_LINE_LENGTH = 90
-SUBPACKAGES = (losses, aggregation, calibration, metrics, topics, flower, algorithms, testing)
+SUBPACKAGES = (losses, aggregation, calibration, metrics, flower, algorithms, testing)
 
 
 def render() -> str:

@@ -21,12 +21,12 @@ from fedkd.app.deploy.settings import read_client_settings
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.data.readers.sources import read_table
 from fedkd.data.readers.tables import ColumnNames
-from fedkd.federation.privacy.budget import word_release_cost
+from fedkd.federation.privacy.accountant import PrivacyEvent
+from fedkd.federation.privacy.budget import check_unmasked_epsilon
 from fedkd.federation.privacy.config import PrivacyPolicy
-from fedkd.federation.privacy.laplace_threshold import WordNoise
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.policy import merge_policies
-from fedkd.federation.protocol.release import PrivacyCost, Release
+from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.run_directory import lock_run_directory
 from fedkd.models.serialization import read_metadata
@@ -118,8 +118,8 @@ def _lock_twice() -> None:
 
 
 def _exceed_budget() -> None:
-    cost = PrivacyCost("laplace-threshold", event=WordNoise(2.0, 1e-6, 1).event.to_dict())
-    word_release_cost(cost, (), PrivacyPolicy(vocabulary_epsilon=1.0), repeated=False)
+    event = PrivacyEvent("gaussian", 1.39, num_honest=4)
+    check_unmasked_epsilon([event], PrivacyPolicy(max_unmasked_epsilon=3.0))
 
 
 def _release_unnormalized_probs() -> None:

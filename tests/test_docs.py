@@ -105,7 +105,7 @@ def run_python(snippet: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert expected == printed[len(printed) - len(expected) :]
 
 
-@pytest.mark.parametrize("name", ["serving", "methods/topics"])
+@pytest.mark.parametrize("name", ["serving"])
 @pytest.mark.slow
 def test_standalone_api_examples_print_documented_output(
     name: str, capsys: pytest.CaptureFixture[str]

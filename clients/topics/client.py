@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
@@ -12,12 +12,10 @@ from fedkd._utils.arrays import Float64Array
 from fedkd._utils.cache.keys import digest
 from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
 from fedkd._utils.seeds import derive_seed
-from fedkd.errors import PolicyError, ReleaseError, rescope_error_key
-from fedkd.federation.privacy.keystream import NoiseStream
-from fedkd.federation.privacy.laplace_threshold import NAME, UNIT, WordNoise
+from fedkd.errors import ReleaseError, rescope_error_key
 from fedkd.federation.privacy.policy import check_topic_policy
 from fedkd.federation.protocol.messages import Metrics
-from fedkd.federation.protocol.release import PrivacyCost, Release
+from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases.topics import WordCounts
 from fedkd.federation.topics.client_config import (
     TopicClientConfig,
@@ -57,39 +55,17 @@ class TopicClient:
     def release_word_counts(self, public_id: str) -> Release:
         """Release the frequent words of the private documents, with their document frequencies.
 
-        The release is empty if the vocabulary is built from public documents only. Raises
-        :class:`PolicyError` if the policy requires DP but the configuration does not provide it.
+        The release is empty if the vocabulary is built from public documents only.
         """
         texts = self.client.inputs("private")
         min_df = self.config.vocabulary.min_client_df
         mechanism = f"words in at least {min_df} private documents"
-        cost = PrivacyCost()
-        origin = ""
-        settings: WordNoise | None = None
         if self.config.vocabulary.strategy == "public":
             texts = []
             mechanism = "no words (public vocabulary only)"
-        else:
-            settings = self._word_noise(self.client.num_teacher_samples or 0)
-
-        def count(stream: NoiseStream | None = None) -> NamedArrays:
-            noise = (settings, stream) if settings and stream else None
-            counts = release_word_counts(texts, min_df=min_df, noise=noise)
-            frequencies = np.array(list(counts.values()), np.uint32)
-            return {"words": pack_words(tuple(counts)), "frequencies": frequencies}
-
-        if settings is None:
-            arrays = count()
-        else:
-            purpose = f"({settings.stream_id}, {min_df})"
-            arrays, origin = self.client.release_once("vocabulary", purpose, count)
-            threshold = max(min_df, settings.threshold)
-            parameters = asdict(settings) | {"threshold": threshold}
-            cost = PrivacyCost(NAME, parameters, UNIT, event=settings.event.to_dict())
-            mechanism = (
-                f"words with a noisy count of at least {threshold:.4g} private documents, Laplace "
-                f"noise of scale {settings.max_words_per_doc / settings.epsilon:g}"
-            )
+        counts = release_word_counts(texts, min_df=min_df)
+        frequencies = np.array(list(counts.values()), np.uint32)
+        arrays: NamedArrays = {"words": pack_words(tuple(counts)), "frequencies": frequencies}
         return Release(
             WordCounts.kind,
             arrays,
@@ -97,8 +73,6 @@ class TopicClient:
             label_id=self.client.label_id,
             row_range=(0, 0),
             mechanism=mechanism,
-            privacy_cost=cost,
-            origin=origin,
         )
 
     def train(self, vocabulary: Vocabulary, fit: FitTeacher, *arguments: Float64Array) -> Metrics:
@@ -153,14 +127,9 @@ class TopicClient:
         return read_arrays(files[0]), read_arrays(files[1])
 
     def frequent_words(self) -> dict[str, int]:
-        """Return the exact document frequency of every word that is not too rare to release.
-
-        Raises:
-            PolicyError: If the word counts must have noise.
-        """
-        if self._word_noise(self.client.num_teacher_samples or 0):
-            raise PolicyError("Masked word counts have no noise.", key="topics.vocabulary.epsilon")
-        return self._frequent_words()
+        """Return the exact document frequency of every word that is not too rare to release."""
+        min_df = max(self.config.vocabulary.min_client_df, self.client.min_document_frequency)
+        return release_word_counts(self.client.inputs("private"), min_df=min_df)
 
     def query_words(self, vocabulary: Vocabulary) -> Float64Array:
         """Query the teacher with every word, shape (vocab_size, vocab_size).
@@ -174,7 +143,7 @@ class TopicClient:
         model = load_topic_model(folder / "model")[0] if (folder / "model").is_dir() else None
         texts = self.client.inputs("private")
         counts = np.asarray(vocabulary.to_bow(texts).sum(axis=0), np.float64)
-        frequent = self._frequent_words()
+        frequent = self.frequent_words()
         is_frequent = np.array([word in frequent for word in vocabulary.words])
         num_tokens = max(1, sum(len(text.split()) for text in texts))
         weights = counts * is_frequent * (self.client.num_teacher_samples or 0) / num_tokens
@@ -197,10 +166,6 @@ class TopicClient:
     def _settings(self) -> TopicModelSettings:
         return teacher_settings(self.config.model, self.config.encoder)
 
-    def _frequent_words(self) -> dict[str, int]:
-        min_df = max(self.config.vocabulary.min_client_df, self.client.min_document_frequency)
-        return release_word_counts(self.client.inputs("private"), min_df=min_df)
-
     def _training_documents(self, vocabulary: Vocabulary) -> DocumentInputs:
         """Return the private documents without rare words, which the server could ask about."""
         data = self.client.load_private_data("private")
@@ -209,25 +174,6 @@ class TopicClient:
         texts = [" ".join(word for word in row if word in common) for row in words]
         documents = self._documents("private", data["inputs"], vocabulary)
         return replace(documents, bags=vocabulary.to_bow(texts))
-
-    def _word_noise(self, num_documents: int) -> WordNoise | None:
-        """Return the vocabulary's DP settings, if any, after checking them against the policy."""
-        settings = self.config.vocabulary
-        limit = self.client.policy.vocabulary_epsilon
-        if settings.epsilon is None:
-            if limit is not None:
-                raise PolicyError(
-                    f"The client's `vocabulary_epsilon` requires $key to be at most {limit:g}.",
-                    key="topics.vocabulary.epsilon",
-                )
-            return None
-        if settings.delta * num_documents >= 1:
-            raise PolicyError(
-                "$key is $value, but it must be below 1 / (number of private documents).",
-                key="topics.vocabulary.delta",
-                value=settings.delta,
-            )
-        return WordNoise(settings.epsilon, settings.delta, settings.max_words_per_doc)
 
     def _documents(self, name: str, texts: Sequence[str], vocabulary: Vocabulary) -> DocumentInputs:
         private = name in ("private", "own-test")

@@ -40,10 +40,9 @@ class TopicAlgorithm(Algorithm):
     topics: TopicsConfig = Field(TopicsConfig(), description="The scenario's [topics] table.")
 
     def word_counts_step(self) -> Step:
-        """Return the step in which each client lists its frequent words, with any noise."""
+        """Return the step in which each client lists its frequent words."""
         words = self.topics.vocabulary
-        noise = f"noisy counts (epsilon {words.epsilon:g})" if words.epsilon else "exact counts"
-        reveals = f"{WordCounts.reveals}: {noise} of at least {words.min_client_df}"
+        reveals = f"{WordCounts.reveals}: exact counts of at least {words.min_client_df}"
         return Step(
             WORD_COUNTS,
             0,

@@ -163,18 +163,6 @@ class VocabularyConfig(BaseConfig):
         description="A client only releases words that occur in at least this many of its "
         "documents.",
     )
-    epsilon: PositiveFloat | None = Field(
-        None,
-        description="Document-level differential privacy budget for the word counts that a client "
-        "releases. If not set, they have no DP guarantee.",
-    )
-    delta: Fraction = Field(
-        1e-6,
-        description="With `epsilon`, the probability δ of releasing a word unique to a document.",
-    )
-    max_words_per_doc: PositiveInt = Field(
-        50, description="With `epsilon`, the maximum number of words that a document contributes."
-    )
 
 
 class TopicUploadConfig(BaseConfig):

@@ -118,7 +118,6 @@ VALUES: dict[str, Any] = {
     "topics.baselines": ["centralized-teacher"],
     "topics.queries": "words",
     "topics.*.max_[fs]*": 30,
-    "topics.vocabulary.epsilon": 1000.0,
     "*.code_version": "2",
     "*.chunk_size": 50,
     "*.noise_multiplier": 9.0,

@@ -9,7 +9,7 @@ import pytest
 
 from fedkd.app.deploy.approval.decisions import receive_job, review_job
 from fedkd.data.types.storage import fingerprint
-from fedkd.errors import BudgetError, DataError, DeployError, PolicyError, ReleaseError
+from fedkd.errors import BudgetError, DataError, DeployError, ReleaseError
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.messages import ARRAYS, parse_description, read_refusal
 from tests.clients.secagg import make_terms
@@ -160,12 +160,6 @@ def test_topic_job_does_not_serve_classifier_predictions(topic_deployment):
     for step, key in (("predict_transfer", "step"), ("train", "vocabulary")):
         reply = ask(client, job.runs[0], step, transfer_id=public_id, inputs="")
         assert_refused(reply, ReleaseError, key=key)
-
-
-def test_noise_cannot_lift_rare_words_over_the_vocabulary_threshold(topic_deployment):
-    job = submit(topic_deployment, "topics.vocabulary={epsilon=0.01, delta=0.001}")
-    with raises(PolicyError, key="topics.vocabulary.delta"):
-        approve(topic_deployment / "clients/client-0", job)
 
 
 @pytest.mark.parametrize(("count", "is_routine"), [(10, True), (5000, False)])

@@ -1,6 +1,7 @@
-"""Budgets that fedkd 0.2.0 spent keep counting, also under mechanisms that no longer exist.
+"""Budgets that earlier versions spent keep counting, also under mechanisms that no longer exist.
 
 Each directory in ``ledgers_0_2/`` is the state of a client after one job with that mechanism.
+``ledgers_0_5/`` has two topic jobs, which sent the same noisy word counts at an epsilon of 40.
 """
 
 from __future__ import annotations
@@ -12,10 +13,13 @@ import pytest
 
 from fedkd.app.deploy.approval.decisions import receive_job
 from fedkd.app.deploy.approval.new_budget import start_new_budget
+from fedkd.app.report.terminal.ledger import print_ledger
 from fedkd.errors import BudgetError
+from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.guarantee import compose_guarantee
 from fedkd.federation.privacy.ledger import read_ledger
+from fedkd.federation.privacy.ledger_comparison import compare_ledgers
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import configure, deploy_reviews, reviews, write_csv
 from tests.errors import raises
@@ -64,6 +68,17 @@ def test_old_unprotected_release_still_voids_the_guarantee(tmp_path):
     assert compose_guarantee(read_ledger(client / "state/ledger.jsonl")).unit is None
     with raises(BudgetError, code="unprotected_releases"):
         approve(client, submit(root, "privacy.mechanism.name='dp-sgd'"))
+
+
+def test_old_noisy_vocabulary_still_counts(tmp_path, capsys):
+    old_state = Path(__file__).with_name("ledgers_0_5") / "laplace-threshold"
+    state = shutil.copytree(old_state, tmp_path / "state")
+    assert compute_epsilon(open_budget(state, "").ledger.events, 1e-5) == pytest.approx(40)
+    comparison = compare_ledgers(state)
+    (total,) = comparison.totals
+    assert (total.guarantee.unit, total.partial_guarantee.epsilon) == (None, 40)
+    print_ledger(comparison)
+    assert "1e-06" in capsys.readouterr().out
 
 
 def test_new_budget_reads_the_data_of_a_job_with_removed_settings(tmp_path):

@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 from clients.topics.client import TopicClient
-from fedkd.app.deploy.settings import read_client_settings
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import (
     DataError,
@@ -22,7 +21,7 @@ from fedkd.errors import (
 from fedkd.federation.protocol.messages import parse_metrics
 from fedkd.topics.config import MAX_VOCAB_SIZE
 from tests.deploy.federation import allow, init_deployment, set_policy
-from tests.deploy.jobs import approve, run_job, submit
+from tests.deploy.jobs import approve, submit
 from tests.deploy.topic_deployment import (
     NAMES,
     make_topic_deployment,
@@ -133,23 +132,6 @@ def test_approval_counts_the_queries_of_the_accepted_steps(topic_deployment: Pat
     state = {note.details["kind"]: note.code for note in notes}
     assert state["word_counts"] == state["topics"] == "release"
     assert state["codistill"] == state["codistilled_topics"] == "step_declined"
-
-
-@pytest.mark.slow
-def test_second_job_replays_noisy_word_counts_at_no_cost(topic_deployment: Path) -> None:
-    for name in NAMES:
-        client = topic_deployment / "clients" / name
-        set_policy(client, "vocabulary_epsilon = 40")
-        set_data(client, str(read_client_settings(client).data.path), "num_samples = 500")
-    noise = ["topics.vocabulary.epsilon=40", "topics.vocabulary.max_words_per_doc=20"]
-    sent = []
-    for epochs in (1, 2):
-        job = submit(topic_deployment, *noise, f"topics.student.epochs={epochs}")
-        ledger = run_job(topic_deployment, job).records("ledger")
-        counts = [entry for entry in ledger if entry["kind"] == "word_counts"]
-        assert [entry["epsilon_spent"] for entry in counts] == [40] * 3
-        sent.append({entry["client"]: entry["sha256"] for entry in counts})
-    assert sent[0] == sent[1]
 
 
 def test_job_cannot_lower_the_vocabulary_threshold_of_the_policy(topic_deployment: Path) -> None:

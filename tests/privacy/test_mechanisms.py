@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
-from scipy.stats import kstest, laplace, norm
+from scipy.stats import kstest, norm
 from torch.nn.utils import parameters_to_vector
 
 from clients.accounting import _merge_events
@@ -86,7 +86,6 @@ def test_bits_to_uniform_excludes_zero_and_one():
 def test_dp_noise_streams_are_correctly_distributed_and_uncorrelated(tmp_path):
     stream = KEY.stream("a", "b")
     assert kstest(stream.normal((20_000,)), norm.cdf).pvalue > 1e-3
-    assert kstest(stream.laplace((20_000,)), laplace.cdf).pvalue > 1e-3
     assert kstest(stream.uniform((20_000,)), "uniform").pvalue > 1e-3
     others = [
         KEY.stream("a", "c"),

@@ -30,6 +30,7 @@ INVALID_POLICIES = {
     "removed hard labels": ("mechanism = { name = 'argmax' }\n", {"code": "unknown_name"}),
     "removed choice": ("allowed_mechanisms = ['prototypes']\n", {"code": "unknown_name"}),
     "removed requests": ("allowed_requests = ['describe']\n", {"code": "unknown_key", "line": 1}),
+    "removed budget": ("vocabulary_epsilon = 1\n", {"code": "unknown_key", "line": 1}),
     "bad encoding": ("\xff", {"code": "invalid_toml"}),
 }
 

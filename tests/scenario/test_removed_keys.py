@@ -35,9 +35,11 @@ def test_removed_classification_key_points_to_the_changelog(key, value):
     ("key", "value"),
     [
         ("method.0.hidden_sizes", [8]),
+        ("privacy.vocabulary_epsilon", 1.0),
         ("topics.preprocessing.min_doc_length", 2),
         ("topics.student.patience", 3),
         ("topics.upload.encoding", "dense"),
+        ("topics.vocabulary.epsilon", 1.0),
         ("topics.vocabulary.max_df", 0.9),
     ],
 )

@@ -23,11 +23,6 @@ CLIENTS = ["client-0", "client-1", "client-2"]
             {"topics": {"vocabulary": {"strategy": "public", "min_df": 195}}},
             {"code": "vocabulary_too_small"},
         ),
-        (
-            {"topics": {"vocabulary": {"strategy": "public", "epsilon": 1, "min_df": 9000}}},
-            {"code": "vocabulary_too_small"},
-        ),
-        ({"privacy": {"vocabulary_epsilon": 1}}, {"key": "topics.vocabulary.epsilon"}),
         ({"privacy": {"min_train_samples": 100_000}}, {"key": "privacy.min_train_samples"}),
         ({"privacy": {"secure_aggregation": True}}, {"key": "privacy.secure_aggregation"}),
         (
@@ -54,11 +49,6 @@ def test_plan_and_run_raise_the_same_error(tmp_path, changes, error):
 @pytest.mark.parametrize(
     ("topics", "plan_key", "client_key"),
     [
-        (
-            {"vocabulary": {"epsilon": 1, "delta": 0.5}},
-            "topics.vocabulary.delta",
-            "topics.vocabulary.delta",
-        ),
         (
             {"vocabulary": {"max_size": 10}, "teacher": {"num_topics": 12}},
             "topics.teacher.num_topics",
@@ -112,8 +102,6 @@ def test_plan_rejects_test_set_without_in_vocabulary_words(tmp_path):
     ("vocabulary", "code", "details"),
     [
         ({"min_client_df": 9000}, "no_words_contributed", {"clients": CLIENTS}),
-        ({"epsilon": 0.01}, "no_words_contributed", {"clients": CLIENTS}),
-        ({"epsilon": 500, "min_df": 9000}, "small_vocabulary", {}),
     ],
 )
 def test_plan_warns_about_restrictive_vocabulary_settings(tmp_path, vocabulary, code, details):
@@ -131,10 +119,6 @@ def test_plan_warns_about_restrictive_vocabulary_settings(tmp_path, vocabulary, 
         ),
         ({"privacy": {"allow": ["test_metrics"]}}, "privacy.allow.predictions"),
         ({"privacy": {"max_bytes": 13_999}}, "privacy.max_bytes"),
-        (
-            {"privacy": {"vocabulary_epsilon": 1}, "topics": {"vocabulary": {"epsilon": 2}}},
-            "privacy.vocabulary_epsilon",
-        ),
     ],
 )
 def test_plan_rejects_privacy_policy_limits_that_the_run_would_exceed(tmp_path, changes, key):

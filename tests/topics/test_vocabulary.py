@@ -58,7 +58,7 @@ def test_vocabulary_max_size_applies_to_union_and_public_strategies():
 
 @pytest.mark.parametrize(
     "config",
-    [{}, {"strategy": "union"}, {"strategy": "union", "epsilon": 1}, {"strategy": "public"}],
+    [{}, {"strategy": "union"}, {"strategy": "public"}],
 )
 def test_too_small_vocabulary_is_rejected(config):
     topics = TopicsConfig.model_validate({"vocabulary": config})

@@ -112,4 +112,4 @@ def _min_reply_seconds(state: Path, run_folder: str) -> float:
 
 
 def _uses_dp(policy: PrivacyPolicy) -> bool:
-    return bool(policy.epsilon or get_mechanism(policy).unit or policy.vocabulary_epsilon)
+    return bool(policy.epsilon or get_mechanism(policy).unit)

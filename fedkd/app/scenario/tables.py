@@ -45,7 +45,7 @@ from fedkd.models.spec import ModelSpec, TeacherSpec
 from fedkd.topics.config import TopicsConfig
 
 _ROUNDS = "Multi-round co-distillation. Without this table, distillation is one-shot."
-_TOPIC_DP = "Only the word counts can have DP: set `topics.vocabulary.epsilon`."
+_TOPIC_DP = "Topic models do not support differential privacy."
 _TOPIC_COUNTERPARTS = {
     "teacher": "Configure the clients' topic models in [topics.teacher].",
     "student": "Configure the distilled topic model in [topics.student].",

@@ -24,6 +24,8 @@ from fedkd.errors import FedkdError
 EventName = Literal[
     "gaussian", "laplace", "randomized-response", "sampled-gaussian", "laplace-threshold"
 ]
+# Up to fedkd 0.5.0, a topic model's vocabulary could be selected by thresholding noisy counts.
+LAPLACE_THRESHOLD = "laplace-threshold"
 _MAX_NOISE = 1e9
 _INTEGER_ORDERS = (*range(2, 65), 80, 96, 128, 256, 512, 1024)
 
@@ -33,8 +35,8 @@ class PrivacyEvent:
     """One or more identical applications of a DP mechanism, as input to the accountant.
 
     Attributes:
-        name: Mechanism type. Built-in mechanisms use "gaussian" and "laplace-threshold". The
-            others occur in old ledgers, whose spending still counts.
+        name: Mechanism type. Built-in mechanisms use "gaussian". The others occur in old ledgers,
+            whose spending still counts.
         noise: Noise scale divided by sensitivity.
         count: Number of applications.
         rate: Poisson sampling rate (sampled-gaussian only).
@@ -86,9 +88,9 @@ def compute_epsilon(events: Iterable[PrivacyEvent], delta: float) -> float:
     Epsilon is infinite if no delta remains for them.
     """
     events = [as_gaussian(event) for event in events]
-    thresholded = [event for event in events if event.name == "laplace-threshold"]
-    rest = count_events(event for event in events if event.name != "laplace-threshold")
-    remaining = delta - threshold_delta(thresholded)
+    thresholded = [event for event in events if event.name == LAPLACE_THRESHOLD]
+    rest = count_events(event for event in events if event.name != LAPLACE_THRESHOLD)
+    remaining = delta - math.fsum(event.count * event.delta for event in thresholded)
     if remaining < -1e-9 * delta or (rest and remaining <= 0):
         return math.inf
     epsilon = math.fsum(event.count / event.noise for event in thresholded)
@@ -105,11 +107,6 @@ def compute_unmasked_epsilon(events: Iterable[PrivacyEvent], delta: float) -> fl
     6.7
     """
     return compute_epsilon([event.unmasked for event in events], delta)
-
-
-def threshold_delta(events: Iterable[PrivacyEvent]) -> float:
-    """Return the total DP delta spent on noisy-threshold vocabulary selection (a union bound)."""
-    return math.fsum(event.count * event.delta for event in events)
 
 
 def calibrate_noise(

@@ -35,7 +35,6 @@ from fedkd.federation.privacy.accountant import (
     compute_epsilon,
     compute_unmasked_epsilon,
     count_events,
-    threshold_delta,
 )
 from fedkd.federation.privacy.cohorts import (
     COLUMN_SUFFIX,
@@ -67,7 +66,6 @@ from fedkd.federation.privacy.ledger import (
     open_ledger,
 )
 from fedkd.federation.protocol.receipts import EntrySigner
-from fedkd.federation.protocol.release import PrivacyCost
 
 SPENT_FILE = "spent.json"
 SEEN_FILE = "seen.json"
@@ -281,50 +279,6 @@ def check_coordinator_epsilon(own: PrivacyPolicy, epsilon: float) -> None:
             code="weak_dp",
             hint="Ask for a job with more noise or without DP, or set `epsilon` in policy.toml.",
         )
-
-
-def word_release_cost(
-    cost: PrivacyCost,
-    previous_events: Iterable[PrivacyEvent],
-    policy: PrivacyPolicy,
-    *,
-    repeated: bool,
-) -> PrivacyCost:
-    """Fill in the cumulative epsilon and delta of a topic model's vocabulary release.
-
-    Only other vocabulary releases count toward the totals, and a ``repeated`` release is free.
-
-    Args:
-        cost: The release's own cost, with its thresholding event.
-        previous_events: The events in the client's ledger.
-        policy: The client's privacy policy.
-        repeated: Whether the client already sent the same words with the same noise.
-
-    Raises:
-        BudgetError: If the totals exceed the policy's ``vocabulary_epsilon`` or ``delta``.
-    """
-    event = PrivacyEvent.from_dict(dict(cost.event or {}))
-    spent = [other for other in previous_events if other.name == event.name]
-    spent += [] if repeated else [event]
-    delta = threshold_delta(spent)
-    epsilon = compute_epsilon(spent, delta)
-    if policy.vocabulary_epsilon is not None:
-        for name, after, limit in (
-            ("vocabulary_epsilon", epsilon, policy.vocabulary_epsilon),
-            ("delta", delta, policy.delta),
-        ):
-            if after > limit * (1 + _RELATIVE_TOLERANCE):
-                raise BudgetError(
-                    f"Vocabulary releases would spend {after:.4g} in total, but $key is $value.",
-                    key=name,
-                    value=limit,
-                )
-    return replace(
-        cost,
-        delta=delta,
-        event=None if repeated else cost.event,
-        epsilon_spent=epsilon,
-    )
 
 
 def describe_budget(root: Path, policy: PrivacyPolicy) -> str:

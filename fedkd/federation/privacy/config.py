@@ -131,11 +131,6 @@ class _PerClientBudget(BaseConfig):
 class BasePolicy(_PerClientLimits):
     """The limits on what a client sends, for classifiers and topic models alike."""
 
-    vocabulary_epsilon: PositiveFloat | None = Field(
-        None,
-        description="Privacy budget for the word counts released to build a topic model "
-        "vocabulary, across all runs. It does not cover the topic model's predictions.",
-    )
     max_bytes: PositiveInt | None = Field(
         None, description="Maximum total number of bytes that a client sends, before compression."
     )

@@ -6,7 +6,6 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from fedkd.errors import Notice
-from fedkd.federation.privacy import laplace_threshold
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.federation.releases import ARRAY_RELEASES, STATISTICS
@@ -51,8 +50,6 @@ def describe_entry(entry: Mapping[str, Any], reveals: str = "") -> str:
     if parameters.get("epsilon_unmasked"):
         trust += "; epsilon {epsilon_unmasked:.4g} if the server unmasks this client's replies"
     processing = getattr(MECHANISMS.find(entry["mechanism"]), "description", entry["mechanism"])
-    if processing == laplace_threshold.NAME:
-        processing = "thresholded after adding Laplace noise"
     if entry["epsilon_spent"] is None:
         return f"{subject} ({count}), {processing}; no privacy guarantee"
     cost = "no additional privacy cost" if entry["event"] is None else "spends privacy budget"

@@ -20,7 +20,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from fedkd.federation.privacy import laplace_threshold
+from fedkd.federation.privacy.accountant import LAPLACE_THRESHOLD
 from fedkd.federation.releases.replies import CodistillationMetrics
 
 UNPROTECTED = "unprotected"
@@ -60,9 +60,9 @@ def compose_guarantee(entries: Iterable[Mapping[str, Any]]) -> Guarantee:
     if unit is None or mixes_client_level(units):
         return Guarantee()
     releases = [entry for entry in current if entry["row_range"] is not None or entry.get("event")]
-    # Each epsilon is a running total, but vocabulary releases are totaled separately.
-    words = [entry for entry in releases if entry["mechanism"] == laplace_threshold.NAME]
-    others = [entry for entry in releases if entry["mechanism"] != laplace_threshold.NAME]
+    # Each epsilon is a running total, but old ledgers total their vocabulary releases separately.
+    words = [entry for entry in releases if entry["mechanism"] == LAPLACE_THRESHOLD]
+    others = [entry for entry in releases if entry["mechanism"] != LAPLACE_THRESHOLD]
     totals = (_largest(words, name) + _largest(others, name) for name in ("delta", "epsilon_spent"))
     return Guarantee(unit, *totals)
 

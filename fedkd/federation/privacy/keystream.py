@@ -73,11 +73,6 @@ class NoiseStream:
         """Sample standard normal noise by inverse transform sampling."""
         return np.asarray(scipy.special.ndtri(self.uniform(shape)))
 
-    def laplace(self, shape: tuple[int, ...]) -> Float64Array:
-        """Sample Laplace noise with scale 1 by inverse transform sampling."""
-        centered = self.uniform(shape) - 0.5
-        return np.asarray(-np.sign(centered) * np.log1p(-2 * np.abs(centered)))
-
     def discrete_gaussian(self, shape: tuple[int, ...], stddev: float) -> Int64Array:
         """Sample integers x with probability proportional to exp(−x² / 2 stddev²), by rejection.
 

@@ -38,7 +38,7 @@ from fedkd.models.spec import ModelSpec
 POLICY_FILE = "policy.toml"
 _CLIENT_GAUSSIAN = "client-gaussian"  # fedkd 0.3's name for 'gaussian' with `unit = 'client'`
 _STRICTER_LIMIT: Mapping[str, Callable[..., Any]] = {
-    **dict.fromkeys(("epsilon", "delta", "vocabulary_epsilon"), min),
+    **dict.fromkeys(("epsilon", "delta"), min),
     **dict.fromkeys(("max_queries", "max_bytes", "max_dropout", "max_unmasked_epsilon"), min),
     **dict.fromkeys(("min_train_samples", "min_clients", "max_colluding"), max),
     "min_document_frequency": max,
@@ -245,7 +245,7 @@ def check_policy(policy: PrivacyPolicy, num_samples: int | None) -> None:
             "`epsilon` is set, but $key is $value, which is not differentially private.",
             key="mechanism",
             value=mechanism.name,
-            hint="Set `epsilon` and `unit` in the scenario, or `vocabulary_epsilon` for topics.",
+            hint="Set `epsilon` and `unit` in the scenario. Topic models do not support DP.",
         )
     if mechanism.unit is not None and policy.delta * (num_samples or 1) >= 1:
         raise PolicyError(
@@ -418,7 +418,7 @@ def check_topic_policy(policy: PrivacyPolicy) -> None:
             "$key is $value, but topic models do not support privacy mechanisms.",
             key="mechanism",
             value=policy.mechanism.name,
-            hint="Remove it. `topics.vocabulary.epsilon` protects the word counts only.",
+            hint="Remove it.",
         )
     if any(spec.name not in TOPIC_STATISTICS for spec in policy.statistics):
         message = "Topic models do not support $key."

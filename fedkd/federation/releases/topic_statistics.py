@@ -113,7 +113,7 @@ class WordAnswers(_VocabularyStatistic):
         "out"
     )
     max_words = MAX_QUERIED_WORDS
-    # Each seed has its own teacher, and noise or public documents give it its own vocabulary.
+    # Each seed has its own teacher, and public documents give it its own vocabulary.
     allows_query_per_seed = True
 
     def shapes(self, query: Query) -> Shapes:

@@ -40,8 +40,7 @@ _TOP_K_WORDS = {
 class WordCounts(ArrayRelease):
     """Newline-separated UTF-8 words, and the number of private documents that contain each.
 
-    Every client lists other words, so the counts are not additive. Their optional noise is
-    :mod:`fedkd.federation.privacy.laplace_threshold`, which has its own budget.
+    Every client lists other words, so the counts are not additive.
     """
 
     kind = "word_counts"

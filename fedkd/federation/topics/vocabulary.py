@@ -1,17 +1,14 @@
-"""Build a shared vocabulary from the clients' word counts, optionally with differential privacy."""
+"""Build a shared vocabulary from the clients' word counts."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence, Set
 
-import numpy as np
 import regex
 
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice, QuorumError
-from fedkd.federation.privacy.keystream import NoiseStream
-from fedkd.federation.privacy.laplace_threshold import WordNoise
 from fedkd.federation.topics.encoding import TOP_WORDS
 from fedkd.topics.config import DEFAULT_NUM_TOPICS, MAX_VOCAB_SIZE, TopicsConfig, VocabularyConfig
 from fedkd.topics.data.vocabulary import Vocabulary
@@ -21,41 +18,23 @@ from fedkd.topics.data.vocabulary import Vocabulary
 _MARKUP = regex.compile(r"[<>\[\]`|*$\\\p{Bidi_Control}]|://")
 
 
-def document_frequencies(
-    texts: Sequence[str], max_words_per_doc: int | None = None
-) -> Counter[str]:
-    """Count the documents containing each word, optionally capping distinct words per document."""
+def document_frequencies(texts: Sequence[str]) -> Counter[str]:
+    """Count the documents containing each word."""
     counts: Counter[str] = Counter()
     for text in texts:
-        counts.update(list(dict.fromkeys(text.split()))[:max_words_per_doc])
+        counts.update(list(dict.fromkeys(text.split())))
     return counts
 
 
-def release_word_counts(
-    texts: Sequence[str],
-    *,
-    min_df: int,
-    noise: tuple[WordNoise, NoiseStream] | None = None,
-) -> dict[str, int]:
-    """Return the words and document frequencies that a client may send to the server.
-
-    With ``noise``, the words and counts together satisfy document-level (ε, δ)-differential
-    privacy. See :mod:`fedkd.federation.privacy.laplace_threshold` for the proof.
+def release_word_counts(texts: Sequence[str], *, min_df: int) -> dict[str, int]:
+    """Return the words and exact document frequencies that a client may send to the server.
 
     Args:
         texts: Private documents as space-separated tokens.
-        min_df: Minimum document frequency of a released word, applied after adding noise.
-        noise: Privacy parameters and source of randomness, or None for exact counts.
+        min_df: Minimum document frequency of a released word.
     """
-    counts = document_frequencies(texts, None if noise is None else noise[0].max_words_per_doc)
-    names = sorted(counts)
-    cutoff = float(max(min_df, 1))
-    values = np.array([counts[name] for name in names], np.float64)
-    if noise is not None:
-        settings, stream = noise
-        values = settings.add_noise(values, stream)
-        cutoff = max(cutoff, settings.threshold)
-    return {name: round(v) for name, v in zip(names, values.tolist(), strict=True) if v >= cutoff}
+    counts = document_frequencies(texts)
+    return {word: counts[word] for word in sorted(counts) if counts[word] >= min_df}
 
 
 def build_vocabulary(
@@ -191,6 +170,5 @@ def build_shared_vocabulary(
 def _hint(config: VocabularyConfig) -> str:
     if config.strategy == "public":
         return "Lower `topics.vocabulary.min_df` or increase `topics.public_fraction`."
-    verb, key = ("Lower", "min_client_df") if config.epsilon is None else ("Increase", "epsilon")
-    alternative = "" if config.strategy == "union" else " or lower `topics.vocabulary.min_df`"
-    return f"{verb} `topics.vocabulary.{key}`{alternative}."
+    alternative = "" if config.strategy == "union" else " or `topics.vocabulary.min_df`"
+    return f"Lower `topics.vocabulary.min_client_df`{alternative}."

@@ -57,7 +57,7 @@ def check_declarations(data: ClientDataConfig, policy: PrivacyPolicy, *, labeled
         policy: The policy under which the data would be used.
         labeled: Whether the labels are read, which topic models do not.
     """
-    uses_dp = bool(policy.protected_unit or policy.vocabulary_epsilon)
+    uses_dp = bool(policy.protected_unit)
     keys = [size_key(policy)] if uses_dp else []
     if labeled and not data.bins and (uses_dp or data.on_bad_rows == "drop"):
         keys.append("class_names")

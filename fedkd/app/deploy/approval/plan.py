@@ -381,9 +381,6 @@ class JobPlan:
             key = "topics.vocabulary.min_client_df"
             hint = "See [approval] in policy.toml."
             raise PolicyError(message, key=key, value=words.min_client_df, hint=hint)
-        if words and words.epsilon and words.delta > self.policy.delta:  # Noise lifts rare words.
-            message = f"$key is $value, but the client's policy allows {self.policy.delta:g}."
-            raise PolicyError(message, key="topics.vocabulary.delta", value=words.delta)
 
     def _record_split(self) -> None:
         """Remember the job's samples, and tell each seed which ones its ancestors have used."""

@@ -441,7 +441,6 @@ PUBLIC_DOCUMENTS = Feature(
     ),
     remedy="Remove it, or set `data.transfer.from = 'train'`.",
 )
-NOISY_VOCABULARY = Feature("a vocabulary with DP", keys("topics.vocabulary.epsilon"))
 CENTRALIZED_TOPICS = Feature("centralized topic distillation", keys("topics.centralized"))
 DOMAIN_PARTITION = Feature(
     "a partition by domain", keys("clients.partition.by", where=lambda by: by == "domain")

@@ -197,7 +197,6 @@ _TOPICS = (
         "each teacher's outputs are compressed and aligned separately",
         _QUERY_WORDS,
     ),
-    Rule(f.NOISY_VOCABULARY, f.SECURE_AGGREGATION, "a noisy sum of words cannot be decoded"),
     Rule(f.PUBLIC_DOCUMENTS, f.SYNTHETIC, "no document is public then"),
     Rule(f.NO_TEST_SET, f.TOPICS, "they are evaluated on test documents"),
     Rule(

@@ -41,12 +41,10 @@ from fedkd.errors import (
     ScenarioError,
     add_seed_to_errors,
 )
-from fedkd.federation.privacy.laplace_threshold import WordNoise
 from fedkd.federation.releases.topics import TopicOutputs
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.federation.topics.vocabulary import (
     build_shared_vocabulary,
-    document_frequencies,
     release_word_counts,
 )
 from fedkd.topics.config import TopicsConfig, VocabularyConfig
@@ -61,7 +59,6 @@ from fedkd.topics.model.settings import (
 
 SMALL_CORPUS = 1000  # Below this many documents, the partition of every seed is validated.
 _SENT_WEIGHT_BYTES = 2 * 4 / 3  # float16 in base64
-_MAX_NOISE = 10  # In Laplace scales. The noise exceeds this for about one word in 40,000.
 
 
 def dry_run(scenario: TopicScenario) -> DryRun:
@@ -99,9 +96,8 @@ def dry_run(scenario: TopicScenario) -> DryRun:
         sampled = [rounds.sample_clients(names, seed, index) for index in range(rounds.count)]
         query_counts = [queries * sum(name in selected for selected in sampled) for name in names]
         clients = tuple(_plan_clients(scenario, vocab_size, federation, teachers, query_counts))
-        is_exact = topics.vocabulary.epsilon is None
         details = (
-            ("vocabulary", f"{'' if is_exact else 'at most '}{vocab_size:,} words are shared"),
+            ("vocabulary", f"{vocab_size:,} words are shared"),
             *(("text", note) for note in federation.text_loss),
         )
     if topics.queries_words:
@@ -155,10 +151,9 @@ def _check_seed(
     policies = build_policies(scenario, federation)
     teachers = resolve_teachers(topics, federation)
     check_packages(scenario, teachers)
-    words, warnings = _estimate_vocabulary(topics, federation, corpus)
-    vocab_size = min(len(words), topics.effective_vocabulary.max_size or len(words))
-    # With noise, the vocabulary can be far smaller than its bound.
-    if scenario.plan.privacy.max_bytes and topics.vocabulary.epsilon is None:
+    words, warnings = _estimate_vocabulary(topics, federation)
+    vocab_size = len(words)
+    if scenario.plan.privacy.max_bytes:
         needed = client_limits(scenario, federation, vocab_size)
         for limits, policy in zip(needed, policies.values(), strict=True):
             limits.check(policy)
@@ -268,42 +263,15 @@ def _check_clients(
 
 
 def _estimate_vocabulary(
-    topics: TopicsConfig, federation: Federation, corpus: TopicCorpus
+    topics: TopicsConfig, federation: Federation
 ) -> tuple[frozenset[str], tuple[str, ...]]:
-    """Return the words that the shared vocabulary may contain, and any warnings.
-
-    A vocabulary that is too small raises an error, or only warns if DP noise could enlarge it.
-    """
-    config = topics.vocabulary
+    """Return the words of the shared vocabulary and any warnings, or raise if it is too small."""
     min_df = topics.vocabulary.min_client_df
-    min_true_df = math.inf
-    max_docs = max(len(client.train) for client in federation.clients)
-    if config.epsilon is not None and config.strategy != "public":
-        if config.delta * max_docs >= 1:
-            raise ScenarioError(
-                f"$key must be below 1/{max_docs} for a client with {max_docs} documents.",
-                key="topics.vocabulary.delta",
-                value=config.delta,
-            )
-        noise = WordNoise(config.epsilon, config.delta, config.max_words_per_doc)
-        min_df = max(min_df, round(noise.threshold))
-        min_true_df = min_df - _MAX_NOISE * config.max_words_per_doc / config.epsilon
     texts = {client.name: client.train.text for client in federation.clients}
     counts = {name: release_word_counts(docs, min_df=min_df) for name, docs in texts.items()}
     sizes = {name: len(docs) for name, docs in texts.items()}
-    try:
-        vocabulary, warnings = build_shared_vocabulary(
-            counts, sizes, federation.transfer.text, topics
-        )
-    except FedkdError as error:
-        if not any(
-            max(document_frequencies(docs).values(), default=0) >= min_true_df
-            for docs in texts.values()
-        ):
-            raise
-        message = f"Depending on the DP noise, the run may fail with this error: {error}"
-        return frozenset(corpus.vocabulary), (Notice(message, code="small_vocabulary"),)
-    return frozenset(vocabulary.words if min_true_df == math.inf else corpus.vocabulary), warnings
+    vocabulary, warnings = build_shared_vocabulary(counts, sizes, federation.transfer.text, topics)
+    return frozenset(vocabulary.words), warnings
 
 
 def _check_dataset(
@@ -334,14 +302,6 @@ def _describe_targets(method: TopicMethod) -> str:
 def _describe_privacy(settings: VocabularyConfig) -> str:
     if settings.strategy == "public":
         return "clients send no word counts; predictions have no DP guarantee"
-    threshold = float(settings.min_client_df)
-    guarantee = "no DP guarantee"
-    if settings.epsilon is not None:
-        noise = WordNoise(settings.epsilon, settings.delta, settings.max_words_per_doc)
-        threshold = max(noise.threshold, threshold)
-        guarantee = (
-            f"counts are noised for document-level DP (epsilon {noise.epsilon:g}, delta "
-            f"{noise.delta:g}); predictions have no DP guarantee"
-        )
-    frequent = f"words that occur in at least {threshold:.0f} documents"
-    return f"clients release {frequent if threshold > 1 else 'all their words'}: {guarantee}"
+    threshold = settings.min_client_df
+    frequent = f"words that occur in at least {threshold} documents"
+    return f"clients release {frequent if threshold > 1 else 'all their words'}: no DP guarantee"

@@ -24,8 +24,7 @@ _WORD_BYTES = 5  # besides its letters: a count and a separator
 
 def client_limits(scenario: TopicScenario, data: Federation, vocab_size: int) -> list[Limits]:
     """Return the limits that each client needs, for a vocabulary of at most ``vocab_size``."""
-    vocabulary = scenario.topics.vocabulary
-    min_df = 1 if vocabulary.epsilon else vocabulary.min_client_df  # Noise can lift any word.
+    min_df = scenario.topics.vocabulary.min_client_df
     limits = []
     for index, teacher in enumerate(resolve_teachers(scenario.topics, data)):
         words = release_word_counts(data.clients[index].train.text, min_df=min_df)

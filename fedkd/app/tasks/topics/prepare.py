@@ -26,7 +26,7 @@ from fedkd.data.federation import ClientDataset, Federation, source_names
 from fedkd.data.partition import partition
 from fedkd.data.samples import Samples
 from fedkd.data.types.text import Texts
-from fedkd.errors import DataError, Notice, PolicyError, ScenarioError
+from fedkd.errors import DataError, Notice, ScenarioError
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import (
     check_policy,
@@ -39,7 +39,7 @@ from fedkd.federation.topics.client_config import topic_client_config
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.hub import local_model_files
 from fedkd.models.spec import ModelSpec
-from fedkd.topics.config import TopicsConfig, VocabularyConfig
+from fedkd.topics.config import TopicsConfig
 from fedkd.topics.data.corpus import TopicCorpus, corpus_files, load_corpus
 from fedkd.topics.model.factory import check_topic_packages
 from fedkd.topics.model.settings import (
@@ -299,28 +299,8 @@ def build_policies(scenario: TopicScenario, federation: Federation) -> dict[str,
         with scenario_error_paths(plan.privacy, index, client.name):
             check_policy(policy, len(client.train))
             steps = client_steps(scenario, federation, index)
-            _check_vocabulary_budget(policy, scenario.topics.vocabulary)
             Limits(steps.num_queries, 0).check(policy)  # The bytes depend on the vocabulary.
     return policies
-
-
-def _check_vocabulary_budget(policy: PrivacyPolicy, vocabulary: VocabularyConfig) -> None:
-    if policy.vocabulary_epsilon is None or vocabulary.strategy == "public":
-        return
-    if vocabulary.epsilon is None:
-        raise PolicyError(
-            "$key is required when `privacy.vocabulary_epsilon` is set.",
-            key="topics.vocabulary.epsilon",
-            hint=f"Set it to at most {policy.vocabulary_epsilon:g}.",
-        )
-    for key, budget, spent in (
-        ("privacy.vocabulary_epsilon", policy.vocabulary_epsilon, vocabulary.epsilon),
-        ("privacy.delta", policy.delta, vocabulary.delta),
-    ):
-        if spent > budget:
-            raise PolicyError(
-                f"$key is $value, but [topics.vocabulary] needs {spent:g}.", key=key, value=budget
-            )
 
 
 def check_packages(scenario: TopicScenario, teachers: Sequence[TopicModelSettings] = ()) -> None:
