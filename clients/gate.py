@@ -51,7 +51,8 @@ from fedkd.federation.protocol.receipts import attach_receipt
 from fedkd.federation.protocol.release import PrivacyCost, Release, RowRange
 from fedkd.federation.releases.base import Declaration
 from fedkd.federation.releases.predictions import Probabilities
-from fedkd.federation.releases.steps import Outputs
+from fedkd.federation.releases.replies import Evaluation, TrainingMetrics
+from fedkd.federation.releases.steps import Outputs, Scalars
 from fedkd.federation.requests import REQUESTS, RequestKind, RequestSpec
 from fedkd.federation.schedule import Step
 
@@ -91,9 +92,9 @@ class Gate:
             client_admission(self.client.config, self.policy).check(asked)
         if not (self.client.folder / POLICY_FILE).is_file():  # It has no limits.
             return
-        kind, spec = _declared(asked)
+        _, spec = _declared(asked)
         check_policy(policy, self.client.num_teacher_samples)
-        if kind in ("train", "codistill"):
+        if isinstance(asked, Step) and asked.on_teacher and asked.trains:
             event = self.accountant.unaccounted_training(get_mechanism(policy))
             if event is not None:
                 self.accountant.check_budget(event)
@@ -136,17 +137,21 @@ class Gate:
             entry = metrics_entry(name, request, kind, get_metric_names(content), data)
             entry = self.budget.tag_entry(entry)
             if self.budget.run:
-                entry = self._remember_scalars(kind, entry, fields)
+                entry = self._remember_scalars(asked, entry, fields)
         self._check_max_bytes(int(entry["wire_bytes"]))
         attach_receipt(content, self.budget.record(entry, self.client.sign_entry))
         return content
 
-    def _remember_scalars(self, kind: str, entry: LedgerEntry, fields: Fields) -> LedgerEntry:
+    def _remember_scalars(
+        self, asked: RequestKind | Step, entry: LedgerEntry, fields: Fields
+    ) -> LedgerEntry:
         """Tie exact sizes and metrics to their samples, and note who is in a confirmed sum."""
         is_exact = not self.policy.protected_unit
-        if is_exact and kind in ("describe", "train", "codistill", "evaluate"):
+        kind, _ = _declared(asked)
+        has_metrics = isinstance(asked, Step) and isinstance(asked.release, Scalars)
+        if is_exact and (has_metrics or kind == "describe"):
             self.budget.bind_dataset(self.client.folder / "private.jsonl")
-        if kind == "evaluate":
+        if kind == Evaluation.kind:
             bind_test_set(self.client)
         if kind != "secagg_shares" or "signature" not in entry["metric_names"]:
             return entry
@@ -297,7 +302,7 @@ class Gate:
 
     def _filter_metrics(self, kind: str, content: RecordDict) -> RecordDict:
         """Report the declared sample count and, under DP, no other training metrics."""
-        if kind != "train":
+        if kind != TrainingMetrics.kind:
             return content
         metrics = {} if get_mechanism(self.policy).unit else parse_metrics(content)
         if metrics and self.client.config.declared_samples is None:

@@ -36,7 +36,6 @@ from fedkd.federation.releases.steps import (
     StatisticSums,
     Sums,
 )
-from fedkd.federation.releases.topics import WordCounts
 from fedkd.federation.schedule import Step
 
 from .classification.client import ClassifierClient
@@ -167,8 +166,6 @@ def _release_outputs(site: LocalSite, fields: Fields) -> Release | RecordDict:
     release = site.step.release
     if not isinstance(release, Outputs):
         return metrics_content({name: value.item() for name, value in site.outputs().items()})
-    if isinstance(release.declared, WordCounts):  # Only the runtime may draw their noise.
-        return site.topic_model.release_word_counts(site.queries_id)
     return release_chunk(site.client, release, fields, site.outputs)
 
 

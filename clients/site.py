@@ -273,6 +273,7 @@ class LocalSite:
         return {name: load_input(self.client, slot) for name, slot in self.step.inputs.items()}
 
     def _bind_inputs(self) -> Callable[[object], Any]:
+        assert self.step.compute is not None, "the schedule requires it"
         return partial(self.step.compute, **self._load_inputs())
 
     @single_thread()

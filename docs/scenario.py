@@ -57,7 +57,7 @@ BASIC_NOTES = {
     "student.model": "See [models](#models).",
     "method.name": "See [methods](#methods).",
     "privacy.mechanism.name": "See [mechanisms](#mechanisms).",
-    "rounds.count": "The default applies only if there is a `[rounds]` table.",
+    "algorithm.rounds": "The default applies only if there is a `[[algorithm]]` table.",
 }
 # Tables whose keys are documented under another table.
 SHARED_WITH = {

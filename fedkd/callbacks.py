@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from fedkd.errors import ArgumentTypeError
 
 logger = logging.getLogger(__name__)
+UNANSWERED = "discarded: too few replies"  # the note of such a round
 
 
 @dataclass(frozen=True)

@@ -138,9 +138,9 @@ class _Contract:
         plain, masked = (self.scenario.model_copy(update={"privacy": table}) for table in tables)
         if type(plain.plan.algorithm) is not type(self.scenario.plan.algorithm):
             return "skipped: the algorithm does not run without noise"
-        # A built-in algorithm adapts its steps, or has a rule against secure aggregation.
-        is_individual = any(step.individual for client in self._clients for step in client.schedule)
-        if (is_individual and plain.plan.is_custom) or find_conflicts(masked):
+        # The teachers' steps adapt to secure aggregation, or there is a rule against it.
+        steps = (step for client in self._clients for step in client.schedule)
+        if any(step.individual and step.has_own_entry for step in steps) or find_conflicts(masked):
             return "skipped: the steps or settings rule out secure aggregation"
         # A run with the settings of the reference is already in `root`.
         return _compare(_simulate(masked, self.root), _simulate(plain, self.root), self.atol)

@@ -14,6 +14,7 @@ from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
 from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.trust import ships_with_fedkd
 
 from .requests import parse_round_index
 from .task import AnyContext
@@ -23,6 +24,7 @@ def write_result(result: SeedResult, context: AnyContext) -> None:
     """Complete a task's result from the manifest and the run logs, and write ``result.json``."""
     folder = result.folder
     manifest = context.manifest
+    algorithm = context.plan.algorithm
     traffic = bytes_by_round(folder, len(result.rounds))
     # A deployed server only learns from the clients that their teachers are pretrained.
     events = (e for e in folder.records("events") if e.get("event") == "unknown_sizes")
@@ -44,8 +46,11 @@ def write_result(result: SeedResult, context: AnyContext) -> None:
         num_transfer=manifest.num_transfer,
         num_augmented=manifest.num_augmented,
         num_disclosed=num_original if context.plan.data.discloses_samples else 0,
-        has_teachers=context.plan.has_teachers or bool(split.num_rounds) or context.plan.is_custom,
-        custom_algorithm=context.plan.algorithm.name if context.plan.is_custom else "",
+        has_teachers=context.plan.has_teachers
+        or bool(split.num_rounds)
+        or context.plan.trains_in_steps,
+        custom_algorithm=algorithm.name if context.plan.trains_in_steps else "",
+        plugin="" if ships_with_fedkd(type(algorithm)) else algorithm.name,
         statistics_share=split.statistics_share,
         clients={
             name: {**info, **result.clients.get(name, {}), **pretrained.get(name, {})}

@@ -41,9 +41,9 @@ from fedkd.federation.releases.steps import (
 from fedkd.federation.requests import STEP
 from fedkd.federation.run_directory import ROUNDS_DIR
 from fedkd.federation.schedule import Step
-from fedkd.federation.teachers import Students
+from fedkd.federation.teachers import Students, Teachers
 from fedkd.federation.topics.algorithm import TopicStudents
-from fedkd.pipeline.rounds import Distiller, RoundsResult, RoundStudent
+from fedkd.pipeline.rounds import RoundStudent
 
 from .additive import AdditiveStep
 from .classification.secure_aggregation import eligible_teachers
@@ -69,6 +69,7 @@ class GridFederation:
         generator: Request fields with the generator of the queries, if clients need one.
         students: Trains the global students, if the algorithm has any.
         topic_students: The same for topic models.
+        teachers: Returns the teachers of the current round.
     """
 
     def __init__(
@@ -79,6 +80,7 @@ class GridFederation:
         students: Students | None = None,
         *,
         topic_students: TopicStudents | None = None,
+        teachers: Callable[[], Teachers] | None = None,
     ) -> None:
         self.algorithm = algorithm
         self.seed = context.seed
@@ -103,16 +105,16 @@ class GridFederation:
         self._outbox = Outbox(context, self._schedule, generator)
         self._students = students
         self._topic_students = topic_students
-        self._distiller: Distiller | None = None
+        self._teachers = teachers
         self._is_secure = context.plan.privacy.secure_aggregation
         self._journal = context.folder.root / ROUNDS_DIR
         self._history: list[str] = []  # the digests of the steps that changed the sites' state
         self._asked: dict[tuple[str, int], list[str]] = {}  # the clients, by step and round
 
-    def run_rounds(self, rounds: Callable[[], RoundsResult], distiller: Distiller) -> RoundsResult:
-        """Call an algorithm's rounds, now that their first targets are known."""
-        self._distiller = distiller
-        return rounds()
+    @property
+    def has_own_steps(self) -> bool:
+        """Whether any step is one that policies have to allow by the algorithm's name."""
+        return any(step.has_own_entry for step in self._schedule.kinds.values())
 
     @property
     def queries(self) -> Inputs:
@@ -134,11 +136,12 @@ class GridFederation:
         return self._topic_students
 
     @property
-    def distiller(self) -> Distiller:
-        """Trains the global student."""
-        if self._distiller is None:
-            raise ReleaseError("This run has no global student.", key="distiller")
-        return self._distiller
+    def teachers(self) -> Teachers:
+        """Takes the steps of the clients' teachers."""
+        if self._teachers is None or not self.algorithm.uses_teachers:
+            message = "To query the runtime's teachers, the algorithm must set `$key = True`."
+            raise ReleaseError(message, key="uses_teachers")
+        return self._teachers()
 
     @cached_property
     def members(self) -> dict[str, Member]:
@@ -147,8 +150,8 @@ class GridFederation:
         dispatcher = self._context.dispatcher
         dispatcher.noise_multipliers = stored["noise"] | dispatcher.noise_multipliers
         members = {name: Member(**values) for name, values in stored["members"].items()}
-        if self.algorithm.is_custom:  # The others say what follows from it.
-            for notice in declined_steps(self._schedule, members):
+        if not self.algorithm.explains_declined_steps:
+            for notice in declined_steps(self._schedule.on_samples, members):
                 self.report(notice)
         return self._secure_members(members) if self._is_secure else members
 
@@ -263,15 +266,7 @@ class GridFederation:
         Raises:
             ReleaseError: If a client is unknown, or an earlier call has selected other members.
         """
-        asked = set(self.clients if among is None else among)
-        if unknown := asked.difference(self.clients):
-            raise ReleaseError(
-                "$key has the unknown clients $value.",
-                key="among",
-                value=sorted(unknown, key=str),
-                code="unknown_name",
-                hint="Pass a list of names from `federation.clients`.",
-            )
+        asked = known_clients(among, self.clients)
         sizes = {
             client: member.num_samples
             for client, member in self.members.items()
@@ -312,8 +307,8 @@ class GridFederation:
             return common_steps(members)
         sums = unmasked_sums(self._context.folder).values()
         summed = {client for s in sums if not s.get("noisy") for client in s["clients"]}
-        # Built-in algorithms learn from those that decline, and exact sums cannot lose a member.
-        must_stay = not (self.algorithm.is_custom and summed.isdisjoint(idle))
+        # A client that declines may still teach or send statistics, and exact sums cannot lose it.
+        must_stay = not (self._context.plan.trains_in_steps and summed.isdisjoint(idle))
         outcome = "no client can take one" if must_stay else "the others go on alone"
         text = f"{format_truncated(idle)} declined every step, so {outcome} in secure aggregation."
         self.report(Notice(text, code="declined_steps", clients=idle))
@@ -324,7 +319,7 @@ class GridFederation:
         offered = {step for member in members.values() for step in member.steps}
         offered &= set(self._schedule.on_samples.kinds)
         clients = [name for name, member in members.items() if offered - set(member.steps)]
-        if clients and not self.algorithm.is_custom:  # Its declined steps are already reported.
+        if clients and self.algorithm.explains_declined_steps:  # Else `members` has named them.
             lost = sorted(set().union(*(offered - set(members[name].steps) for name in clients)))
             text = (
                 f"{format_truncated(clients)} declined {format_truncated(lost)}. Secure sums need "
@@ -448,6 +443,20 @@ class GridFederation:
         clients = tuple(stored["_clients"].tolist())
         arrays = {k: np.asarray(v, np.float64) for k, v in stored.items() if not k.startswith("_")}
         return Total(clients, [Part(clients, arrays)], float(stored["_stddev"]))
+
+
+def known_clients(among: Collection[str] | None, clients: Sequence[str]) -> set[str]:
+    """Return the clients that an algorithm selects, or raise ``ReleaseError`` if one is unknown."""
+    asked = set(clients if among is None else among)
+    if unknown := asked.difference(clients):
+        raise ReleaseError(
+            "$key has the unknown clients $value.",
+            key="among",
+            value=sorted(unknown, key=str),
+            code="unknown_name",
+            hint="Pass a list of names from `federation.clients`.",
+        )
+    return asked
 
 
 def _by_client(total: Total) -> Mapping[str, Values]:

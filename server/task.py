@@ -43,7 +43,6 @@ class Context(Generic[PlanT_co]):
         self.is_deployed = folder.deployment.is_file()
         clients = plan.clients
         self.quorum = clients.required_replies(clients.count, deployed=self.is_deployed)
-        self.rounds = plan.rounds
         if plan.sampling:  # The task replaces it once there is a generator.
             template = Template.read(folder.public)
             self.transfer = PublicSet(

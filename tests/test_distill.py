@@ -19,7 +19,7 @@ from torch import nn
 
 import fedkd
 from fedkd._utils import registry
-from fedkd.methods.baselines import DSFL
+from fedkd.methods.baselines import SharpenedAverage
 from fedkd.methods.knot import KNOT
 from tests.errors import codes, raises
 from tests.methods.extra import PLUGIN
@@ -57,7 +57,7 @@ def test_soft_labels_function_matches_targets_of_a_full_run(aggregation, tmp_pat
     monkeypatch.setattr(KNOT, "build_targets", record)
     small = {"data.max_samples": 400, "data.transfer.max_samples": 100, "method": "knot"}
     small |= {"student.epochs": 1, "baseline": None, "run.baselines": False}
-    small |= {"data.transfer.from": "train", "rounds.protocol": "one-shot"}
+    small |= {"data.transfer.from": "train", "algorithm.name": "one-shot"}
     fedkd.run("quickstart", {**small, "aggregation": aggregation, "run.output_dir": str(tmp_path)})
     stored, targets = next(pair for pair in seen if pair[0].num_samples == 100)
     probs = [stored.read(index, slice(0, 100)) for index in range(stored.num_teachers)]
@@ -235,10 +235,10 @@ def test_knot_minimizes_the_wasserstein_distance_for_a_named_cost():
 @pytest.mark.parametrize(
     "arguments",
     [
-        {"method": "ds-fl", "temperature": 0.5},
-        {"method": DSFL, "temperature": 0.5},
-        {"method": DSFL(temperature=0.5)},
-        {"method": DSFL(temperature=9), "temperature": 0.5},
+        {"method": "sharpened-average", "temperature": 0.5},
+        {"method": SharpenedAverage, "temperature": 0.5},
+        {"method": SharpenedAverage(temperature=0.5)},
+        {"method": SharpenedAverage(temperature=9), "temperature": 0.5},
     ],
 )
 def test_method_is_a_name_class_or_instance_with_options(arguments):

@@ -42,7 +42,7 @@ def test_no_entry_allows_what_the_mechanism_does_not_protect(mechanism, refused)
     teachers = TeacherRequests(
         20, lelp.requirements.follow_ups[:1], predicts_test=True, evaluates=True
     )
-    algorithm = AnchoredRounds(rounds={"count": 1}, teachers=teachers)
+    algorithm = AnchoredRounds(algorithm={"rounds": 1}, teachers=teachers)
     steps = algorithm.checked_schedule(Facts(3, 50, num_test=5))
     entries = [*steps.allow_entries, "exact_statistics", "noisy_statistics"]
     policy = PrivacyPolicy(

@@ -24,7 +24,7 @@ ROOT = Path(__file__).resolve().parents[1]
 OVERRIDES = (
     "data.max_samples=500",
     "data.transfer.max_samples=100",
-    "rounds.count=2",
+    "algorithm.rounds=2",
     "teacher.max_steps=5",
     "student.epochs=2",
     "baseline=[{name='local-only'}, {name='fedavg', num_rounds=2, learning_rate=0.1}]",

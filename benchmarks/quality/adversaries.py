@@ -31,11 +31,11 @@ PAGE = REPORTS / "adversaries.md"
 DATASETS = {"ag_news": "AG News", "banking77": "Banking77"}
 PARTITIONS = {"Dirichlet(0.1)": {"by": "dirichlet", "alpha": 0.1}, "IID": {"by": "iid"}}
 ROUNDS: dict[str, dict[str, Any]] = {
-    "one round": {"rounds": {"count": 1}},
-    "bounded rounds": {"rounds": {"bounded": True}},
+    "one round": {"algorithm": {"rounds": 1}},
+    "bounded rounds": {"algorithm": {"bounded": True}},
     "default rounds": {},
     "barycenter": {"method": [{"name": "knot", "objective": "barycenter"}]},
-    "median": {"rounds": {"bounded": False}, "aggregation": {"robust": "median"}},
+    "median": {"algorithm": {"bounded": False}, "aggregation": {"robust": "median"}},
 }
 RULES = get_args(RobustRule)
 PUBLIC = {"from": "train", "max_samples": 1500, "num_augmented": 6000}
@@ -98,7 +98,7 @@ def measure(dataset: str, partition: str, attack: str, defense: str, seed: int) 
         colluding = {"kind": "collude", "clients": list(range(NUM_COLLUDING))}
         tables = {
             "data": {"source": dataset, "transfer": PUBLIC},
-            "rounds": {"protocol": "one-shot"},
+            "algorithm": {"name": "one-shot"},
             "aggregation": {"robust": defense},
             "adversary": [colluding] if attack == "collude" else [],
         }

@@ -28,7 +28,7 @@ NUM_CLIENTS = 5
 CLIENT_SIZE = 800
 NUM_TRANSFER = 1500
 MAX_MEMBERS = 300
-ONE_SHOT = {"rounds": {"protocol": "one-shot"}}
+ONE_SHOT = {"algorithm": {"name": "one-shot"}}
 # Each setting's origin of the transfer set, and its [privacy] table.
 SETTINGS: Mapping[str, tuple[str, dict[str, Any]]] = {
     "rare words kept": ("train", {"min_document_frequency": 1}),

@@ -35,7 +35,7 @@ from fedkd.app.scenario.load import parse_scenario
 RESULTS = Path(__file__).parents[1] / "results" / "rounds.json"
 OUTPUT = Path("runs/suite")  # for its cached embeddings
 ROUNDS = {
-    "rounds": {"protocol": "anchored"},
+    "algorithm": {"name": "anchored"},
     "one round": {"count": 1},
     "bounded": {"bounded": True},
 }

@@ -78,7 +78,7 @@ SCENARIOS: dict[str, dict[str, Any]] = {
     "anchored-secure": ANCHORED | SECURE,
     "anchored-mixed": ANCHORED
     | {
-        "rounds": {"bounded": True, "clients_per_round": 2},
+        "algorithm": {"bounded": True, "clients_per_round": 2},
         "release": {"encoding": "uint8"},
         "teacher": MLP | {"override": [{"clients": [1], "hidden_sizes": [8]}]},
         "privacy": {
@@ -87,12 +87,12 @@ SCENARIOS: dict[str, dict[str, Any]] = {
     },
     "private": {
         "data": MOODS["data"] | {"transfer": {"max_samples": 150}},
-        "rounds": {"count": 2},
+        "algorithm": {"rounds": 2},
         "privacy": {"epsilon": 8},
     },
-    "one-shot-secure": ANCHORED | SECURE | {"rounds": {"protocol": "one-shot"}},
-    "consensus": ANCHORED | {"rounds": {"protocol": "consensus", "count": 2}},
-    "consensus-secure": ANCHORED | SECURE | {"rounds": {"protocol": "consensus", "count": 2}},
+    "one-shot-secure": ANCHORED | SECURE | {"algorithm": {"name": "one-shot"}},
+    "consensus": ANCHORED | {"algorithm": {"name": "consensus", "rounds": 2}},
+    "consensus-secure": ANCHORED | SECURE | {"algorithm": {"name": "consensus", "rounds": 2}},
     "topic-words": TOPIC_WORDS,
     "topic-words-secure": TOPIC_WORDS | SECURE,
     "probabilities": {
@@ -146,7 +146,7 @@ SCENARIOS: dict[str, dict[str, Any]] = {
         "data": {"source": "generated:topics", "transfer": {"from": "train", "max_samples": 120}},
         "labels": {},
         "clients": {"count": 3, "partition": {"by": "dirichlet", "alpha": 0.5}},
-        "rounds": {"count": 2},
+        "algorithm": {"rounds": 2},
         "topics": {
             "queries": "documents",
             "encoder": "lsa:16",

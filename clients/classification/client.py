@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 import shutil
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import compress
 from typing import Any
@@ -24,7 +24,7 @@ from fedkd.federation.privacy.metric_noise import noisy_sums
 from fedkd.federation.protocol.encoding import prediction_mask, probability_dtype, value_dtype
 from fedkd.federation.protocol.messages import Metrics
 from fedkd.federation.protocol.release import Release, RowRange
-from fedkd.federation.releases.predictions import Bias, Probabilities
+from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.releases.replies import SCORES
 from fedkd.federation.run_directory import ROUNDS_DIR
 from fedkd.metrics.additive import scores_from_sums
@@ -67,9 +67,14 @@ class ClassifierClient:
     """A client's classifier, which is trained under its policy's mechanism.
 
     Predictions are computed once per public set and cached, so retries return identical bytes.
+
+    Attributes:
+        client: The client.
+        step_outputs: Returns the probabilities that the current step releases, by public set.
     """
 
     client: Client
+    step_outputs: Mapping[str, Callable[[], GenericArray]] = field(default_factory=dict)
 
     def train(self) -> Metrics:
         """Train the teacher if it is not already saved, and return the training metrics."""
@@ -150,11 +155,11 @@ class ClassifierClient:
         select_personalized_model(client)
         write_json(file, metrics)
 
-    def transfer_probabilities(self) -> GenericArray:
-        """Return the predictions for the whole transfer set, shape (num_samples, num_classes)."""
-        inputs = self.client.public_inputs("transfer")
-        public_id = public_fingerprint(self.client.folder, self.client.config, "transfer")
-        return self._probabilities(f"transfer-{public_id[:16]}", inputs)
+    def probabilities(self, set_name: str = "transfer") -> GenericArray:
+        """Return the predictions for a whole public set, shape (num_samples, num_classes)."""
+        inputs = self.client.public_inputs(set_name)
+        public_id = public_fingerprint(self.client.folder, self.client.config, set_name)
+        return self._probabilities(f"{set_name}-{public_id[:16]}", inputs)
 
     def outputs(self, key: str, compute: Callable[[Classifier], Float64Array]) -> GenericArray:
         """Apply a function to the teacher's network once per key, in the job's encoding."""
@@ -177,7 +182,8 @@ class ClassifierClient:
         inputs = self.client.check_public_set(set_name, public_id, row_range)
         name = f"{set_name}-{public_id[:16]}"
         rows = slice(*row_range)
-        probs = self._probabilities(name, inputs)
+        compute = self.step_outputs.get(set_name, partial(self._probabilities, name, inputs))
+        probs = compute()
         arrays = {"probs": np.ascontiguousarray(probs[rows])}
         if has_open_set(self.client):
             arrays["log_odds"] = np.array(self._log_odds(name, inputs)[rows])
@@ -192,14 +198,15 @@ class ClassifierClient:
             row_range=row_range,
         )
 
-    def release_bias(self, public_id: str) -> Release:
-        """Release the teacher's class bias b_k, estimated from predictions on random inputs.
+    def bias(self) -> Float32Array:
+        """Estimate the teacher's class bias b_k on random inputs, shape (num_classes,).
 
         Raises:
             ReleaseError: If the teacher made no predictions.
         """
         config = self.client.config
-        transfer = self.client.check_public_set("transfer", public_id)
+        transfer = self.client.public_inputs("transfer")
+        public_id = public_fingerprint(self.client.folder, config, "transfer")
         rng = make_rng(config.seed, "", 0, "random inputs")  # the same on all clients
         inputs = transfer.content_free(config.num_bias_inputs, rng)
         probs = np.asarray(self._probabilities(f"random-{public_id[:16]}", inputs), np.float64)
@@ -211,21 +218,14 @@ class ClassifierClient:
             raise ReleaseError(
                 "The teacher made no predictions to estimate its bias from.", code="no_predictions"
             )
-        return Release(
-            Bias.kind,
-            {"bias": bias_vector(probs, config.bias_estimator).astype(np.float32)},
-            transfer_id=public_id,
-            label_id=self.client.label_id,
-            row_range=(0, len(inputs)),
-            mechanism=f"{config.bias_estimator} over {len(inputs)} random inputs",
-        )
+        return bias_vector(probs, config.bias_estimator).astype(np.float32)
 
     def prior_correction_factors(self, strength: float) -> Float64Array:
         """Return the factors that remove the teacher's class prior, shape (num_classes,).
 
         The prior is always estimated as the mean prediction on the transfer set.
         """
-        probs = self.transfer_probabilities()
+        probs = self.step_outputs.get("transfer", self.probabilities)()
         smoothed = smooth_probs(probs[prediction_mask(probs)])
         return prior_correction_factors(smoothed.mean(axis=0), strength, len(smoothed))
 

@@ -25,7 +25,7 @@ from fedkd.errors import ModelError
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.secure_aggregation.terms import extend_history
 from fedkd.federation.protocol.client_config import LABELED_FILE
-from fedkd.federation.rounds import DEFAULT_PHASE_EPOCHS, RoundsConfig
+from fedkd.federation.rounds import DEFAULT_PHASE_EPOCHS, TeacherRounds
 from fedkd.models import Classifier, TrainableModel, classifier, parse_model
 from fedkd.models.bow.model import BowClassifier
 from fedkd.models.determinism import single_thread
@@ -73,7 +73,7 @@ def train_on_soft_labels(
         The updated teacher, or None if the privacy mechanism has already trained and saved it.
     """
     config = client.config
-    rounds = client.config.rounds or RoundsConfig()
+    rounds = client.config.rounds or TeacherRounds()
     model = parse_model(config.teacher, "teacher")
     mechanism = get_mechanism(client.policy)
     last = client.at_round(client.round - 1)

@@ -95,7 +95,7 @@ def _weighted_predictions(
     factors = None
     weights = np.ones(1, np.float32)
     if scheme == "bias":
-        bias = np.asarray(teacher.release_bias(public_id).arrays["bias"], np.float64)
+        bias = np.asarray(teacher.bias(), np.float64)
     if "log_odds" in chunk.arrays:
         factors = np.array(session.stored("scales", lambda: _class_scales(teacher)))
         weights = weigh_locally(chunk, factors)

@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Literal
 
 import numpy as np
 from flwr.app import RecordDict
 
-from fedkd._utils.arrays import Float64Array, GenericArray
+from fedkd._utils.arrays import Float32Array, Float64Array, GenericArray
+from fedkd._utils.files import write_array
 from fedkd.data.types.base import Inputs
-from fedkd.errors import ReleaseError
+from fedkd.errors import DataError, ReleaseError
+from fedkd.federation import teacher_functions
+from fedkd.federation.protocol.encoding import probability_dtype
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import metrics_content
 from fedkd.federation.protocol.release import Release
+from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.releases.replies import Evaluation
 from fedkd.federation.releases.steps import Outputs, Scalars, TeacherProbabilities
-from fedkd.federation.schedule import Step, built_in
+from fedkd.federation.schedule import Step
 from fedkd.models.base import Classifier
 
 from ..client import Client
@@ -39,20 +44,17 @@ def serve_teacher_step(
     """
     release = step.release
     if isinstance(release, Scalars):
-        if step.compute is not built_in:
-            return metrics_content(_compute(teacher, step))
-        is_evaluation = release.declared is Evaluation
-        return metrics_content(teacher.evaluate() if is_evaluation else teacher.train())
+        return metrics_content(_compute(teacher, step))
     public_id = str(fields["transfer_id"])
     if isinstance(release, TeacherProbabilities):
         rows = requested_rows(fields, release.rows)
         _check_teachers_round(teacher.client, step, fields)
+        released = {release.public_set: partial(_probabilities, teacher, step)}
+        teacher = replace(teacher, step_outputs=released)
         if is_masked(teacher.client.config.secure_aggregation, step, fields):
             return mask_probabilities(teacher, release.public_set, rows, fields)
         return teacher.release_predictions(release.public_set, rows, public_id)
     assert isinstance(release, Outputs), "the schedule allows no other release of a teacher"
-    if step.compute is built_in:
-        return teacher.release_bias(public_id)
     teacher.client.check_public_set("transfer", public_id)
     return release_chunk(teacher.client, release, fields, lambda: _compute(teacher, step))
 
@@ -65,11 +67,37 @@ def _check_teachers_round(client: Client, step: Step, fields: Fields) -> None:
 
 
 def _compute(teacher: ClassifierClient, step: Step) -> dict[str, Any]:
+    assert step.compute is not None, "the schedule requires it"
+    inputs = {name: load_input(teacher.client, slot) for name, slot in step.inputs.items()}
+    return dict(step.compute(_TeacherView(teacher, step), **inputs) or {})
+
+
+def _probabilities(teacher: ClassifierClient, step: Step) -> GenericArray:
+    """Return a step's probabilities for a whole public set, shape (num_samples, num_classes).
+
+    Every chunk and every retry must come from the same values, or they could reuse a mask. The
+    teacher stores its own probabilities, and those of an algorithm's function are stored here.
+
+    Raises:
+        DataError: If an algorithm's function fails, or returns anything else.
+    """
+    if teacher_functions.is_teacher_function(step.function):
+        return np.asarray(_compute(teacher, step)["probs"])
     client = teacher.client
-    queries_id = public_fingerprint(client.folder, client.config, "transfer")
-    digest = step.digest(lambda slot: input_hash(client, slot), queries_id, 0)
-    inputs = {name: load_input(client, slot) for name, slot in step.inputs.items()}
-    return dict(step.compute(_TeacherView(teacher, step, digest), **inputs) or {})
+    shape = teacher.probabilities().shape
+    file = client.folder / "steps" / str(step.round) / step.name / f"{client.teacher_hash}.npy"
+    if not file.is_file():
+        try:
+            probs = np.asarray(_compute(teacher, step)["probs"], np.float32)
+            if probs.shape != shape:
+                message = f"$key must have the shape {shape}, not $value."
+                raise ReleaseError(message, key="probs", value=probs.shape)
+            Probabilities().check_values({"probs": probs})
+        except Exception as error:  # A deployed client does not disclose a `DataError`.
+            message = f"The step $value failed: {error!r}."
+            raise DataError(message, value=step.name, code="step_failed") from error
+        write_array(file, probs.astype(probability_dtype(client.config.encoding)))
+    return np.asarray(np.load(file, mmap_mode="r", allow_pickle=False))
 
 
 @dataclass(frozen=True)
@@ -78,7 +106,6 @@ class _TeacherView:
 
     _teacher: ClassifierClient
     _step: Step
-    _digest: str
 
     @property
     def name(self) -> str:
@@ -92,8 +119,25 @@ class _TeacherView:
     def queries(self) -> Inputs:
         return self._teacher.client.public_inputs("transfer")
 
-    def probabilities(self) -> GenericArray:
-        return self._teacher.transfer_probabilities()
+    def fit(self) -> Mapping[str, float]:
+        metrics = self._teacher.train()
+        client = self._teacher.client
+        if client.policy.protected_unit:  # DP does not cover the exact size or the epochs.
+            return {"num_samples": client.num_teacher_samples or 0}
+        return metrics
+
+    def probabilities(self, public_set: Literal["transfer", "test"] = "transfer") -> GenericArray:
+        return self._teacher.probabilities(public_set)
+
+    def bias(self) -> Float32Array:
+        return self._teacher.bias()
+
+    def evaluate(self) -> Mapping[str, float]:
+        release = self._step.release
+        if not (isinstance(release, Scalars) and release.declared is Evaluation):
+            message = "The step $value may not read private test data through $key."
+            raise ReleaseError(message, key="evaluate", value=self._step.name)
+        return self._teacher.evaluate()
 
     def outputs(self, key: str, compute: Callable[[Classifier], Float64Array]) -> GenericArray:
         return self._teacher.outputs(key, compute)
@@ -101,4 +145,7 @@ class _TeacherView:
     def learn(self, samples: Sequence[Any], soft_labels: Float64Array) -> None:
         if not self._step.keeps_state:
             raise ReleaseError("To change the teacher, a step must set $key.", key="keeps_state")
-        self._teacher.learn(samples, soft_labels.astype(np.float32), self._digest)
+        client = self._teacher.client
+        queries_id = public_fingerprint(client.folder, client.config, "transfer")
+        digest = self._step.digest(partial(input_hash, client), queries_id, 0)
+        self._teacher.learn(samples, soft_labels.astype(np.float32), digest)

@@ -15,8 +15,6 @@ from fedkd._utils.seeds import derive_seed
 from fedkd.errors import ReleaseError, rescope_error_key
 from fedkd.federation.privacy.policy import check_topic_policy
 from fedkd.federation.protocol.messages import Metrics
-from fedkd.federation.protocol.release import Release
-from fedkd.federation.releases.topics import WordCounts
 from fedkd.federation.topics.client_config import (
     TopicClientConfig,
     read_topic_client_config,
@@ -52,28 +50,13 @@ class TopicClient:
     config: TopicClientConfig
     round: int = 0
 
-    def release_word_counts(self, public_id: str) -> Release:
-        """Release the frequent words of the private documents, with their document frequencies.
-
-        The release is empty if the vocabulary is built from public documents only.
-        """
-        texts = self.client.inputs("private")
-        min_df = self.config.vocabulary.min_client_df
-        mechanism = f"words in at least {min_df} private documents"
-        if self.config.vocabulary.strategy == "public":
-            texts = []
-            mechanism = "no words (public vocabulary only)"
-        counts = release_word_counts(texts, min_df=min_df)
+    def count_words(self) -> NamedArrays:
+        """Return the frequent words of the private documents, with their document frequencies."""
+        words = self.config.vocabulary
+        texts = [] if words.strategy == "public" else self.client.inputs("private")
+        counts = release_word_counts(texts, min_df=words.min_client_df)
         frequencies = np.array(list(counts.values()), np.uint32)
-        arrays: NamedArrays = {"words": pack_words(tuple(counts)), "frequencies": frequencies}
-        return Release(
-            WordCounts.kind,
-            arrays,
-            transfer_id=public_id,
-            label_id=self.client.label_id,
-            row_range=(0, 0),
-            mechanism=mechanism,
-        )
+        return {"words": pack_words(tuple(counts)), "frequencies": frequencies}
 
     def train(self, vocabulary: Vocabulary, fit: FitTeacher, *arguments: Float64Array) -> Metrics:
         """Fit and save the round's model, unless it is saved, and return its metrics."""

@@ -10,6 +10,7 @@ All probabilities here are at the temperature :data:`ANCHOR_TEMPERATURE`.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 import numpy as np
@@ -19,6 +20,7 @@ from fedkd.aggregation.ensemble import PROB_FLOOR
 
 ANCHOR_TEMPERATURE = 2.0
 STEP_SIZE = 0.5
+MAX_ROUND_QUERIES = 4000
 MIN_RATIO = 0.2  # of a target to the student's probability, since a sum can be negative
 # The strict bound on one change, per unit of the client's share of the data.
 MAX_RATIO_PER_SHARE = 5.0
@@ -104,3 +106,14 @@ def bound_change(anchor: FloatArray, change: FloatArray, share: float) -> Float6
     lost = losses.sum(axis=1, keepdims=True)
     moved = np.minimum(np.minimum(gained, lost), MAX_NORM_PER_SHARE * share / 2)
     return np.asarray(moved * (gains / gained.clip(_TINY) - losses / lost.clip(_TINY)))
+
+
+def query_range(index: int, num_samples: int) -> range:
+    """Return the queries of an anchored round, counted from 1. Rounds take turns on a large set.
+
+    >>> [query_range(index, 8000) for index in (1, 2, 3)]
+    [range(0, 4000), range(4000, 8000), range(0, 4000)]
+    """
+    num_parts = math.ceil(num_samples / MAX_ROUND_QUERIES)
+    part = (index - 1) % num_parts
+    return range(part * num_samples // num_parts, (part + 1) * num_samples // num_parts)

@@ -1,6 +1,7 @@
 """Federated algorithms, one per file: client steps, a server function and a schedule of releases.
 
-Import their interface from here, as ``docs/algorithms.md`` does. The runtime finds them by name.
+Import their interface from here, as ``docs/algorithms.md`` does. The built-in classification
+algorithms use nothing else of the runtime, so a renamed copy of any of them works as a plugin.
 """
 
 from __future__ import annotations
@@ -10,34 +11,65 @@ from functools import lru_cache
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from fedkd._utils.arrays import softmax
 from fedkd._utils.registry import Registry, parse_config
-from fedkd.federation.algorithm import Algorithm, Federation, ReceivedStudent, Record, Site, Total
+from fedkd.federation.algorithm import (
+    Algorithm,
+    Federation,
+    Member,
+    Opening,
+    ReceivedStudent,
+    Record,
+    Site,
+    Total,
+)
+from fedkd.federation.multi_round import BoundedRounds, MultiRound, RepeatedDistillation
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.protocol.client_config import ClientConfig, Facts
-from fedkd.federation.releases.steps import ClippedSums, Predictions, Sums
+from fedkd.federation.releases.steps import ClippedSums, Predictions, Sums, Values
+from fedkd.federation.rounds import TeacherRounds
 from fedkd.federation.schedule import Admission, Input, Schedule, Step
 from fedkd.federation.statistic_steps import full_schedule
-from fedkd.federation.teachers import Students
+from fedkd.federation.teacher_steps import codistillation_step, teacher_steps
+from fedkd.federation.teachers import Aggregate, Students, Teacher, Teachers
+from fedkd.pipeline.rounds import Round, RoundsResult, RoundStudent, Selection
 
 if TYPE_CHECKING:
     from fedkd.pipeline.client_model import Batch, ClientModel
 
 __all__ = [
+    "Aggregate",
     "Algorithm",
     "Batch",
+    "BoundedRounds",
     "ClientModel",
     "ClippedSums",
     "Facts",
     "Federation",
     "Input",
+    "Member",
+    "MultiRound",
+    "Opening",
     "Predictions",
     "ReceivedStudent",
     "Record",
+    "RepeatedDistillation",
+    "Round",
+    "RoundStudent",
+    "RoundsResult",
+    "Selection",
     "Site",
     "Step",
     "Students",
     "Sums",
+    "Teacher",
+    "TeacherRounds",
+    "Teachers",
     "Total",
+    "Values",
+    "codistillation_step",
+    "softmax",
+    "teacher_steps",
 ]
 
 ALGORITHMS = Registry(
@@ -47,6 +79,9 @@ ALGORITHMS = Registry(
         "anchored": "fedkd.algorithms.anchored:AnchoredRounds",
         "votes": "fedkd.algorithms.votes:PrivateVotes",
         "consensus": "fedkd.algorithms.consensus:ConsensusRounds",
+        "fedmd": "fedkd.algorithms.fedmd:FedMD",
+        "feddf": "fedkd.algorithms.feddf:FedDF",
+        "ds-fl": "fedkd.algorithms.ds_fl:DSFL",
         "document-queries": "fedkd.algorithms.topic_documents:DocumentQueries",
         "word-queries": "fedkd.algorithms.topic_words:WordQueries",
         "one-shot": "fedkd.algorithms.one_shot:OneShot",
@@ -71,7 +106,10 @@ def job_schedule(config: ClientConfig) -> Schedule:
     if job is None:
         return Schedule()
     kind = ALGORITHMS.require(job.settings["name"], "algorithm.name")
-    return _build_schedule(kind, json.dumps(job.settings), job.facts)
+    schedule = _build_schedule(kind, json.dumps(job.settings), job.facts)
+    if job.teachers_only:
+        return Schedule(tuple(step for step in schedule if step.on_teacher))
+    return schedule
 
 
 def full_job_schedule(config: ClientConfig, policy: PrivacyPolicy) -> Schedule:

@@ -10,11 +10,11 @@ import numpy as np
 from pydantic import Field
 
 from fedkd.errors import ReleaseError
-from fedkd.federation.algorithm import Algorithm, Federation, Member
+from fedkd.federation.algorithm import Algorithm, Federation, Member, Site
 from fedkd.federation.releases.base import Arrays
 from fedkd.federation.releases.steps import Outputs
 from fedkd.federation.releases.topics import MAX_CHARS, WordCounts
-from fedkd.federation.schedule import Input, Step, built_in
+from fedkd.federation.schedule import Input, Step
 from fedkd.federation.topics.encoding import SEPARATOR, pack_words, unpack_words
 from fedkd.federation.topics.vocabulary import build_shared_vocabulary
 from fedkd.topics.config import TopicsConfig
@@ -31,11 +31,16 @@ def as_vocabulary(arrays: Arrays) -> Vocabulary:
     return Vocabulary(tuple(unpack_words(arrays["words"])))
 
 
+def count_words(site: Site) -> Arrays:
+    """Client step: list the frequent words of the private documents."""
+    return site.topic_model.count_words()
+
+
 class TopicAlgorithm(Algorithm):
     """Base class of the algorithms that distill topic models."""
 
     has_student: ClassVar[bool] = True
-    is_custom: ClassVar[bool] = False
+    explains_declined_steps: ClassVar[bool] = True
 
     topics: TopicsConfig = Field(TopicsConfig(), description="The scenario's [topics] table.")
 
@@ -43,11 +48,14 @@ class TopicAlgorithm(Algorithm):
         """Return the step in which each client lists its frequent words."""
         words = self.topics.vocabulary
         reveals = f"{WordCounts.reveals}: exact counts of at least {words.min_client_df}"
+        processing = f"words in at least {words.min_client_df} private documents"
+        if words.strategy == "public":
+            processing = "no words (public vocabulary only)"
         return Step(
             WORD_COUNTS,
             0,
-            built_in,
-            Outputs(WordCounts(), range(0)),
+            count_words,
+            Outputs(WordCounts(), range(0), processing),
             reveals="an empty list of words" if words.strategy == "public" else reveals,
             individual=True,
             consent=("predictions",)

@@ -11,7 +11,8 @@ starts from student r − 1, so the last student is validated in a further round
 
 The method combines the teachers of each round, and distills the final student from the soft labels
 that result. After cross-validation, clients hold nothing out, and the folds say when to stop.
-Bounded rounds never stop early, because one client could cause that by reporting a high loss.
+Bounded rounds do not stop early, because one client could cause that by reporting a high loss. The
+exception is a rule that follows the majority, such as the median, which outvotes that client.
 """
 
 from __future__ import annotations
@@ -21,48 +22,62 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import cached_property, partial
 from itertools import chain
-from typing import Literal
+from typing import Any, Literal
 
 import numpy as np
-from pydantic import Field
+from numpy.typing import NDArray
 
-from fedkd._utils.arrays import Float64Array, FloatArray, softmax
-from fedkd._utils.seeds import make_rng
-from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE, STEP_SIZE, anchored_targets, bound_change
+from fedkd.aggregation.anchored import (
+    ANCHOR_TEMPERATURE,
+    STEP_SIZE,
+    anchored_targets,
+    bound_change,
+    query_range,
+)
 from fedkd.aggregation.chunks import iter_chunks, read_teacher
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import Ensemble
-from fedkd.algorithms._roster import Roster, explain_roster
-from fedkd.algorithms._rounds import MultiRound
-from fedkd.algorithms._rule import Change, Rule, Validation, check_veto
-from fedkd.algorithms.one_shot import OneShot
+from fedkd.algorithms import (
+    Aggregate,
+    BoundedRounds,
+    Facts,
+    Federation,
+    Input,
+    Member,
+    Opening,
+    Predictions,
+    ReceivedStudent,
+    Round,
+    RoundsResult,
+    RoundStudent,
+    Selection,
+    Site,
+    Step,
+    Sums,
+    Values,
+    softmax,
+    teacher_steps,
+)
+from fedkd.calibration.roster import Roster, explain_roster
 from fedkd.calibration.validation import (
     MAX_LOSS,
     SCALES,
     UNITS,
     ValidationSums,
     blend,
+    can_validate,
 )
-from fedkd.callbacks import RoundMetrics
+from fedkd.callbacks import UNANSWERED, RoundMetrics
 from fedkd.errors import ModelError, Notice
-from fedkd.federation.algorithm import Federation, Member, Opening, ReceivedStudent, Site
-from fedkd.federation.protocol.client_config import Facts
-from fedkd.federation.releases.steps import Predictions, Sums, Values
-from fedkd.federation.schedule import Input, Step
 from fedkd.generators.perturbation import COUNT_NOISE
+from fedkd.methods.anchored_rule import Change, Rule, Validation, check_veto
 from fedkd.models import can_anchor
 from fedkd.models.base import EstimatorModel, TrainableModel
 from fedkd.models.training.divergence import check_divergence
-from fedkd.pipeline.rounds import (
-    UNANSWERED,
-    Round,
-    RoundsResult,
-    RoundStudent,
-    Selection,
-    Teachers,
-    can_validate,
-)
-from fedkd.pipeline.settings import query_range
+
+Float64Array = NDArray[np.float64]
+FloatArray = NDArray[np.floating[Any]]
+TeacherKind = Literal["none", "independent", "anchored"]
 
 VALIDATION = "validation"
 TEACHING = "anchored_teacher"
@@ -92,8 +107,6 @@ def validate(site: Site, student: ReceivedStudent, first: ReceivedStudent) -> Va
 
 def teach(share: float | None, site: Site, student: ReceivedStudent) -> Values:
     """Client step: train a teacher on what the student gets wrong, and predict the queries."""
-    from fedkd.pipeline.local_data import finite_logits  # noqa: PLC0415  # imports PyTorch
-
     teacher = site.teacher
     assert isinstance(teacher, TrainableModel | EstimatorModel), "others decline the step"
     probs = site.data.teach(
@@ -111,52 +124,53 @@ def teach(share: float | None, site: Site, student: ReceivedStudent) -> Values:
         site.log(
             ModelError("An anchored teacher diverged. Lower $key.", key="teacher.learning_rate")
         )
-        probs = softmax(finite_logits(student.load(), site.queries), ANCHOR_TEMPERATURE)
+        logits = np.nan_to_num(student.logits(site.queries), posinf=0, neginf=0)
+        probs = softmax(logits, ANCHOR_TEMPERATURE)
     return {"probs": probs}
 
 
 def is_teaching(step: Step) -> bool:
     """Return whether a step trains an anchored teacher. A plugin's step could have its name."""
-    return isinstance(step.compute, partial) and step.compute.func is teach
+    return step.function is teach
 
 
 def _check_validation(arrays: Values, num_samples: int, num_clients: int) -> None:
     ValidationSums(**arrays).check(num_samples, COUNT_NOISE * num_clients**0.5)
 
 
-class AnchoredRounds(OneShot, MultiRound):
-    """The default algorithm without DP. A scenario's ``[rounds]`` table gives its settings.
+class AnchoredRounds(BoundedRounds):
+    """Teachers start from the student, and learn what it gets wrong. The default without DP.
 
     Example:
         >>> facts = Facts(num_classes=3, num_queries=50)
-        >>> schedule = AnchoredRounds(rounds={"count": 2}).checked_schedule(facts)
+        >>> schedule = AnchoredRounds(rounds=2).checked_schedule(facts).on_samples
         >>> len(schedule), schedule.num_queries  # three validations and two predictions
         (5, 103)
     """
 
-    depends_on_method = True
+    has_student = True
+    uses_teachers = True
+    validates_student = True
+    explains_declined_steps = True
 
-    name: Literal["anchored"] = "anchored"
-    starts_independent: bool = Field(
-        False, description="Whether independent teachers always predict in the first round."
-    )
-    equal_share: float | None = Field(
-        None, description="Each teacher's weight, if it is not the client's share of the samples."
-    )
-    num_folds: int | None = Field(
-        None, description="The number of folds, if their validation replaces that of this run."
-    )
+    name: str = "anchored"
+
+    def equal_share(self, facts: Facts) -> float | None:
+        """Return each teacher's weight, or None if that is its client's share of the samples."""
+        if facts.teachers is None or facts.teachers.weights_by_size:
+            return None
+        return 1 / self.num_sampled(facts.num_clients)
 
     def schedule(self, facts: Facts) -> Iterator[Step]:
         """Validate each student and, if there are several rounds, teach from all but the last."""
-        yield from super().schedule(facts)
+        yield from teacher_steps(facts)
         sums = Sums(
             ValidationSums.shapes(facts.num_classes),
             max_norm=math.hypot(1, MAX_LOSS * len(SCALES)),
             precision=1 / UNITS,
             check=_check_validation,
         )
-        for index in range(1, self.rounds.count + 2):
+        for index in range(1, self.rounds + 2):
             student = Input("student", index)
             yield Step(
                 VALIDATION,
@@ -166,14 +180,14 @@ class AnchoredRounds(OneShot, MultiRound):
                 reveals=_VALIDATION_REVEALS,
                 inputs={"student": student, "first": Input("student", 1)},
                 required=False,
-                holds_out=not self.num_folds,
+                holds_out=not facts.num_folds,
                 consent=("validation",),
             )
-            if self.rounds.count > 1 and index <= self.rounds.count:
+            if self.rounds > 1 and index <= self.rounds:
                 yield Step(
                     TEACHING,
                     index,
-                    partial(teach, self.equal_share),
+                    partial(teach, self.equal_share(facts)),
                     Predictions(query_range(index, facts.num_queries)),
                     reveals=_TEACHING_REVEALS,
                     inputs={"student": student},
@@ -186,6 +200,7 @@ class AnchoredRounds(OneShot, MultiRound):
 
     def opening(
         self,
+        facts: Facts,
         members: Mapping[str, Member],
         aggregation: AggregationConfig,
         *,
@@ -194,48 +209,52 @@ class AnchoredRounds(OneShot, MultiRound):
         """Ask independent teachers first if they bring in something that anchored ones cannot.
 
         Args:
+            facts: The job's public facts.
             members: The clients.
             aggregation: How independent teachers are combined.
             has_generator: Whether the clients' statistics give a classifier.
         """
-        roster = self._roster(members)
+        roster = _roster(facts, members)
         cap = aggregation.max_client_weight
-        notices = tuple(explain_roster(roster, cap, has_rounds=self.rounds.count > 1))
+        notices = tuple(explain_roster(roster, cap, has_rounds=self.rounds > 1))
         if not roster.can_judge or roster.is_capped(cap):
             return Opening(asks_teachers=True, runs=False, notices=notices)
-        all_continue = self.rounds.count > 1 and not (roster.others or roster.has_corrections)
-        asks_teachers = self.starts_independent or not (has_generator and all_continue)
+        all_continue = self.rounds > 1 and not (roster.others or roster.has_corrections)
+        is_needed = facts.teachers is not None and facts.teachers.must_be_independent
+        asks_teachers = is_needed or not (has_generator and all_continue)
         return Opening(asks_teachers, notices=notices)
 
     def run(self, federation: Federation) -> None:
         """Distill the result of the rounds or, if the clients rule them out, their teachers."""
         students = federation.students
         opening = self.opening(
+            federation.facts,
             federation.members,
             students.aggregation.for_method(students.methods[0].aggregation),
             has_generator=students.has_generator,
         )
         for notice in opening.notices:
             federation.report(notice)
+        first = students.aggregate(federation.teachers.predict() if opening.asks_teachers else None)
         if opening.runs:
-            teachers = self.independent_teachers(federation) if opening.asks_teachers else None
-            students.distill(teachers, partial(self.improve, federation))
+            students.distill(self.improve(federation, first))
             return
-        num_split = sum(self._roster(federation.members).validators.values())
-        if num_split and not self.num_folds:
+        num_split = sum(_roster(federation.facts, federation.members).validators.values())
+        if num_split and not federation.facts.num_folds:
             text = (
                 f"Clients held out a tenth of {num_split} samples in vain. "
-                "Set `rounds.protocol = 'one-shot'` to train on all."
+                "Set `algorithm.name = 'one-shot'` to train on all."
             )
             federation.report(Notice(text, code="unused_validation_samples"))
-        super().run(federation)
+        students.distill(first)
+        federation.report(RoundMetrics(1, 1))
 
-    def improve(self, federation: Federation) -> RoundsResult:
+    def improve(self, federation: Federation, first: Aggregate) -> RoundsResult:
         """Distill the first students, and improve the last while the held-out loss falls."""
-        state = _Refit if self.num_folds else _Rounds
-        rounds = state(self, federation, self._roster(federation.members))
+        state = _Refit if federation.facts.num_folds else _Rounds
+        rounds = state(self, federation, first, _roster(federation.facts, federation.members))
         may_continue = rounds.begin()
-        if len(federation.distiller.starts) > 1:
+        if len(first.starts) > 1:
             may_continue = rounds.learn_from_independent_teachers()
         while may_continue and rounds.index <= rounds.last:
             teachers = rounds.sample_teachers()
@@ -246,18 +265,19 @@ class AnchoredRounds(OneShot, MultiRound):
             may_continue = rounds.judge(student, "anchored", asked=teachers)
         return rounds.result()
 
-    def _roster(self, members: Mapping[str, Member]) -> Roster:
-        """Sort the clients by the steps that they take."""
-        teachers = {n: m for n, m in members.items() if {VALIDATION, TEACHING} <= set(m.steps)}
-        others = {name: member for name, member in members.items() if name not in teachers}
-        return Roster(
-            {name: member.num_samples for name, member in teachers.items()},
-            list(others),
-            has_corrections=not all(m.has_student_architecture for m in teachers.values()),
-            other_validators={n: m.num_samples for n, m in others.items() if VALIDATION in m.steps},
-            is_small=not can_validate(sum(m.num_samples for m in members.values()), self.num_folds),
-            num_folds=self.num_folds,
-        )
+
+def _roster(facts: Facts, members: Mapping[str, Member]) -> Roster:
+    """Sort the clients by the steps that they take."""
+    teachers = {n: m for n, m in members.items() if {VALIDATION, TEACHING} <= set(m.steps)}
+    others = {name: member for name, member in members.items() if name not in teachers}
+    return Roster(
+        {name: member.num_samples for name, member in teachers.items()},
+        list(others),
+        has_corrections=not all(m.has_student_architecture for m in teachers.values()),
+        other_validators={n: m.num_samples for n, m in others.items() if VALIDATION in m.steps},
+        is_small=not can_validate(sum(m.num_samples for m in members.values()), facts.num_folds),
+        num_folds=facts.num_folds,
+    )
 
 
 @dataclass
@@ -266,6 +286,7 @@ class _Rounds:
 
     settings: AnchoredRounds
     federation: Federation
+    first: Aggregate  # the teachers or the classifier that the rounds start from
     roster: Roster
     history: list[Round] = field(default_factory=list)
     validations: list[Validation] = field(default_factory=list)
@@ -280,26 +301,25 @@ class _Rounds:
     @property
     def last(self) -> int:
         """The number of the last possible round. Without validation, none is anchored."""
-        num_starts = len(self.federation.distiller.starts)
+        num_starts = len(self.first.starts)
         return num_starts - 1 + (self._num_anchored if self.first_sums else 0)
 
     def begin(self) -> bool:
         """Distill and validate student 0, and return whether anyone replied."""
-        distiller = self.federation.distiller
         for notice in self._rule.check_majority():
             self.federation.report(notice)
-        teachers, view = next(iter(distiller.starts.items()))
-        sums = self._validate(distiller.refit(0, view, None, None), teachers)
+        teachers, view = next(iter(self.first.starts.items()))
+        sums = self._validate(self.first.refit(0, view, None, None), teachers)
         if not sums:
-            self._interrupt(len(distiller.starts) - 1)
+            self._interrupt(len(self.first.starts) - 1)
         self._report("starting point" if sums else "too few replies")
         return bool(sums)
 
     def learn_from_independent_teachers(self) -> bool:
         """Distill and judge student 1, and return whether more rounds could help."""
         view = self._view
-        refit = self.federation.distiller.refit
-        if self.settings.rounds.bounded and self._num_anchored:
+        refit = self.first.refit
+        if self.settings.bounded and self._num_anchored:
             # One client can bring about this round, so it must not be a way around the bound.
             rows = range(view.num_samples)
             pulls = self._pulls(view.teacher_names, rows)
@@ -312,10 +332,7 @@ class _Rounds:
     def sample_teachers(self) -> list[str]:
         """Return the clients that teach in the next round."""
         names = sorted(self._rule.trusted(self.roster.sizes))
-        order = make_rng(self.federation.seed, "", self.index, "participants").permutation(
-            len(names)
-        )
-        return [names[k] for k in sorted(order[: self.settings.rounds.clients_per_round])]
+        return self.settings.sample_clients(self.federation, self.index, names)
 
     def aggregate(self, teachers: Collection[str]) -> Float64Array | None:
         """Combine the teachers' departures from the student, shape (num_queries, num_classes).
@@ -334,10 +351,12 @@ class _Rounds:
     def distill(self, change: Float64Array) -> RoundStudent:
         """Train the student toward its own predictions plus the result of :meth:`aggregate`."""
         targets = self._move(self._rows, change)
-        refit = self.federation.distiller.refit
+        refit = self.first.refit
         return refit(self.index, targets, np.array(self._rows), self._student)
 
-    def judge(self, student: RoundStudent, teachers: Teachers, *, asked: Collection[str]) -> bool:
+    def judge(
+        self, student: RoundStudent, teachers: TeacherKind, *, asked: Collection[str]
+    ) -> bool:
         """Validate a student, keep it if it is the best, and return whether to go on."""
         index = self.index
         sums = self._validate(student, teachers)
@@ -376,7 +395,7 @@ class _Rounds:
                     self.federation.report(notice)
             logits = blend(best, first, scales)
             # A client could claim any class sizes, and a biased one has the wrong ones.
-            if not (self.settings.rounds.bounded or self._rule.follows_majority):
+            if not (self.settings.bounded or self._rule.follows_majority):
                 noise = COUNT_NOISE * len(self.roster.validators) ** 0.5
                 logits = logits + total.intercepts(best, first, scales, noise)
             probs = self._with_unheard_clients(softmax(logits))
@@ -389,24 +408,27 @@ class _Rounds:
         One client's bounded loss can still outweigh all that the others gain in a round. A rule
         that follows the majority outvotes that client instead, and so may stop.
         """
-        return bool(self.settings.rounds.bounded) and not self._rule.follows_majority
+        return bool(self.settings.bounded) and not self._rule.follows_majority
+
+    @property
+    def _equal_share(self) -> float | None:
+        return self.settings.equal_share(self.federation.facts)
 
     @property
     def _num_anchored(self) -> int:
-        has_independent = "independent" in self.federation.distiller.starts
-        return self.settings.rounds.count - has_independent if self.roster.sizes else 0
+        has_independent = "independent" in self.first.starts
+        return self.settings.rounds - has_independent if self.roster.sizes else 0
 
     @cached_property
     def _view(self) -> Ensemble:
         """The independent teachers, or else the generator's classifier."""
-        *_, view = self.federation.distiller.starts.values()
+        *_, view = self.first.starts.values()
         return view
 
     @cached_property
     def _rule(self) -> Rule:
-        distiller = self.federation.distiller
         sizes = {name: max(m.num_samples, 1) for name, m in self.federation.members.items()}
-        return Rule(distiller.method, distiller.space, self._view, sizes)
+        return Rule(self.first.method, self.first.space, self._view, sizes)
 
     @property
     def _student(self) -> RoundStudent:
@@ -416,7 +438,7 @@ class _Rounds:
     def _rows(self) -> range:
         return query_range(self.index, self._view.num_samples)
 
-    def _validate(self, student: RoundStudent, teachers: Teachers) -> Validation:
+    def _validate(self, student: RoundStudent, teachers: TeacherKind) -> Validation:
         """Add a student to the history, with the sums of the clients that validate it."""
         sums: Validation = {}
         if self.first_sums or not self.history:
@@ -426,7 +448,7 @@ class _Rounds:
             sums = {part.clients: ValidationSums(**part.arrays) for part in total.parts}
         if not self.history:
             self.first_sums = sums
-        if self.settings.rounds.bounded:
+        if self.settings.bounded:
             sizes = self.roster.validators
             sums = {
                 group: part.bounded(self.first_sums[group], sum(sizes[name] for name in group))
@@ -470,7 +492,7 @@ class _Rounds:
             if not part.arrays["probs"].any(axis=1).all():  # An honest teacher never abstains.
                 continue
             change = part.arrays["probs"] - len(part.clients) * rounded
-            share = self.settings.equal_share or self._rule.weight(part.clients) / total_weight
+            share = self._equal_share or self._rule.weight(part.clients) / total_weight
             yield Change(part.clients[0], share, self._bounded(anchor, change, share))
 
     def _pulls(self, clients: Collection[str], rows: range) -> Iterator[Change]:
@@ -514,7 +536,7 @@ class _Rounds:
 
     def _bounded(self, anchor: Float64Array, change: Float64Array, share: float) -> Float64Array:
         """Apply any bound, which a client must not escape by declining the rounds either."""
-        return bound_change(anchor, change, share) if self.settings.rounds.bounded else change
+        return bound_change(anchor, change, share) if self.settings.bounded else change
 
     def _share(self, client: str) -> float:
         return self._rule.weight([client]) / self._rule.weight(self._rule.sizes)
@@ -522,7 +544,7 @@ class _Rounds:
     @cached_property
     def _weights(self) -> FloatArray:
         """The weights of the independent teachers, shape (num_teachers, num_queries)."""
-        chunks = iter_chunks(self._view, "uniform" if self.settings.equal_share else "size")
+        chunks = iter_chunks(self._view, "uniform" if self._equal_share else "size")
         return np.hstack([weights for _, weights in chunks])
 
     def _loss(self, sums: Validation, *, among: Validation) -> float | None:
@@ -537,7 +559,7 @@ class _Rounds:
             RoundMetrics(index, self.last, loss, kept=index == self.best, note=note)
         )
 
-    def _end_unanswered(self, teachers: Teachers) -> None:
+    def _end_unanswered(self, teachers: TeacherKind) -> None:
         """End the rounds at a student that too few clients validated."""
         if teachers == "independent":  # They need no validation.
             self.best = self.index - 1
@@ -559,11 +581,11 @@ class _Refit(_Rounds):
     @property
     def last(self) -> int:
         """The number of the selected round, unless independent teachers have a later one."""
-        return min(
-            super().last, max(self._selection.best, len(self.federation.distiller.starts) - 1)
-        )
+        return min(super().last, max(self._selection.best, len(self.first.starts) - 1))
 
-    def judge(self, student: RoundStudent, teachers: Teachers, *, asked: Collection[str]) -> bool:
+    def judge(
+        self, student: RoundStudent, teachers: TeacherKind, *, asked: Collection[str]
+    ) -> bool:
         """Keep each student up to the selected one, and return whether to go on."""
         index = self.index
         if not self._validate(student, teachers):
@@ -575,7 +597,7 @@ class _Refit(_Rounds):
 
     @property
     def _selection(self) -> Selection:
-        return self.federation.distiller.selection
+        return self.first.selection
 
     def _score(self, sums: Validation) -> tuple[float | None, Sequence[float]]:
         selection = self._selection

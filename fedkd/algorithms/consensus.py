@@ -11,22 +11,26 @@ This is the protocol of FedMD (Li and Wang, 2019) and, with new queries in each 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
 from functools import partial
 
 from pydantic import Field
 
-from fedkd.algorithms._rounds import MultiRound, run_rounds
-from fedkd.algorithms.one_shot import TRAIN, IndependentTeachers, OneShot, TeacherRequests
+from fedkd.algorithms import (
+    Aggregate,
+    Facts,
+    Federation,
+    Input,
+    RepeatedDistillation,
+    Step,
+    Teacher,
+    TeacherRounds,
+    Values,
+    codistillation_step,
+    teacher_steps,
+)
 from fedkd.data.transfer import held_out_start
 from fedkd.errors import Notice, ReleaseError
-from fedkd.federation.algorithm import Federation
-from fedkd.federation.protocol.client_config import Facts
-from fedkd.federation.releases.replies import CodistillationMetrics
-from fedkd.federation.releases.steps import Scalars, Values
-from fedkd.federation.schedule import Input, Step
-from fedkd.federation.teachers import Distilled, Teacher
 
 CODISTILL = "codistill"
 CONSENSUS = "consensus"
@@ -45,97 +49,96 @@ def _check_consensus(consensus: Values) -> None:
         raise ReleaseError("Each row of $key must be a probability distribution.", key="probs")
 
 
-class ConsensusRounds(OneShot, MultiRound):
-    """The algorithm of ``rounds.protocol = "consensus"``.
+class ConsensusRounds(RepeatedDistillation):
+    """Between rounds, the teachers learn their ensemble's soft labels, and then their data again.
 
     Example:
-        >>> rounds = {"count": 3, "samples_per_round": 10}
-        >>> ConsensusRounds(rounds=rounds).checked_schedule(Facts(3, 50)).num_queries
+        >>> algorithm = ConsensusRounds(rounds=3, samples_per_round=10)
+        >>> algorithm.checked_schedule(Facts(num_classes=3, num_queries=50)).num_queries
         30
     """
 
-    depends_on_method = True
+    has_student = True
+    uses_teachers = True
 
     name: str = "consensus"
-    teachers: TeacherRequests = Field(TeacherRequests(), description="What teachers send.")
-    has_test_set: bool = Field(
-        True, description="If not, some queries evaluate the students, and get no consensus."
+    samples_per_round: int | None = Field(
+        None,
+        ge=1,
+        description="Number of new transfer samples queried in each round (DS-FL). By default, "
+        "every round uses the whole transfer set.",
     )
+    digest_epochs: int | None = Field(
+        None,
+        ge=1,
+        description="Maximum teacher epochs on aggregated predictions per round (FedMD's digest). "
+        "The default is 5, or as many as make the model's minimum of steps.",
+    )
+    revisit_epochs: int | None = Field(
+        None,
+        ge=0,
+        description="Maximum epochs of training on private data per round (FedMD's revisit phase), "
+        "with the same default as `digest_epochs`. With 0 and DP training, later rounds consume "
+        "no additional privacy budget.",
+    )
+
+    @property
+    def teacher_rounds(self) -> TeacherRounds:
+        """The queries of each round, and the training between two rounds."""
+        if self.rounds == 1:
+            return TeacherRounds()
+        return TeacherRounds(
+            self.rounds, self.samples_per_round, self.digest_epochs, self.revisit_epochs
+        )
 
     def schedule(self, facts: Facts) -> Iterator[Step]:
         """Repeat the teachers' steps, each time after the consensus of the last round."""
-        for index in range(self.rounds.count):
-            train, *predict = self.teachers.steps(facts, index, self._queries(facts, index))
-            yield train  # for a client that is sampled for the first time
-            if index:
-                rows = self._consensus_rows(facts, index)
-                shapes = {"probs": (len(rows), facts.num_classes)}
-                labels = Input(CONSENSUS, index, shapes, dtype="float16", check=_check_consensus)
-                yield Step(
-                    CODISTILL,
-                    index,
-                    partial(codistill, rows),
-                    Scalars(CodistillationMetrics),
-                    reveals=CodistillationMetrics.reveals,
-                    inputs={"consensus": labels},
-                    required=False,
-                    on_teacher=True,
-                    keeps_state=True,
-                    trains=True,
-                    epochs=self.rounds.epochs_per_round,
-                    consent=("codistillation",),
-                )
-            yield from predict
+        for index in range(self.rounds):
+            queries = self.teacher_rounds.queries(index, facts.num_queries)
+            steps = list(teacher_steps(facts, index, queries))
+            if index:  # It follows the training, since a client may be sampled for the first time.
+                steps.insert(1, self._codistillation(facts, index))
+            yield from steps
 
     def run(self, federation: Federation) -> None:
         """Distill new students in each round, until their score stops improving."""
-        run_round = partial(self._run_round, federation)
-        run_rounds(federation, self.rounds, run_round, lambda distilled: distilled.score())
+        students = federation.students
 
-    def _run_round(self, federation: Federation, history: Sequence[Distilled]) -> Distilled:
-        index = len(history)
-        if history:
-            size = len(self._consensus_rows(federation.facts, index))
-            probs = history[-1].soft_labels()[:size].astype("float16")
-            # A run may resume on a machine that rounds differently, and clients pin the consensus.
-            consensus = federation.once(f"{CONSENSUS} {index}", {"probs": probs}.copy)
-            federation.send(CONSENSUS, index, consensus)
-        trained = {client for distilled in history for client in distilled.clients}
-        teachers = _CodistilledTeachers(self.teachers, federation, index, trained)
-        return federation.students.distill(teachers, rows=self._queries(federation.facts, index))
+        def run_round(history: Sequence[Aggregate]) -> Aggregate:
+            clients = self._teach(federation, history[-1], len(history)) if history else None
+            teachers = students.aggregate(federation.teachers.predict(clients))
+            students.distill(teachers)
+            return teachers
 
-    def _queries(self, facts: Facts, index: int) -> range:
-        return range(*self.rounds.get_row_range(index, facts.num_queries))
+        self.run_rounds(federation, run_round, lambda _: students.score())
 
-    def _consensus_rows(self, facts: Facts, index: int) -> range:
-        """Return the queries whose soft labels teachers learn at the start of a round."""
-        rows = self._queries(facts, index - 1)
-        if self.has_test_set:
-            return rows
-        return rows[: held_out_start(len(rows) - facts.num_augmented)]
-
-
-@dataclass(frozen=True)
-class _CodistilledTeachers(IndependentTeachers):
-    """The teachers of one round, of which those in ``trained`` have predicted before."""
-
-    trained: Collection[str] = ()
-
-    def train(self) -> Collection[str]:
-        """Train new teachers, and then all on the consensus. Those that decline still predict."""
-        federation = self.federation
-        present = federation.present()
-        new = [client for client in present if client not in self.trained]
-        ready = [client for client in present if client in self.trained]
-        ready = sorted([*ready, *federation.sum(TRAIN, self.index, new).clients])
-        if not self.index:
-            return ready
-        declining = [client for client in ready if CODISTILL not in present[client].steps]
+    def _teach(self, federation: Federation, last: Aggregate, index: int) -> list[str]:
+        """Train the teachers on the last consensus, and return the clients that can predict."""
+        size = len(self._consensus_rows(federation.facts, index))
+        probs = last.soft_labels()[:size].astype("float16")
+        # A run may resume on a machine that rounds differently, and clients pin the consensus.
+        consensus = federation.once(f"{CONSENSUS} {index}", {"probs": probs}.copy)
+        federation.send(CONSENSUS, index, consensus)
+        accepted = federation.teachers.train()
+        willing = sorted(client for client, steps in accepted.items() if CODISTILL in steps)
+        declining = sorted(set(accepted) - set(willing))
         for client in declining:
             text = (
                 f"{client} declined to train on the consensus, which needs 'codistillation' in its "
                 "`allow` list and a single, locally trained network."
             )
             federation.report(Notice(text, code="consensus_refused", clients=[client]))
-        willing = [client for client in ready if client not in declining]
-        return sorted([*declining, *federation.sum(CODISTILL, self.index, willing).clients])
+        return sorted([*declining, *federation.sum(CODISTILL, index, willing).clients])
+
+    def _codistillation(self, facts: Facts, index: int) -> Step:
+        rows = self._consensus_rows(facts, index)
+        shapes = {"probs": (len(rows), facts.num_classes)}
+        labels = Input(CONSENSUS, index, shapes, dtype="float16", check=_check_consensus)
+        return codistillation_step(CODISTILL, index, partial(codistill, rows), consensus=labels)
+
+    def _consensus_rows(self, facts: Facts, index: int) -> range:
+        """Return the queries whose soft labels teachers learn at the start of a round."""
+        rows = self.teacher_rounds.queries(index - 1, facts.num_queries)
+        if facts.has_test_set:
+            return rows
+        return rows[: held_out_start(len(rows) - facts.num_augmented)]

@@ -18,16 +18,15 @@ from typing import ClassVar
 import numpy as np
 from pydantic import Field
 
-from fedkd.algorithms._rounds import MultiRound, run_rounds
 from fedkd.algorithms._vocabulary import TRAIN, VOCABULARY, TopicAlgorithm, as_vocabulary
 from fedkd.errors import Notice, ReleaseError
 from fedkd.federation.algorithm import Federation, Member, Site
+from fedkd.federation.multi_round import RepeatedDistillation
 from fedkd.federation.protocol.client_config import Facts
 from fedkd.federation.releases.base import Arrays
 from fedkd.federation.releases.replies import CodistillationMetrics, Evaluation, TrainingMetrics
 from fedkd.federation.releases.steps import Outputs, Scalars, Values
 from fedkd.federation.releases.topics import TopicOutputs, TopicSummary
-from fedkd.federation.rounds import RoundsConfig
 from fedkd.federation.schedule import Input, Step
 from fedkd.federation.topics.algorithm import DistilledTopics, TopicReplies, predictions_name
 from fedkd.federation.topics.encoding import pack_words
@@ -72,7 +71,7 @@ def _check_width(vocabulary: Arrays, student: Values) -> None:
         raise ReleaseError(f"$key must have {size} columns, one per word.", key="beta")
 
 
-class DocumentQueries(TopicAlgorithm, MultiRound):
+class DocumentQueries(TopicAlgorithm, RepeatedDistillation):
     """The algorithm of ``topics.queries = "documents"``.
 
     Example:
@@ -86,12 +85,12 @@ class DocumentQueries(TopicAlgorithm, MultiRound):
     queries: tuple[TopicQuery, ...] = Field(
         (TopicMethod().query,), description="The soft labels that the methods need."
     )
-    rounds: RoundsConfig = Field(RoundsConfig(count=1), description="The [rounds] table.")
+    rounds: int = Field(1, ge=1, description="Largest number of rounds.")
 
     def schedule(self, facts: Facts) -> Iterator[Step]:
         """Count the words once. Then train, query and evaluate a teacher in each round."""
         yield self.word_counts_step()
-        for index in range(self.rounds.count):
+        for index in range(self.rounds):
             training = self._training_step(index)
             yield training
             yield from self._output_steps(training, range(facts.num_queries))
@@ -103,7 +102,7 @@ class DocumentQueries(TopicAlgorithm, MultiRound):
         def run_round(history: Sequence[DistilledTopics]) -> DistilledTopics:
             return students.distill(partial(self._ask, federation, history))
 
-        run_rounds(federation, self.rounds, run_round, partial(_npmi, students.public_documents))
+        self.run_rounds(federation, run_round, partial(_npmi, students.public_documents))
 
     def _training_step(self, index: int) -> Step:
         inputs = {"vocabulary": self.vocabulary_input()}

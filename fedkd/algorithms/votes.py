@@ -18,23 +18,30 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from functools import partial
-from typing import ClassVar, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import scipy
-from pydantic import Field
+from numpy.typing import NDArray
 
-from fedkd._utils.arrays import Float64Array, FloatArray, softmax
-from fedkd.algorithms._rounds import MultiRound
-from fedkd.callbacks import RoundMetrics
+from fedkd.algorithms import (
+    Aggregate,
+    BoundedRounds,
+    ClippedSums,
+    Facts,
+    Federation,
+    Input,
+    Record,
+    RoundsResult,
+    Step,
+    Values,
+    softmax,
+)
+from fedkd.callbacks import UNANSWERED, RoundMetrics
 from fedkd.errors import Notice
-from fedkd.federation.algorithm import Federation, Record
-from fedkd.federation.protocol.client_config import Facts
-from fedkd.federation.releases.steps import ClippedSums, Values
-from fedkd.federation.schedule import Input, Step
-from fedkd.pipeline.rounds import UNANSWERED, RoundsResult
-from fedkd.pipeline.settings import DEFAULT_NUM_ROUNDS
+
+Float64Array = NDArray[np.float64]
+FloatArray = NDArray[np.floating[Any]]
 
 VOTES = "votes"
 NUM_QUERIES = 500
@@ -47,6 +54,7 @@ MAX_STEP = 4.0
 NOISE_DAMPING = 1.5
 SIZE_DAMPING = 0.02
 MOMENTUM = 0.9
+FULL_RATE_ROUNDS = 5  # More rounds take smaller steps.
 # Statistics of words also select the vocabulary, to which votes cannot add. This share was chosen
 # on the validation splits of AG News and SNIPS.
 WORD_STATISTICS_SHARE = 0.7
@@ -107,32 +115,27 @@ def bounded_sum(votes: Float64Array, sizes: Sequence[int]) -> Float64Array:
     return np.tensordot(factors, votes, axes=1)
 
 
-class PrivateVotes(MultiRound):
-    """The default algorithm under DP without public data. The plan gives its settings.
+class PrivateVotes(BoundedRounds):
+    """Each record votes a noisy gradient on the queries. The default under DP without public data.
 
     Example:
-        >>> schedule = PrivateVotes(rounds={"count": 4}).checked_schedule(Facts(3, 8000))
+        >>> schedule = PrivateVotes(rounds=4).checked_schedule(Facts(3, 8000))
         >>> len(schedule), schedule.budget_share
         (4, 0.2)
     """
 
-    has_student: ClassVar[bool] = True
-    is_custom: ClassVar[bool] = False
-    depends_on_method: ClassVar[bool] = False
+    has_student = True
+    shares_budget = True
+    depends_on_method = False  # The same soft labels serve all methods.
+    explains_declined_steps = True
 
-    name: Literal["votes"] = "votes"
-    on_words: bool = Field(False, description="Whether each query is one word of a bag of words.")
-
-    @property
-    def statistics_share(self) -> float:
-        """The fraction of the budget that the generator's statistics keep."""
-        return WORD_STATISTICS_SHARE if self.on_words else STATISTICS_SHARE
+    name: str = "votes"
 
     def schedule(self, facts: Facts) -> Iterator[Step]:
         """Ask for the votes on the current scores, once per round."""
         size = self._size(facts)
         shape = (size, facts.num_classes)
-        for index in range(1, self.rounds.count + 1):
+        for index in range(1, self.rounds + 1):
             yield Step(
                 VOTES,
                 index,
@@ -142,28 +145,30 @@ class PrivateVotes(MultiRound):
                 inputs={"model": Input("model", index, {"scores": shape})},
                 required=False,
                 num_query_weights=size,
-                statistics_share=self.statistics_share,
+                statistics_share=_statistics_share(facts),
                 consent=(VOTES,),
             )
 
     def run(self, federation: Federation) -> None:
         """Distill once, from the soft labels that the votes lead to."""
-        federation.students.distill(rounds=partial(self.improve, federation))
+        students = federation.students
+        students.distill(self.improve(federation, students.aggregate()))
 
-    def improve(self, federation: Federation) -> RoundsResult:
+    def improve(self, federation: Federation, first: Aggregate) -> RoundsResult:
         """Start from the generator's classifier, follow the votes, and label the transfer set."""
         from fedkd.generators.query_weights import query_weights  # noqa: PLC0415  # imports PyTorch
 
-        queries = federation.distiller.queries
+        queries = federation.queries
         weights = query_weights(queries, self._size(federation.facts))
         basis = weights.basis
         features = np.array(list(map(weights.of(queries), range(len(queries))))) @ basis
-        classifier = federation.distiller.starts["none"]
+        classifier = first.starts["none"]
         assert classifier.class_prior is not None, "the statistics have class sizes"
         log_prior = np.log(classifier.class_prior.clip(_MIN_PROBABILITY))
         probs = classifier.read(0, slice(0, len(features)))
-        start = _fit_classifier(features, probs, log_prior, math.sqrt(self.statistics_share))
-        num_rounds = self.rounds.count
+        weight = math.sqrt(_statistics_share(federation.facts))
+        start = _fit_classifier(features, probs, log_prior, weight)
+        num_rounds = self.rounds
         descent = Descent(start, features[:MAX_CALIBRATION_QUERIES], log_prior, num_rounds)
         for index in range(1, num_rounds + 1):
             # A run may resume on a machine that rounds differently, and clients pin the scores.
@@ -176,7 +181,7 @@ class PrivateVotes(MultiRound):
                 federation.report(Notice(text, code="rounds_interrupted", num_rounds=index - 1))
                 break
             sizes = {name: federation.members[name].num_samples for name in total.clients}
-            if self.rounds.bounded:
+            if self.bounded:
                 own = {part.clients[0]: basis.T @ part.arrays[VOTES] for part in total.parts}
                 votes = bounded_sum(np.stack(list(own.values())), [sizes[name] for name in own])
             else:
@@ -187,9 +192,14 @@ class PrivateVotes(MultiRound):
         return RoundsResult((), 0, softmax(logits + clipping_bias(logits)).astype(np.float32))
 
     def _size(self, facts: Facts) -> int:
-        if self.on_words:
+        if facts.queries_are_words:
             return max(NUM_QUERIES, min(MAX_WORDS, MAX_WORD_VOTES // facts.num_classes))
         return min(NUM_QUERIES, facts.num_queries)
+
+
+def _statistics_share(facts: Facts) -> float:
+    """Return the fraction of the budget that the generator's statistics keep."""
+    return WORD_STATISTICS_SHARE if facts.queries_are_words else STATISTICS_SHARE
 
 
 def _fit_classifier(
@@ -249,7 +259,7 @@ class Descent:
         step = directions / np.hypot(damping, values / MAX_STEP) @ (directions.T @ gradient)
         self._velocity = MOMENTUM * self._velocity + step
         self._velocity[0] = 0  # The intercepts would overshoot.
-        rate = min(1.0, math.sqrt(DEFAULT_NUM_ROUNDS / self.num_rounds))  # or many would overfit
+        rate = min(1.0, math.sqrt(FULL_RATE_ROUNDS / self.num_rounds))  # or many would overfit
         self.coefficients = self.coefficients + rate * (step + MOMENTUM * self._velocity)
         if len(self._history) >= min(FIRST_CALIBRATED_ROUND, self.num_rounds):
             self.coefficients = self._calibrated()

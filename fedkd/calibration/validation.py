@@ -230,3 +230,9 @@ class ValidationSums:
         prior = np.maximum(self.observed, 0.5) * correction
         probs = softmax(blend(current, first, scales))
         return match_prior(probs, prior, prior_variance=(noise / max(size, 1)) ** 2)
+
+
+def can_validate(num_samples: int, num_folds: int | None = None) -> bool:
+    """Return whether clients with this total, or any folds of it, hold out enough to judge."""
+    num_train = num_samples - num_samples / num_folds if num_folds else num_samples
+    return VALIDATION_FRACTION * num_train >= MIN_HELD_OUT_SAMPLES

@@ -12,26 +12,30 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, final
 
 import numpy as np
+from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array, FloatArray
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.callbacks import RoundMetrics
-from fedkd.config import BaseConfig
+from fedkd.config import BaseConfig, ExtensibleConfig
 from fedkd.data.samples import format_truncated
 from fedkd.data.types.base import Inputs
 from fedkd.errors import Notice, QuorumError, ScenarioError
 from fedkd.federation.protocol.client_config import Facts
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.releases.base import ArrayRelease, Arrays
-from fedkd.federation.releases.steps import Values
+from fedkd.federation.releases.steps import ClippedSums, Values
+from fedkd.federation.rounds import TeacherRounds
 from fedkd.federation.schedule import Schedule, Step
-from fedkd.federation.teachers import Students
+from fedkd.federation.teachers import Students, Teachers
 from fedkd.federation.topics.algorithm import LocalTopicModel, TopicStudents
+from fedkd.federation.trust import ships_with_fedkd, teacher_problems, with_consent
+from fedkd.methods.spec import MethodSpec
 from fedkd.models.base import Classifier, ModelConfig, TrainableModel
-from fedkd.pipeline.rounds import Distiller, RoundStudent
+from fedkd.pipeline.rounds import RoundStudent
 
 if TYPE_CHECKING:
     from fedkd.pipeline.client_model import ClientModel
@@ -263,8 +267,8 @@ class Federation(Protocol):
         """In a job with a ``[topics]`` table, trains the global topic models."""
 
     @property
-    def distiller(self) -> Distiller:
-        """Within the ``rounds`` of ``students.distill``, trains the students of those rounds."""
+    def teachers(self) -> Teachers:
+        """Trains and queries the clients' teachers, if the algorithm ``uses_teachers``."""
 
     def begin_round(self, index: int, among: Collection[str]) -> None:
         """Start round ``index``, with the sampled clients ``among`` and its own students."""
@@ -372,35 +376,78 @@ class Opening:
     notices: tuple[Notice, ...] = ()
 
 
-class Algorithm(BaseConfig):
-    """Base class for who computes what, and when. Its fields are its settings.
+class AlgorithmSpec(ExtensibleConfig):
+    """Who computes what, and when. Each [[algorithm]] table gives the rows that it would alone."""
 
-    A job carries only the name and the settings, so each client runs its own installed copy.
+    name: str | None = Field(
+        None,
+        description="A built-in algorithm, or one from `plugins` or an installed package. It "
+        "determines the other valid keys. Without a name, fedkd chooses the default algorithm, and "
+        "the table only counts, samples or bounds its rounds.",
+    )
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The other keys, as written."""
+        return {key: v for key, v in (self.model_extra or {}).items() if v is not None}
+
+
+class Algorithm(BaseConfig):
+    """Base class for who computes what, and when. Its fields are the keys of ``[[algorithm]]``.
+
+    A job carries only the name and the settings, so each client runs its own installed copy. The
+    class attributes tell ``check`` what the algorithm needs before any data is read. They are the
+    same for built-in algorithms and plugins, and none of them allows a release.
 
     Attributes:
         has_student: Whether it trains the global student, with ``federation.students``.
-        depends_on_method: Whether a method can affect its releases, so that each needs its own run.
         needs_queries: Whether an algorithm without one gets the public or synthetic transfer set.
-        is_custom: Whether ``[algorithm]`` names it, and its steps alone decide what is learned.
-            Otherwise the plan selects it, and provides teachers or the generator's classifier.
+        uses_teachers: Whether it schedules ``teacher_steps``, so that the runtime trains each
+            client's teacher. It then works with every method, with DP-SGD and with PATE.
+        aggregates_predictions: Whether it instead passes each client's own ``Predictions`` to
+            ``students.aggregate``, so that methods can weight them.
+        depends_on_method: Whether a method can affect its releases or soft labels, so that each
+            method needs its own run.
+        validates_student: Whether clients validate and correct the student on their samples. That
+            needs enough samples, and rules out DP and labeled data on the server.
+        shares_budget: Whether it improves on the generator's classifier with noisy steps, which
+            declare a ``statistics_share``. They are skipped if the budget is too small to divide.
+        explains_declined_steps: Whether it tells the user itself which clients declined a step.
     """
 
     has_student: ClassVar[bool] = False
-    depends_on_method: ClassVar[bool] = True
     needs_queries: ClassVar[bool] = False
-    is_custom: ClassVar[bool] = True
+    uses_teachers: ClassVar[bool] = False
+    aggregates_predictions: ClassVar[bool] = False
+    depends_on_method: ClassVar[bool] = True
+    validates_student: ClassVar[bool] = False
+    shares_budget: ClassVar[bool] = False
+    explains_declined_steps: ClassVar[bool] = False
 
     name: str
+    display_name: str | None = Field(
+        None, description="Name of this algorithm in results. By default, its `name`."
+    )
+
+    @property
+    def key(self) -> str:
+        """The name of this algorithm in results."""
+        return self.display_name or self.name
 
     @property
     def has_queries(self) -> bool:
-        """Whether a custom algorithm gets a transfer set, on which any student learns."""
+        """Whether it gets a transfer set, on which any student learns."""
         return self.needs_queries or self.has_student
 
     @property
-    def statistics_share(self) -> float:
-        """The ``statistics_share`` of its steps."""
-        return 1.0
+    def fixed_method(self) -> MethodSpec | None:
+        """The student's method if the algorithm prescribes one, in place of ``[[method]]``."""
+        return None
+
+    @property
+    def teacher_rounds(self) -> TeacherRounds:
+        """How often it trains and queries the runtime's teachers. By default, at most once."""
+        return TeacherRounds()
 
     @abstractmethod
     def schedule(self, facts: Facts) -> Iterable[Step]:
@@ -420,20 +467,23 @@ class Algorithm(BaseConfig):
 
     def opening(
         self,
+        facts: Facts,
         members: Mapping[str, Member],
         aggregation: AggregationConfig,
         *,
         has_generator: bool,
     ) -> Opening:
-        """Decide what the first student can learn from.
+        """Tell ``check`` how the run would begin, if that depends on the clients.
 
         Args:
+            facts: The job's public facts.
             members: The clients.
             aggregation: How independent teachers are combined.
             has_generator: Whether the clients' statistics give a classifier.
         """
-        return Opening()
+        return Opening(asks_teachers=self.uses_teachers and facts.teachers is not None)
 
+    @final
     def checked_schedule(self, facts: Facts) -> Schedule:
         """Return the steps of :meth:`schedule`, or raise ``ScenarioError`` if they are invalid.
 
@@ -441,15 +491,37 @@ class Algorithm(BaseConfig):
             facts: The job's public facts, such as its number of classes.
         """
         schedule = Schedule.of(self.schedule(facts), facts)
-        lacks_student = schedule.sends_students and not self.has_student
-        needs_teachers = any(step.on_teacher for step in schedule)
-        if self.is_custom and (lacks_student or needs_teachers or not schedule):
+        for problem in self._declaration_problems(schedule, facts):
             raise ScenarioError(
-                "The algorithm $value needs at least one step, none `on_teacher`, and `shapes` for "
-                "every input but the student.",
+                f"The algorithm $value {problem}.",
                 key="algorithm.name",
                 value=self.name,
                 code="invalid_schedule",
-                hint="Correct its `schedule` method. To send a student, set `has_student = True`.",
+                hint="Correct its `schedule` method or its class attributes.",
             )
-        return schedule
+        is_shipped = ships_with_fedkd(type(self))
+        epochs = self.teacher_rounds.epochs_per_round
+        steps = (replace(s, epochs=epochs) if s.changes_teacher else s for s in schedule)
+        return Schedule(tuple(with_consent(s, self.name, is_shipped=is_shipped) for s in steps))
+
+    def _declaration_problems(self, schedule: Schedule, facts: Facts) -> Iterator[str]:
+        """Yield the ways in which the steps contradict the class attributes, as predicates."""
+        if not (schedule or self.uses_teachers):
+            yield "has no steps"
+        if schedule.sends_students and not self.has_student:
+            yield "has an input without `shapes`, which is the student, so it needs `has_student`"
+        sources = (self.uses_teachers, self.aggregates_predictions, self.shares_budget)
+        if sum(sources) > self.has_student:
+            yield (
+                "can set only one of `uses_teachers`, `aggregates_predictions` and "
+                "`shares_budget`, and then needs `has_student`"
+            )
+        noisy = [step for step in schedule if isinstance(step.release, ClippedSums)]
+        if self.shares_budget != (schedule.statistics_share < 1):
+            yield "must set `shares_budget` if, and only if, its steps have a `statistics_share`"
+        if self.uses_teachers:
+            yield from teacher_problems(schedule, facts, self.teacher_rounds)
+            if noisy and facts.teachers is None:
+                yield "has no budget for `ClippedSums`, since statistics replace its teachers"
+        elif any(step.on_teacher for step in schedule):
+            yield "has steps on the teachers, so it needs `uses_teachers`"

@@ -11,20 +11,19 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from fedkd.aggregation.config import AggregationConfig
-from fedkd.config import BaseConfig
 from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.server_config import ServerConfig
-from fedkd.federation.algorithm import Algorithm
+from fedkd.federation.algorithm import Algorithm, AlgorithmSpec
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy, sends_only_statistics
 from fedkd.federation.privacy.secure_aggregation.plan import (
     SecureAggregationPlan,
     adapt_to_secure_aggregation,
     plan_secure_aggregation,
 )
-from fedkd.federation.protocol.client_config import Facts, Sampling
+from fedkd.federation.protocol.client_config import Facts, Sampling, TeacherRequests
 from fedkd.federation.protocol.config import ReleaseConfig
-from fedkd.federation.rounds import RoundsConfig
+from fedkd.federation.rounds import TeacherRounds
 from fedkd.federation.schedule import Schedule
 from fedkd.federation.statistic_steps import (
     full_schedule,
@@ -79,7 +78,6 @@ class BasePlan:
     Attributes:
         name: The scenario's name.
         algorithm: What the runtime runs.
-        rounds: The ``[rounds]`` table if each of several rounds has new students, else one round.
         sampling: How the transfer set is drawn from a generator, or None if it has real samples.
         trains_baselines: Whether a simulation trains the student's architecture again, to compare.
         choices: The automatic choices, with their reasons.
@@ -92,14 +90,13 @@ class BasePlan:
     method: tuple[MethodSpec, ...]
     aggregation: AggregationConfig
     privacy: PrivacyConfig
-    rounds: RoundsConfig
     sampling: Sampling | None
     requests: RequestSettings
     trains_baselines: bool
     choices: tuple[Choice, ...]
 
     @property
-    def tables(self) -> dict[str, BaseConfig]:
+    def tables(self) -> dict[str, object]:
         """The tables that can differ from the scenario's, by name."""
         return {name: getattr(self, name) for name in ("data", "clients", "aggregation", "privacy")}
 
@@ -110,13 +107,21 @@ class BasePlan:
 
     @cached_property
     def has_teachers(self) -> bool:
-        """Whether teachers are distilled, and not the generator's classifier or custom steps."""
-        return not (self.is_custom or sends_only_statistics(self.privacy))
+        """Whether the runtime's teachers are distilled, and not statistics or other steps."""
+        return not (self.trains_in_steps or sends_only_statistics(self.privacy))
 
     @property
-    def is_custom(self) -> bool:
-        """Whether ``[algorithm]`` names the algorithm, so only its schedule says what it does."""
-        return self.algorithm.is_custom
+    def trains_in_steps(self) -> bool:
+        """Whether the algorithm's own steps do all the learning, as in FD.
+
+        Otherwise, it starts from the runtime's teachers or from the generator's classifier.
+        """
+        return False
+
+    @property
+    def teacher_rounds(self) -> TeacherRounds:
+        """How often the runtime's teachers are trained and queried."""
+        return self.algorithm.teacher_rounds
 
     @property
     def has_student(self) -> bool:
@@ -174,9 +179,9 @@ class Plan(BasePlan):
     Attributes:
         listed_methods: The methods of all experiments, whose students the result compares.
         unread_steps: For each method's key, the steps that only other methods ask for.
-        student_rounds: The ``[rounds]`` table if rounds improve the soft labels of one set of
-            students.
-        requires_rounds: Whether the scenario asks for these rounds, whatever their noise.
+        teacher_requests: What the methods need of the runtime's teachers, if there are any.
+        queries_are_words: Whether records are compared with single words instead of samples.
+        requires_rounds: Whether the scenario asks for rounds under DP, whatever their noise.
         compares_sites: Whether a simulation trains each site's own model, to show what it gains.
         num_folds: The number of folds, if their validation replaces that of the run.
         code_version: The user's version of custom code, for cache keys.
@@ -195,16 +200,39 @@ class Plan(BasePlan):
     student: ModelSpec
     server: ServerConfig | None
     release: ReleaseConfig
-    student_rounds: RoundsConfig | None
+    teacher_requests: TeacherRequests | None
+    queries_are_words: bool
     requires_rounds: bool
     compares_sites: bool
     num_folds: int | None
     code_version: str | None
 
     @property
-    def tables(self) -> dict[str, BaseConfig]:
+    def tables(self) -> dict[str, object]:
         """The tables that can differ from the scenario's, by name."""
-        return super().tables | {"rounds": self.student_rounds or self.rounds}
+        algorithm = AlgorithmSpec.model_validate(self.algorithm.model_dump(mode="json"))
+        return super().tables | {"algorithm": (algorithm,)}
+
+    @property
+    def trains_in_steps(self) -> bool:
+        """Whether the algorithm needs neither the runtime's teachers nor a generator's labels."""
+        return not (self.algorithm.uses_teachers or self.algorithm.shares_budget)
+
+    def facts(self, class_names: Sequence[str], transfer: Sized, **sizes: Any) -> Facts:
+        """Return the public facts that a schedule may depend on.
+
+        Args:
+            class_names: The classes.
+            transfer: The transfer set. A sampled one need not exist yet.
+            sizes: Any ``num_augmented`` and ``num_test``.
+        """
+        return replace(
+            super().facts(class_names, transfer, **sizes),
+            teachers=self.teacher_requests,
+            num_folds=self.num_folds,
+            has_test_set=self.data.has_test_scores,
+            queries_are_words=self.queries_are_words,
+        )
 
     @property
     def has_student(self) -> bool:
@@ -222,12 +250,12 @@ class Plan(BasePlan):
 
         The clients' sizes decide; see :func:`fedkd.federation.public_facts.choose_split`.
         """
-        return self.algorithm.statistics_share < 1
+        return self.algorithm.shares_budget
 
     @property
     def num_budget_parts(self) -> int:
-        """The number of statistics that share a DP budget. A custom algorithm counts as one."""
-        return len(self.privacy.released_statistics) + self.is_custom
+        """The number of statistics that share a DP budget. An algorithm's steps count as one."""
+        return len(self.privacy.released_statistics) + self.trains_in_steps
 
     @cached_property
     def instance_weights(self) -> bool:
@@ -241,7 +269,7 @@ class Plan(BasePlan):
     @cached_property
     def secure_sum(self) -> SecureAggregationPlan | None:
         """The secure aggregation plan for predictions, or None if they are unmasked."""
-        if self.is_custom or not self.privacy.secure_aggregation:
+        if self.trains_in_steps or not self.privacy.secure_aggregation:
             return None
         return plan_secure_aggregation(
             parse_methods(self.method),
@@ -274,6 +302,6 @@ class Plan(BasePlan):
             has_teachers=self.has_teachers,
             positive=positive,
             # DP, further rounds and the server's data each regularize in their own way.
-            may_shrink=not (self.privacy.uses_dp or self.rounds.count > 1 or self.server),
+            may_shrink=not (self.privacy.uses_dp or self.teacher_rounds.count > 1 or self.server),
             num_folds=self.num_folds,
         )

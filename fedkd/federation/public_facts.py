@@ -85,7 +85,6 @@ def choose_split(
     Raises:
         PolicyError: If the scenario asks for rounds, but a client declines.
     """
-    assert plan.student_rounds is not None
     if declining and plan.requires_rounds:
         raise PolicyError(
             "The scenario asks for rounds under DP, but $value decline them. See $key.",
@@ -102,7 +101,9 @@ def choose_split(
         reason = "the scenario asks for rounds"
     elif snr < MIN_SNR:
         return BudgetSplit(0, f"{reason}. `privacy.statistics_only = false` runs them anyway", snr)
-    return BudgetSplit(plan.student_rounds.count, reason, snr, plan.algorithm.statistics_share)
+    schedule = plan.schedule([str(label) for label in range(num_classes)], ())
+    num_rounds = len({step.round for step in schedule})
+    return BudgetSplit(num_rounds, reason, snr, schedule.statistics_share)
 
 
 def public_facts(

@@ -11,15 +11,14 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from copy import copy
 from dataclasses import KW_ONLY, dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import islice
-from typing import Any, Literal, NoReturn, Self
+from typing import Any, Literal, Self
 
 import numpy as np
 
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import Notice, PolicyError, ReleaseError, ScenarioError
-from fedkd.federation.privacy.allow_list import NOISY_STATISTICS, SHARED_ENTRIES
 from fedkd.federation.privacy.config import (
     RESERVED_NAMES,
     PrivacyPolicy,
@@ -51,18 +50,15 @@ from fedkd.federation.releases.steps import (
     Values,
 )
 from fedkd.federation.requests import RequestSpec
+from fedkd.federation.teacher_functions import is_teacher_function
 from fedkd.models import is_trainable
 from fedkd.models.spec import ModelSpec
 
 _DECLARED_KINDS = (Outputs, Scalars, TeacherProbabilities)  # Ledgers name these, not their steps.
+_RELEASE_TYPES = (*_DECLARED_KINDS, Predictions, Sums, ClippedSums)
 MAX_STEPS = 10_000  # A few bytes of an untrusted job can ask for any number of rounds.
 _RUNTIME_NAMES = (GENERATOR_FIELD, "masked", "origin", "final_student", "local_evaluation")
 _NAME = re.compile("[a-z][a-z0-9_]{0,39}")  # Names become directories and fields of messages.
-
-
-def built_in(*_: object) -> NoReturn:
-    """Stand in as the ``compute`` of a step whose release the runtime computes itself."""
-    raise ReleaseError("The runtime cannot compute this step's $key.", key="release")
 
 
 @dataclass(frozen=True)
@@ -127,6 +123,7 @@ class Step:
             declines them together.
         round: The round, for progress and traffic. Any numbering from 0 will do.
         compute: Called as ``compute(site, **inputs)``, and returns the release's arrays by name.
+            The steps that the runtime adds for the job's statistics and final student have none.
         release: What leaves the client, or None if only a receipt does.
         reveals: What the release contains and can reveal, as a noun phrase for the operator.
         inputs: The values from the server that ``compute`` gets, by the name of its argument.
@@ -139,15 +136,16 @@ class Step:
         weighted: Whether it reads ``site.share``.
         holds_out: Whether it needs samples that the client keeps out of all training.
         on_teacher: Whether it gets a :class:`~fedkd.federation.teachers.Teacher` in place of the
-            site. It then only post-processes what the policy's mechanism has protected.
+            site. It then only post-processes what the policy's mechanism has protected. Such steps
+            come from ``teacher_steps`` and ``codistillation_step``.
         keeps_state: Whether it reads or changes what earlier such steps have left at the site.
         trains: Whether it trains a model, for estimates of cost and for Ray's resources.
         epochs: For how long it does, if the job chooses that.
         num_query_weights: The size of ``record.query_weights``, if it reads them.
         statistics_share: If below 1, a generator's statistics keep this fraction of their DP
-            budget, and such steps divide the rest. It must equal the algorithm's.
-        consent: The entries that it needs in a policy's ``allow`` list. By default, a release
-            needs the step's name. Under DP, "noisy_statistics" then covers it too.
+            budget, and such steps divide the rest. See ``Algorithm.shares_budget``.
+        consent: Entries that it needs in a policy's ``allow`` list. A plugin's step always needs
+            "ALGORITHM.STEP" as well, such as "fd.class_means".
         supports: Tells whether a client's teacher can take the step. By default, any can, but one
             that ``trains`` and ``keeps_state`` needs a model that learns by gradient descent.
 
@@ -162,7 +160,7 @@ class Step:
 
     name: str
     round: int
-    compute: Callable[..., Mapping[str, Any] | None]
+    compute: Callable[..., Mapping[str, Any] | None] | None
     release: StepRelease | None = None
     _: KW_ONLY
     reveals: str = ""
@@ -183,9 +181,14 @@ class Step:
     supports: Callable[[ModelSpec], bool] | None = None
 
     @property
-    def allow_entries(self) -> tuple[str, ...]:
-        """Its ``consent``, or the default."""
-        return self.consent or ((self.name,) if self.release else ())
+    def function(self) -> object:
+        """Its ``compute``, without any arguments that ``functools.partial`` has bound."""
+        return self.compute.func if type(self.compute) is partial else self.compute
+
+    @property
+    def has_own_entry(self) -> bool:
+        """Whether a policy must allow it as "ALGORITHM.STEP"."""
+        return any("." in entry for entry in self.consent)
 
     @property
     def protections(self) -> Protections:
@@ -270,7 +273,7 @@ class Admission:
                 hint="Choose another mechanism or method. A step that reads private samples needs "
                 "'gaussian' and `ClippedSums`.",
             )
-        check_accepts(self.policy, *self.needed_entries(step), deployed=self.deployed)
+        check_accepts(self.policy, *step.consent, deployed=self.deployed)
         if is_statistic:
             check_statistics(self.policy, deployed=self.deployed)
         if step.individual and self.secure:
@@ -286,6 +289,16 @@ class Admission:
         if step.keeps_state and is_ensemble:
             message = f"$key is $value, whose ensemble of teachers cannot take {subject}."
             raise PolicyError(message, key="privacy.mechanism", value=mechanism.name)
+        is_protected = mechanism.unit is None or mechanism.protection == "dp-training"
+        if step.on_teacher and not (is_protected or is_teacher_function(step.function)):
+            # PATE's teacher is not private. Only the noise on its exact votes makes them so.
+            raise PolicyError(
+                f"$key is $value, whose teacher is not private, so {subject} may not read it.",
+                key="privacy.mechanism",
+                value=mechanism.name,
+                code="unprotected",
+                hint="Use 'dp-sgd', which makes the teacher itself private.",
+            )
         if step.supports:
             is_supported = step.supports(self.teacher)
         else:
@@ -296,15 +309,6 @@ class Admission:
             message = f"$key is $value, which cannot take {subject}."
             hint = "Use a teacher that fedkd trains."
             raise PolicyError(message, key="teacher.model", value=self.teacher.model, hint=hint)
-
-    def needed_entries(self, step: Step) -> tuple[str, ...]:
-        """Return the entries of the ``allow`` list that decide on a step."""
-        policy = self.policy
-        is_noisy_sum = policy.protected_unit and not (step.consent or step.on_teacher)
-        is_covered = policy.allows(NOISY_STATISTICS, deployed=self.deployed)
-        if is_noisy_sum and is_covered and f"-{step.name}" not in policy.allow:
-            return (NOISY_STATISTICS,)
-        return step.allow_entries
 
     def refusal(self, step: Step) -> PolicyError | None:
         """Return the error of :meth:`check`, if any."""
@@ -369,7 +373,7 @@ class Schedule:
     @property
     def allow_entries(self) -> set[str]:
         """The entries of an ``allow`` list that its steps declare."""
-        return {entry for step in self.kinds.values() for entry in step.allow_entries}
+        return {entry for step in self.kinds.values() for entry in step.consent}
 
     @property
     def on_samples(self) -> Schedule:
@@ -454,8 +458,8 @@ class Schedule:
         is_ledger_kind = step is first and not isinstance(release, _DECLARED_KINDS)
         if is_ledger_kind and (step.name in RESERVED_NAMES or STATISTICS.find(step.name)):
             yield "has the name of another request or release"
-        if not step.consent and set(step.allow_entries) & set(SHARED_ENTRIES):
-            yield "has a name that allows something else in a policy"
+        if step.compute is None:
+            yield "has no function"
         if not all(0 <= index < MAX_STEPS for index in (step.round, *(s.round for s in slots))):
             yield f"needs rounds from 0 to {MAX_STEPS - 1}"
         if self.by_name[step.name][step.round] is not step:
@@ -478,14 +482,12 @@ def _release_problems(step: Step, facts: Facts) -> Iterator[str]:
         yield "does not say what its release `reveals`"
     if isinstance(release, StatisticSums | Delivery):
         yield "has a release that only the runtime schedules (see `privacy.statistics`)"
-    if step.on_teacher and not isinstance(release, _DECLARED_KINDS):
-        yield "sees only the teacher, so it must release its probabilities, outputs or scalars"
+    if type(step) is not Step or (release is not None and type(release) not in _RELEASE_TYPES):
+        yield "subclasses `Step` or its release, which could claim a protection that it lacks"
     if isinstance(release, TeacherProbabilities) and not step.on_teacher:
         yield "releases the teacher's probabilities, so it must be `on_teacher`"
     if isinstance(release, Outputs) and not step.individual:
         yield "releases arrays that cannot be summed, so it must be `individual`"
-    if step.on_teacher and (step.after or step.check):
-        yield "sees only the teacher, so it cannot use `after` or `check`"
     if step.has_outputs and not step.on_teacher:
         if isinstance(release, Scalars) and release.declared.private_fields and not step.individual:
             yield "releases private numbers without masks, so it must be `individual`"

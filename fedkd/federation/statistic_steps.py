@@ -7,14 +7,14 @@ from dataclasses import replace
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.releases import EVALUATION, Statistic
 from fedkd.federation.releases.steps import Delivery, StatisticSums
-from fedkd.federation.schedule import Input, Schedule, Step, built_in
+from fedkd.federation.schedule import Input, Schedule, Step
 
 FINAL_STUDENT = Input("final_student", 0)
 # A client gets the student and its own test metrics even if it may not release them.
 LOCAL_EVALUATION = Step(
     "local_evaluation",
     0,
-    built_in,
+    None,
     Delivery(),
     reveals="only a receipt for the final student, which the client stores and evaluates",
     inputs={"student": FINAL_STUDENT},
@@ -28,7 +28,7 @@ def statistic_step(statistic: Statistic, *, uses_dp: bool) -> Step:
     step = Step(
         statistic.name,
         0,
-        built_in,
+        None,
         StatisticSums(statistic),
         reveals=statistic.describe_content(uses_dp=uses_dp),
         consent=("noisy_statistics" if uses_dp else "exact_statistics",),

@@ -25,7 +25,7 @@ from fedkd.app.deploy.layout import (
 from fedkd.app.experiment.python_inputs import (
     ScenarioLike,
     Table,
-    bind_methods,
+    bind_classes,
     merge_settings,
     save_frames,
     subtable,
@@ -62,7 +62,7 @@ def open_settings(
         values = merge_settings(scenario, overrides)
         values["plugins"] = list(load_plugins(values.get("plugins", ())))
         bind_modules(values, session, shared_fingerprint)
-        bind_methods(values, session)
+        bind_classes(values, session)
         yield values
 
 

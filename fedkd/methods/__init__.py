@@ -18,16 +18,21 @@ METHODS = Registry(
     Method,
     {
         "cross-entropy": "fedkd.methods.baselines:CrossEntropy",
-        "ds-fl": "fedkd.methods.baselines:DSFL",
+        "sharpened-average": "fedkd.methods.baselines:SharpenedAverage",
         "embedding-distillation": "fedkd.methods.feature_distillation:EmbeddingDistillation",
-        "feddf": "fedkd.methods.baselines:FedDF",
-        "fedmd": "fedkd.methods.baselines:FedMD",
+        "logit-average": "fedkd.methods.baselines:LogitAverage",
+        "logit-matching": "fedkd.methods.baselines:LogitMatching",
         "kd": "fedkd.methods.kd:KD",
         "knot": "fedkd.methods.knot:KNOT",
         "lelp": "fedkd.methods.lelp:LELP",
         "symmetric-kl": "fedkd.methods.baselines:SymmetricKL",
     },
 )
+LOSSES_OF_ALGORITHMS = {
+    "fedmd": "logit-matching",
+    "feddf": "logit-average",
+    "ds-fl": "sharpened-average",
+}
 
 
 def parse_methods(specs: Sequence[MethodSpec]) -> tuple[Method, ...]:
@@ -45,6 +50,13 @@ def parse_methods(specs: Sequence[MethodSpec]) -> tuple[Method, ...]:
         if spec.name.lower() in get_args(BaselineName):
             message = "$key is $value, which does not distill. Put it in a [[baseline]] table."
             raise ScenarioError(message, key=f"{path}.name", value=spec.name)
+        if loss := LOSSES_OF_ALGORITHMS.get(spec.name):
+            raise ScenarioError(
+                "$key is $value, which is an algorithm.",
+                key=f"{path}.name",
+                value=spec.name,
+                hint=f"Name it in [[algorithm]] instead. Its loss alone is the method {loss!r}.",
+            )
         methods.append(METHODS.parse(spec.model_dump(), path))
     check_student_names([method.key for method in methods])
     return tuple(methods)

@@ -127,14 +127,14 @@ class AveragingMethod(Method):
         return self
 
 
-class FedDF(AveragingMethod):
-    """FedDF: distillation from the weighted mean of the teachers' logits (Lin et al., 2020).
+class LogitAverage(AveragingMethod):
+    """Distillation from the mean of the teachers' logits, the loss of FedDF (Lin et al., 2020).
 
     The loss is T² times the cross-entropy at temperature T to softmax(Σ_k w_k log p_k / T). It
     differs from the paper's T² KL(target ‖ student) only by a constant.
     """
 
-    name: Literal["feddf"] = "feddf"
+    name: Literal["logit-average"] = "logit-average"
     weights: WeightingScheme = Field("uniform", description=WEIGHTS_DESCRIPTION)
     temperature: PositiveFloat = Field(1.0, description="Softmax temperature for distillation.")
 
@@ -156,10 +156,10 @@ class FedDF(AveragingMethod):
         )
 
 
-class FedMD(AveragingMethod):
-    """FedMD: regression on the weighted mean of the teachers' logits (Li and Wang, 2019)."""
+class LogitMatching(AveragingMethod):
+    """Regression on the mean of the teachers' logits, the loss of FedMD (Li and Wang, 2019)."""
 
-    name: Literal["fedmd"] = "fedmd"
+    name: Literal["logit-matching"] = "logit-matching"
     weights: WeightingScheme = Field("uniform", description=WEIGHTS_DESCRIPTION)
 
     def build_targets(self, predictions: Ensemble, space: LabelSpace) -> Targets:
@@ -178,10 +178,10 @@ class FedMD(AveragingMethod):
         return (errors - errors.mean(dim=1, keepdim=True)).abs().sum() / max(errors.numel(), 1)
 
 
-class DSFL(AveragingMethod):
-    """DS-FL: cross-entropy to a sharpened mean softmax(Σ_k w_k p_k / T) (Itahara et al., 2021)."""
+class SharpenedAverage(AveragingMethod):
+    """Cross-entropy to softmax(Σ_k w_k p_k / T), the loss of DS-FL (Itahara et al., 2021)."""
 
-    name: Literal["ds-fl"] = "ds-fl"
+    name: Literal["sharpened-average"] = "sharpened-average"
     weights: WeightingScheme = Field("uniform", description=WEIGHTS_DESCRIPTION)
     temperature: PositiveFloat = Field(
         0.1, description="Temperature of entropy reduction aggregation (ERA). Lower is sharper."

@@ -16,11 +16,19 @@ from fedkd.config import (
 )
 from fedkd.errors import ScenarioError
 
+PLAIN_AVERAGE = {"instance_weights": "none", "prior_correction": "none"}
+
 
 class MethodSpec(ExtensibleConfig):
     """A distillation method. Each [[method]] table gives the student that it would give alone."""
 
     name: str = Field(description="Distillation method, which determines the other valid keys.")
+
+
+def plain_average(name: str, **settings: float) -> MethodSpec:
+    """Return the table of a method that neither weights its teachers nor corrects their priors."""
+    table = {"name": name, "weights": "uniform", "aggregation": PLAIN_AVERAGE, **settings}
+    return MethodSpec.model_validate(table)
 
 
 _BASELINE_NAMES = re.compile(

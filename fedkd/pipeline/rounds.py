@@ -2,27 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
-from fedkd.aggregation.ensemble import Ensemble
-from fedkd.calibration.validation import MIN_HELD_OUT_SAMPLES, VALIDATION_FRACTION
-from fedkd.data.types.base import Inputs
-from fedkd.methods.base import Method
-from fedkd.transport.ground_cost import LabelSpace
+from fedkd._utils.arrays import Float32Array, Float64Array
 
-UNANSWERED = "discarded: too few replies"
-
-Teachers = Literal["none", "independent", "anchored"]
-
-
-def can_validate(num_samples: int, num_folds: int | None = None) -> bool:
-    """Return whether clients with this total, or any folds of it, hold out enough to judge."""
-    num_train = num_samples - num_samples / num_folds if num_folds else num_samples
-    return VALIDATION_FRACTION * num_train >= MIN_HELD_OUT_SAMPLES
+TeacherKind = Literal["none", "independent", "anchored"]
 
 
 @dataclass(frozen=True)
@@ -51,7 +38,7 @@ class Round:
 
     student: RoundStudent
     loss: float | None
-    teachers: Teachers
+    teachers: TeacherKind
     scales: Sequence[float] | None = None
 
 
@@ -74,41 +61,15 @@ class Selection:
 
 @dataclass(frozen=True)
 class RoundsResult:
-    """The outcome of an algorithm that has a global student.
+    """The final soft labels of an algorithm's rounds, and the students that led to them.
 
     Attributes:
         history: Student 0, and then one entry per round. Empty if the rounds train no student.
         best: Index of the kept student.
-        soft_labels: The calibrated blend of that student and student 0 on all queries, shape
-            (num_samples, num_classes).
+        soft_labels: The targets of the final student, which continues from the kept one, shape
+            (num_queries, num_classes).
     """
 
     history: tuple[Round, ...]
     best: int
     soft_labels: Float32Array
-
-
-Refit = Callable[[int, Ensemble, Int64Array | None, RoundStudent | None], RoundStudent]
-"""Trains the student of a round on an ensemble, on some or all rows, from an earlier student."""
-
-
-@dataclass(frozen=True)
-class Distiller:
-    """Trains the students of an algorithm's rounds, with the run's main method.
-
-    Attributes:
-        starts: What the first students can learn from: the generator's classifier as "none", the
-            "independent" teachers, or both in that order.
-        refit: Trains and saves one student. A resumed run gets the saved one.
-        queries: The samples that students learn on.
-        method: The method, which also combines the teachers of each round.
-        space: Its classes and ground cost.
-        selection: What cross-validation selected, if the run has folds.
-    """
-
-    starts: Mapping[Teachers, Ensemble]
-    refit: Refit
-    queries: Inputs
-    method: Method
-    space: LabelSpace
-    selection: Selection = field(default_factory=Selection)

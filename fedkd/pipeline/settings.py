@@ -1,8 +1,7 @@
-"""The settings of the pipeline, and the defaults that all entry points share."""
+"""The settings of the pipeline."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,20 +10,6 @@ from fedkd._utils.arrays import Float32Array
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.methods.base import Method
 from fedkd.transport.ground_cost import LabelSpace
-
-DEFAULT_NUM_ROUNDS = 5
-MAX_ROUND_QUERIES = 4000
-
-
-def query_range(index: int, num_samples: int) -> range:
-    """Return the queries of an anchored round, counted from 1. Rounds take turns on a large set.
-
-    >>> [query_range(index, 8000) for index in (1, 2, 3)]
-    [range(0, 4000), range(4000, 8000), range(0, 4000)]
-    """
-    num_parts = math.ceil(num_samples / MAX_ROUND_QUERIES)
-    part = (index - 1) % num_parts
-    return range(part * num_samples // num_parts, (part + 1) * num_samples // num_parts)
 
 
 @dataclass(frozen=True)

@@ -16,13 +16,13 @@ from fedkd.aggregation.open_set import reported_priors
 from fedkd.aggregation.priors import cap_client_sizes, fit_ensemble, prior_correction_factors
 from fedkd.aggregation.robust import AgreementScores
 from fedkd.aggregation.weights import WeightingScheme, scheme_weights
+from fedkd.calibration.validation import can_validate
 from fedkd.data.samples import format_truncated
 from fedkd.data.types.table import TableRows
 from fedkd.errors import Notice
 from fedkd.methods.base import Method
 from fedkd.pipeline.calibration import add_class_prior
 from fedkd.pipeline.queries import Queries
-from fedkd.pipeline.rounds import can_validate
 from fedkd.pipeline.settings import PipelineSettings
 
 

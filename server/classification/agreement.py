@@ -76,7 +76,8 @@ def evaluate_agreement(
         ensemble = mixture(outcome.replies.transfer)
     targets = ensemble[held_out]
     classes = targets.argmax(axis=1)
-    offset, _ = context.rounds.get_row_range(len(history) - 1, len(context.transfer.inputs))
+    rounds = context.plan.teacher_rounds
+        offset = rounds.queries(len(history) - 1, len(context.transfer.inputs)).start
     counts = np.bincount(ensemble[train].argmax(axis=1), minlength=ensemble.shape[1])
     students = {key: probs[held_out - start] for key, probs in outcome.students.items()}
     baselines = {key: probs[offset + held_out] for key, probs in server_predictions.items()}

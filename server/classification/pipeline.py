@@ -1,28 +1,24 @@
-"""The function that turns the clients' replies into calibrated students."""
+"""Turn one round's replies into weighted teachers, and those into calibrated students."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property
+from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.arrays import Float32Array, Float64Array
-from fedkd._utils.files import read_json, write_array
+from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
+from fedkd._utils.files import read_json_or_none, write_array
 from fedkd.aggregation.ensemble import Ensemble, smooth_probs
 from fedkd.aggregation.open_set import apply_class_scales
 from fedkd.aggregation.robust import AgreementScores
+from fedkd.errors import ReleaseError
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.base import Method, follow_up_queries
-from fedkd.pipeline.queries import Queries
-from fedkd.pipeline.rounds import (
-    Distiller,
-    RoundsResult,
-    Selection,
-    Teachers,
-)
+from fedkd.pipeline.rounds import RoundsResult, RoundStudent, Selection, TeacherKind
 from fedkd.pipeline.settings import PipelineSettings
 from fedkd.pipeline.student import (
     default_positive,
@@ -64,106 +60,150 @@ class RoundOutcome:
     has_teachers: bool = True
 
 
-def run_pipeline(
-    queries: Queries,
-    settings: PipelineSettings,
-    collector: RoundCollector,
-    trainer: StudentTrainer,
-    run_rounds: Callable[[Distiller], RoundsResult] | None,
-    *,
-    parent: Parent | None = None,
-) -> RoundOutcome:
-    """Run predictions, targets, rounds, students and calibration.
+class RoundAggregate:
+    """One round's weighted teachers, and the training of students on them.
+
+    It implements :class:`fedkd.federation.teachers.Aggregate`, which documents its first members.
 
     Args:
-        queries: The samples to predict, and any generator.
+        collector: Has the round's replies, and asks for any that a method still needs.
         settings: The methods and their aggregation settings.
-        collector: The connection to the clients.
         trainer: Where the students are trained.
-        run_rounds: Runs the rounds that follow the first predictions, if any.
         parent: The earlier student to start from, if any.
-
-    Raises:
-        FedkdError: If the collector gets too few valid replies, or a student cannot be trained.
     """
-    replies = collector.predict(queries)
-    methods = settings.methods
-    spaces = settings.spaces
-    setup = trainer.setup
 
-    views = aggregate(replies, queries, settings)
-    for notice in check_views(replies, views.values(), spaces[methods[0].key].names):
-        collector.folder.warn(notice)
-    main = methods[0]
-    positive = settings.positive
-    if positive is None and parent is not None:  # The sites' thresholds must keep their meaning.
-        positive = parent.student.rule.positive
-    if positive is None:  # All students share it, so that their metrics are comparable.
-        positive = default_positive(views[main.key], setup.samples)
+    def __init__(
+        self,
+        collector: RoundCollector,
+        settings: PipelineSettings,
+        trainer: StudentTrainer,
+        parent: Parent | None,
+    ) -> None:
+        self._collector = collector
+        self._settings = replace(settings, has_teachers=collector.has_teachers)
+        self._trainer = trainer
+        self._parent = parent
+        self.method = settings.methods[0]
+        self.space = settings.spaces[self.method.key]
+        self._replies = collector.replies()
+        self._views = aggregate(self._replies, collector.queries, self._settings)
+        self.view = self._views[self.method.key]
+        for notice in check_views(self._replies, self._views.values(), self.space.names):
+            collector.folder.warn(notice)
 
-    rounds = None
-    soft_labels = settings.soft_labels
-    kept = settings.kept_student
-    if run_rounds is not None:
-        refit = partial(trainer.refit, main, spaces[main.key])
-        starts = _first_targets(views[main.key], queries, settings)
-        if parent is not None:
-            probs = smooth_probs(parent.predict(queries.samples)).astype(np.float32)
-            starts.pop("none", None)
-            starts = {"none": views[main.key].with_soft_labels(probs), **starts}
-        distiller = Distiller(starts, refit, queries.samples, main, spaces[main.key])
-        if (file := collector.folder.selection).is_file():
-            distiller = replace(distiller, selection=Selection(**read_json(file)))
-        rounds = run_rounds(distiller)
-        soft_labels = rounds.soft_labels
-        kept = rounds.history[rounds.best].student.folder if rounds.history else None
+    @cached_property
+    def starts(self) -> dict[TeacherKind, Ensemble]:
+        """The teachers of student 0, followed by any independent teachers that it lacks."""
+        view = self.view
+        queries = self._collector.queries
+        teachers: dict[TeacherKind, Ensemble] = {}
+        if self._settings.has_teachers:
+            teachers["independent"] = view
+        if self._parent is not None:
+            probs = self._parent.predict(queries.samples)
+        elif not teachers:
+            return {"none": view}
+        elif queries.generator is None or view.robust != "none" or view.trust_weights is not None:
+            return teachers  # One client can falsify the statistics, and so bypass a robust rule.
+        else:
+            probs = queries.classify(queries.samples)
+        return {"none": view.with_soft_labels(smooth_probs(probs).astype(np.float32)), **teachers}
 
-    if soft_labels is None:
-        targets = shrink_small_teachers(views, replies, queries, settings)
-    else:
-        targets = {key: view.with_soft_labels(soft_labels) for key, view in views.items()}
-    inherited = None
-    if parent is not None and kept is None:  # No validation has weighed it against the new data.
-        targets = {m.key: parent.pool(queries, m, targets[m.key], spaces[m.key]) for m in methods}
-        inherited = parent.warm_start(setup)
-    follow_ups = [q for m in methods for q in follow_up_queries(m, targets[m.key], spaces[m.key])]
-    if follow_ups and rounds is not None and not settings.has_teachers:
-        collector.answer_follow_ups(refit(0, targets[main.key], None, None), follow_ups)
-        follow_ups = []
-    collector.follow_up(follow_ups)
-    start = kept or inherited or start_from_prototypes(setup, queries)
-    students = trainer.train(methods, targets, spaces, positive=positive, start=start)
-    if rounds is not None:
-        write_array(collector.folder.soft_labels, rounds.soft_labels)
+    @cached_property
+    def selection(self) -> Selection:
+        """What the folds selected, or the defaults."""
+        return Selection(**read_json_or_none(self._collector.folder.selection) or {})
 
-    test = collector.received.test
-    if test.clients and not setup.samples.held_out:
-        test = add_server_teacher(collector.as_replies(test, "test"))
-    assert replies.agreement is not None, "computed by the collector"
-    return RoundOutcome(
-        collector.folder,
-        tuple(methods),
-        collector.received,
-        views,
-        replies.agreement,
-        students,
-        method_ensembles(methods, test, views, spaces),
-        rounds,
-        settings.has_teachers,
-    )
+    def soft_labels(self) -> Float32Array:
+        """Combine the teachers as the method does, shape (num_queries, num_classes)."""
+        require_one_method(self._settings)
+        probs = self.method.ensemble(self.view, self.space)
+        if probs is None:
+            message = "The algorithm needs soft labels, but the method $value defines no $key."
+            raise ReleaseError(message, key="ensemble", value=self.method.key)
+        return probs
+
+    def refit(
+        self, index: int, targets: Ensemble, rows: Int64Array | None, start: RoundStudent | None
+    ) -> RoundStudent:
+        """Train and save the student of one round, with the arguments of ``Aggregate.refit``."""
+        require_one_method(self._settings)
+        return self._trainer.refit(self.method, self.space, index, targets, rows, start)
+
+    def distill(self, rounds: RoundsResult | None, kept: Path | None) -> RoundOutcome:
+        """Train, calibrate and save the student of each method.
+
+        Args:
+            rounds: The algorithm's own soft labels, which then replace the teachers', if any.
+            kept: The directory of a student to continue from, unless the rounds have kept one.
+
+        Raises:
+            FedkdError: If too few clients answer a follow-up, or a student cannot be trained.
+        """
+        collector = self._collector
+        queries = collector.queries
+        settings = self._settings
+        methods = settings.methods
+        spaces = settings.spaces
+        setup = self._trainer.setup
+        parent = self._parent
+
+        soft_labels = settings.soft_labels if rounds is None else rounds.soft_labels
+        if soft_labels is None:
+            targets = shrink_small_teachers(self._views, self._replies, queries, settings)
+        else:
+            targets = {key: view.with_soft_labels(soft_labels) for key, view in self._views.items()}
+        if rounds is not None and rounds.history:
+            kept = rounds.history[rounds.best].student.folder
+        inherited = None
+        if parent is not None and kept is None:  # No validation has weighed it against new data.
+            targets = {
+                m.key: parent.pool(queries, m, targets[m.key], spaces[m.key]) for m in methods
+            }
+            inherited = parent.warm_start(setup)
+
+        asked = [q for m in methods for q in follow_up_queries(m, targets[m.key], spaces[m.key])]
+        if asked and rounds is not None and not settings.has_teachers:
+            collector.answer_follow_ups(self.refit(0, targets[self.method.key], None, None), asked)
+            asked = []
+        collector.follow_up(asked)
+
+        start = kept or inherited or start_from_prototypes(setup, queries)
+        positive = self._positive()
+        students = self._trainer.train(methods, targets, spaces, positive=positive, start=start)
+        if rounds is not None:
+            write_array(collector.folder.soft_labels, rounds.soft_labels)
+
+        test = collector.received.test
+        if test.clients and not setup.samples.held_out:
+            test = add_server_teacher(collector.as_replies(test, "test"))
+        assert self._replies.agreement is not None, "computed by the collector"
+        return RoundOutcome(
+            collector.folder,
+            tuple(methods),
+            collector.received,
+            self._views,
+            self._replies.agreement,
+            students,
+            method_ensembles(methods, test, self._views, spaces),
+            rounds,
+            settings.has_teachers,
+        )
+
+    def _positive(self) -> int:
+        """Return the positive class. All students share it, so that their metrics compare."""
+        if self._settings.positive is not None:
+            return self._settings.positive
+        if self._parent is not None:  # The sites' thresholds must keep their meaning.
+            return self._parent.student.rule.positive
+        return default_positive(self.view, self._trainer.setup.samples)
 
 
-def _first_targets(
-    view: Ensemble, queries: Queries, settings: PipelineSettings
-) -> dict[Teachers, Ensemble]:
-    """Return the teachers of student 0, followed by any independent teachers that it lacks."""
-    if not settings.has_teachers:
-        return {"none": view}
-    # One client can falsify the statistics, which would bypass a robust rule.
-    if queries.generator is None or view.robust != "none" or view.trust_weights is not None:
-        return {"independent": view}
-    probs = smooth_probs(queries.classify(queries.samples))
-    return {"none": view.with_soft_labels(probs.astype(np.float32)), "independent": view}
+def require_one_method(settings: PipelineSettings) -> None:
+    """Raise ``ReleaseError`` if other methods' students would learn from the first one's result."""
+    if len(settings.methods) > 1:
+        message = "The algorithm reads a method's result, so its class must set `$key = True`."
+        raise ReleaseError(message, key="depends_on_method")
 
 
 def apply_same_aggregation(

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import cast
 
 import numpy as np
 
-from fedkd._utils.arrays import Float32Array, FloatArray
+from fedkd._utils.arrays import FloatArray
 from fedkd.app.report.results import SeedResult
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces, declared_positive
 from fedkd.app.tasks.classification.transfer import student_samples
@@ -25,7 +24,8 @@ from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.sampling import Template, encode_generator
 from fedkd.federation.public_facts import generator_features
-from fedkd.federation.teachers import Distilled, TeacherSource
+from fedkd.federation.releases.steps import Values
+from fedkd.federation.teachers import Aggregate
 from fedkd.methods import needs_bias
 from fedkd.models import parse_model
 from fedkd.models.standalone import make_standalone
@@ -36,13 +36,19 @@ from fedkd.transport.ground_cost import LabelSpace
 from ..runtime import GridFederation
 from ..task import RunContext
 from .agreement import evaluate_agreement
+from .algorithm_outputs import (
+    call_algorithm,
+    complete_soft_labels,
+    distill_once_error,
+    store_predictions,
+    store_soft_labels,
+)
 from .client_evaluation import evaluate_on_clients
 from .collector import RoundCollector
-from .custom import distill_once_error, run_custom, store_soft_labels
 from .distill import StudentTrainer
 from .experiments import add_rows, link_students
 from .parent import Parent, count_private
-from .pipeline import RoundOutcome, run_pipeline
+from .pipeline import RoundAggregate, RoundOutcome, require_one_method
 from .replies import ProtocolSettings, write_checkpoint
 from .result import evaluate_classifiers
 from .secure_aggregation import summed_teachers
@@ -65,15 +71,19 @@ class ClassificationServer:
         self.space = spaces[plan.labels.geometry]
         positive = declared_positive(plan.labels, manifest.class_names)
         self.pipeline = plan.pipeline(spaces, positive)
-        self.federation = GridFederation(context, plan.algorithm, self.settings.generator, self)
+        self.federation = GridFederation(
+            context, plan.algorithm, self.settings.generator, self, teachers=self._collect
+        )
         self.aggregation = plan.aggregation
         self.has_generator = self.queries.generator is not None
         self.history: list[RoundOutcome] = []
         self._fitted: dict[int, RoundStudent] = {}  # the last student of `fit`, by its round
+        self._trained: set[str] = set()  # the clients whose teachers earlier rounds have distilled
+        self._collector: RoundCollector | None = None  # that of the latest round
+        self._aggregate: RoundAggregate | None = None  # likewise
         has_budget = BudgetSplit.read(context.folder.budget_split).num_rounds > 0
         is_redistilled = context.folder.origin.is_file()
-        self._skips_steps = plan.shares_budget and (is_redistilled or not has_budget)
-        self._skips_steps |= plan.is_custom and is_redistilled
+        self._skips_steps = is_redistilled or (plan.shares_budget and not has_budget)
         if is_redistilled and context.folder.soft_labels.is_file():
             # `fedkd redistill` has copied the result of the rounds.
             self.pipeline = replace(self.pipeline, soft_labels=np.load(context.folder.soft_labels))
@@ -100,12 +110,11 @@ class ClassificationServer:
         """Call the algorithm's server function, and evaluate the students that it has distilled."""
         self.context.progress.start()
         if self._skips_steps:
-            self.distill()
+            stored = self._collect().predict() if self.pipeline.has_teachers else None
+            self.distill(self.aggregate(stored))
             self.federation.report(RoundMetrics(1, 1))
-        elif self.context.plan.is_custom:
-            run_custom(self.context, self.federation)
         else:
-            self.context.plan.algorithm.run(self.federation)
+            call_algorithm(self.context, self.federation)
         if not self.history:
             raise distill_once_error(self.context)
         self.context.dispatcher.title_prefix = ""
@@ -127,7 +136,12 @@ class ClassificationServer:
         if index <= last:
             message = f"`students.fit` needs an $key above {last}, but got $value."
             raise ReleaseError(message, key="index", value=index)
-        view = store_soft_labels(self.settings, self.context.folder.at_round(index), soft_labels)
+        require_one_method(self.pipeline)
+        if self.context.plan.teacher_rounds.count > 1:
+            message = "Each round of this algorithm has its own students, so it cannot call $key."
+            raise ReleaseError(message, key="students.fit")
+        folder = self.context.folder.at_round(index)
+        view = store_soft_labels(self.settings, folder, soft_labels)
         main = self.methods[0]
         space = self.pipeline.spaces[main.key]
         start = self._fitted.get(last)
@@ -136,53 +150,88 @@ class ClassificationServer:
         self.pipeline = replace(self.pipeline, kept_student=student.folder)
         return student
 
-    def distill(
-        self,
-        teachers: FloatArray | TeacherSource | None = None,
-        rounds: Callable[[], RoundsResult] | None = None,
-        *,
-        rows: range | None = None,
-    ) -> Distilled:
-        """Run the pipeline on one round's samples, warm-starting from the previous round."""
+    def aggregate(self, predictions: Mapping[str, Values] | None = None) -> RoundAggregate:
+        """Give the round's teachers the weights of each method."""
+        collector = self._collect()
+        if predictions is None and collector.outputs is None:
+            collector.use_classifier()
+        elif predictions is not None and self.context.plan.algorithm.aggregates_predictions:
+            replies = store_predictions(collector.settings, self.federation, predictions)
+            collector.accept(replies, has_teachers=True)
+            write_checkpoint(collector.folder, replies)
+        elif predictions is not collector.outputs:
+            raise ReleaseError(
+                "$key must be what `federation.teachers.predict` returned in this round.",
+                key="predictions",
+                hint="To pass the releases of your own steps, set `aggregates_predictions = True`.",
+            )
+        self._aggregate = self._weigh(collector)
+        return self._aggregate
+
+    def distill(self, targets: Aggregate | FloatArray | RoundsResult) -> None:
+        """Train the round's students, which continue from those of any earlier round."""
+        collector = self._collect()
+        is_repeated = any(outcome.folder == collector.folder for outcome in self.history)
+        if is_repeated or len(self.history) == self.context.plan.teacher_rounds.count:
+            raise distill_once_error(self.context)
+        aggregate = self._aggregate
+        rounds = targets if isinstance(targets, RoundsResult) else None
+        if aggregate is None:
+            aggregate = self._from_soft_labels(rounds.soft_labels if rounds else targets)
+        elif rounds is None and targets is not aggregate:
+            rounds = RoundsResult((), 0, complete_soft_labels(collector.settings, targets))
+        outcome = aggregate.distill(rounds, self.pipeline.kept_student)
+        self.history.append(outcome)
+        self._trained.update(summed_teachers(self.context) or outcome.replies.client_sizes)
+
+    def score(self) -> float:
+        """Return the last main student's log-likelihood on the server's validation set."""
+        if self.teacher is None or not self.history:
+            message = "$key needs a distilled student and a [server] table."
+            raise ReleaseError(message, key="students.score")
+        return self.teacher.score_student(self.history[-1].folder.student(self.methods[0].key))
+
+    def _from_soft_labels(self, labels: object) -> RoundAggregate:
+        """Let an algorithm's own soft labels stand in for the teachers."""
+        plan = self.context.plan
+        if plan.algorithm.aggregates_predictions or not plan.trains_in_steps:
+            # The scenario's weights and aggregation settings were accepted on that promise.
+            message = "The algorithm $value must call $key before it distills."
+            raise ReleaseError(message, key="students.aggregate", value=plan.algorithm.name)
+        collector = self._collect()
+        replies = store_soft_labels(collector.settings, collector.folder, labels)
+        collector.accept(replies, has_teachers=False)
+        write_checkpoint(collector.folder, replies)
+        return self._weigh(collector)
+
+    def _collect(self) -> RoundCollector:
+        """Return the collector of the current round, which has that round's queries."""
+        folder = self.federation.folder
+        if self._collector is not None and self._collector.folder == folder:
+            return self._collector
         settings = self.settings
-        if rows is not None and len(rows) < len(settings.transfer):
+        samples = self.trainer.transfer
+        rows = self.context.plan.teacher_rounds.queries(folder.round or 0, len(samples))
+        if len(rows) < len(samples):
             transfer = replace(settings.transfer, query_range=(rows.start, rows.stop))
             settings = replace(settings, transfer=transfer)
-        if self.context.plan.is_custom and not self._skips_steps:
-            if self.history:
-                raise distill_once_error(self.context)
-            folder = self.federation.folder  # The collector finds them in place of any replies.
-            write_checkpoint(folder, store_soft_labels(settings, folder, teachers))
-        source = cast("TeacherSource | None", teachers) if self.pipeline.has_teachers else None
-        outcome = self._run_pipeline(settings, source, rounds)
-        self.history.append(outcome)
-        clients = summed_teachers(self.context) or list(outcome.replies.client_sizes)
-        return Distilled(clients, partial(self._ensemble, outcome), partial(self.score, outcome))
+            samples = samples[rows.start : rows.stop]
+        queries = replace(self.queries, samples=samples)
+        self._collector = RoundCollector(
+            self.context, self.federation, folder, settings, queries, self._trained, self.teacher
+        )
+        self._aggregate = None
+        return self._collector
 
-    def _run_pipeline(
-        self,
-        settings: ProtocolSettings,
-        source: TeacherSource | None,
-        rounds: Callable[[], RoundsResult] | None,
-    ) -> RoundOutcome:
-        folder = self.federation.folder
+    def _weigh(self, collector: RoundCollector) -> RoundAggregate:
         previous = self.history[-1].folder if self.history else None
-        trainer = replace(self.trainer, folder=folder, previous_round=previous)
-        if settings.transfer.query_range is not None:
-            rows = slice(*settings.transfer.query_range)
-            trainer = replace(trainer, transfer=trainer.transfer[rows], fit_inputs=trainer.transfer)
+        trainer = replace(self.trainer, folder=collector.folder, previous_round=previous)
+        if collector.settings.transfer.query_range is not None:
+            samples = collector.queries.samples
+            trainer = replace(trainer, transfer=samples, fit_inputs=trainer.transfer)
             if self.held_out:
-                trainer = replace(trainer, test=to_inputs(trainer.transfer)[self.held_out])
-        queries = replace(self.queries, samples=trainer.transfer)
-        collector = RoundCollector(self.context, folder, settings, source, self.teacher)
-        run_rounds = partial(self.federation.run_rounds, rounds) if rounds else None
-        pipeline = replace(self.pipeline, has_teachers=source is not None)
-        return run_pipeline(queries, pipeline, collector, trainer, run_rounds, parent=self.parent)
-
-    def score(self, outcome: RoundOutcome) -> float:
-        """Return the first student's log-likelihood on the server's validation set."""
-        assert self.teacher is not None, "ensured by scenario validation"
-        return self.teacher.score_student(outcome.folder.student(self.methods[0].key))
+                trainer = replace(trainer, test=to_inputs(samples)[self.held_out])
+        return RoundAggregate(collector, self.pipeline, trainer, self.parent)
 
     def evaluate(self, history: Sequence[RoundOutcome]) -> SeedResult:
         """Evaluate all models on the test set and, if configured, the main student on clients."""
@@ -206,13 +255,6 @@ class ClassificationServer:
         evaluate = evaluate_classifiers if has_test_set else evaluate_agreement
         return add_rows(evaluate(context, history, self.space, baselines, evaluation), others, plan)
 
-    def _ensemble(self, outcome: RoundOutcome) -> Float32Array:
-        method = self.methods[0]
-        view = outcome.method_predictions[method.key]
-        probs = method.ensemble(view, self.pipeline.spaces[method.key])
-        assert probs is not None, "ensured by scenario validation"
-        return probs
-
 
 def query_source(context: RunContext) -> QuerySource:
     """Return the run's public samples, or how to draw synthetic ones."""
@@ -233,7 +275,10 @@ def _agreement_samples(context: RunContext) -> range:
     With ``data.cv``, the folds' scores replace that agreement, so students also train on them.
     """
     plan = context.plan
-    stop = plan.rounds.num_queries(len(context.transfer.inputs)) - context.manifest.num_augmented
+    stop = (
+        plan.teacher_rounds.num_queries(len(context.transfer.inputs))
+        - context.manifest.num_augmented
+    )
     return range(0) if plan.data.has_test_set else range(held_out_start(stop), stop)
 
 
@@ -242,7 +287,7 @@ def _student_trainer(context: RunContext, space: LabelSpace) -> StudentTrainer:
     plan = context.plan
     data = plan.data
     transfer = to_inputs(context.transfer.inputs)
-    num_queries = plan.rounds.num_queries(len(transfer))
+    num_queries = plan.teacher_rounds.num_queries(len(transfer))
     samples = student_samples(data, num_queries, context.manifest.num_augmented)
     test = context.test.inputs if data.has_test_set else transfer[_agreement_samples(context)]
     fit_inputs = None
@@ -290,5 +335,5 @@ def run_algorithm(context: RunContext) -> SeedResult:
     if algorithm.needs_queries:
         queries = StatisticStore(context).draw_queries(query_source(context))
         generator = protocol_settings(context, queries).generator
-    run_custom(context, GridFederation(context, algorithm, generator))
+    call_algorithm(context, GridFederation(context, algorithm, generator))
     return SeedResult(context.folder, context.seed, {algorithm.name: {}})

@@ -210,16 +210,19 @@ def _check_consistent(path: Path, values: GenericArray) -> None:
         raise ReleaseError(message, code="inconsistent_chunks", value=current)
 
 
-def store_aggregate(store: PredictionStore, probs: Float32Array) -> None:
-    """Store probabilities as those of the pseudo-client ``sum``.
+def store_aggregate(
+    store: PredictionStore, probs: Float32Array, name: str = AGGREGATE_NAME
+) -> None:
+    """Store probabilities that the server has computed, in place of any earlier ones.
 
     Args:
         store: The store of one public dataset.
         probs: Aggregated probabilities, shape (num_samples, num_classes).
+        name: The teacher that they stand for. By default, the pseudo-client ``sum``.
     """
-    folder = store.folder / AGGREGATE_NAME
+    folder = store.folder / name
     shutil.rmtree(folder, ignore_errors=True)
     write_array(folder / "probs.npy", probs)
     for chunk in store.chunks:
         append_jsonl(folder / store.log_name, {"row_range": list(chunk)})
-    store.received_chunks(AGGREGATE_NAME).update(store.chunks)
+    store.received_chunks(name).update(store.chunks)

@@ -75,7 +75,7 @@ def test_client_cannot_escape_the_bound_by_answering_only_once(bounded):
     members = {"0": SimpleNamespace(num_samples=9), "1": SimpleNamespace(num_samples=1)}
     federation = SimpleNamespace(distiller=distiller, members=members)
     history = [Round(start, None, "independent")]
-    settings = AnchoredRounds(rounds={"bounded": bounded, "count": 3})
+    settings = AnchoredRounds(algorithm={"bounded": bounded, "rounds": 3})
     rounds = _Rounds(settings, federation, Roster({"0": 9}, ["1"]), history)
     (pull,) = rounds._pulls(["1"], range(300))
     for change in (pull.probs, rounds._with_unheard_clients(student) - student):
@@ -108,7 +108,7 @@ def test_liar_cannot_overrule_a_unanimous_validation(bounded, gain, before, afte
         Mock(parts=[*first, validation("liar", before)]),
         Mock(parts=[*second, validation("liar", after, count=count)]),
     ]
-    rounds = _Rounds(AnchoredRounds(rounds={"bounded": bounded}), federation, Roster(sizes))
+    rounds = _Rounds(AnchoredRounds(algorithm={"bounded": bounded}), federation, Roster(sizes))
     rounds.begin()
     assert rounds.judge(Mock(), "anchored", asked=sizes) == (gain > 0)
 

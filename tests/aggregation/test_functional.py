@@ -154,7 +154,7 @@ def test_soft_labels_equal_distillation_targets_of_a_federated_run(tmp_path, mon
         return calls[-1][1]
 
     monkeypatch.setattr(KNOT, "build_targets", record)
-    run(small(tmp_path, method=[{"name": "knot"}], rounds={"protocol": "one-shot"}))
+    run(small(tmp_path, method=[{"name": "knot"}], algorithm={"name": "one-shot"}))
     stored, targets = calls[0]
     probs = np.stack([np.load(stored.path(name)) for name in stored.clients], axis=1)
     open_set = {"odds": stored.odds.T, "class_counts": stored.class_counts}

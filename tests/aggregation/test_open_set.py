@@ -177,7 +177,7 @@ def test_clients_with_five_samples_of_one_class_teach_a_student():
 
 @pytest.mark.usefixtures("unlimited_mean_weights")
 def test_secure_aggregation_matches_plain_instance_weights(tmp_path):
-    tables = {"clients": SHARDS, "method": [{"name": "cross-entropy"}], "rounds": {"count": 1}}
+    tables = {"clients": SHARDS, "method": [{"name": "cross-entropy"}], "algorithm": {"rounds": 1}}
     plain = run(small(tmp_path, **tables))
     masked = run(small(tmp_path, **tables, privacy={"secure_aggregation": True}))
     clients = read_json(plain.result)["clients"]
@@ -210,7 +210,7 @@ def test_refusing_and_private_clients_send_only_probabilities(tmp_path):
 def test_class_of_an_absent_client_is_reported(tmp_path):
     privacy = {"override": [{"clients": [0, 1], "min_train_samples": 10**6}]}
     clients = SHARDS | {"quorum": 2}
-    folder = run(small(tmp_path, clients=clients, privacy=privacy, rounds={"count": 1}))
+    folder = run(small(tmp_path, clients=clients, privacy=privacy, algorithm={"rounds": 1}))
     assert "untaught_classes" in {event.get("code") for event in folder.records("events")}
 
 

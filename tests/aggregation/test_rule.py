@@ -9,10 +9,10 @@ import pytest
 import torch
 
 from fedkd.aggregation.ensemble import ArrayEnsemble
-from fedkd.algorithms._rule import Change, Rule
 from fedkd.calibration.validation import ValidationSums, held_out_losses
 from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
+from fedkd.methods.anchored_rule import Change, Rule
 from fedkd.methods.base import Method, Targets, concat_chunks
 from fedkd.methods.knot import KNOT
 from fedkd.transport.barycenter import barycenter_of_unordered, barycenter_on_line

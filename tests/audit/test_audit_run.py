@@ -166,8 +166,8 @@ def test_audit_rejects_topic_model_run(tmp_path):
 
 
 def test_read_predictions_returns_sample_indices_of_last_round(run):
-    rounds = {"count": 2, "samples_per_round": 60, "digest_epochs": 1, "revisit_epochs": 1}
-    folder = run(rounds=rounds, teacher={"model": "bow", "epochs": 1})
+    rounds = {"rounds": 2, "samples_per_round": 60, "digest_epochs": 1, "revisit_epochs": 1}
+    folder = run(algorithm=rounds, teacher={"model": "bow", "epochs": 1})
     predictions, _ = read_predictions(folder, ["food"], num_classes=6)
     assert predictions["food"].indices.tolist() == list(range(60, 120))
     np.testing.assert_allclose(predictions["food"].probs.sum(axis=1), 1, atol=1e-2)

@@ -84,8 +84,8 @@ def test_audit_attacks_a_run_on_synthetic_embeddings(run, tmp_path):
     encoder = {"model": "encoder", "name": write_tiny_bert(tmp_path / "bert", texts)}
     data = SYNTHETIC | {"max_samples": 240}
     models = {"teacher": encoder, "student": encoder}
-    rounds = {"protocol": "anchored", "count": 2}
-    result = audit_seed(run(data=data, clients=ONE_CLIENT, rounds=rounds, **models))
+    rounds = {"name": "anchored", "rounds": 2}
+    result = audit_seed(run(data=data, clients=ONE_CLIENT, algorithm=rounds, **models))
     assert set(result.pooled) == {
         "class-sums",
         "second-moments",
@@ -103,7 +103,7 @@ def audit_random_labels(run, folder, hidden_size=0, **tables):
     write_csv(folder / "random.csv", rows)
     data = {"source": str(folder / "random.csv"), "transfer": {"from": "train", "max_samples": 100}}
     model = {"model": "bow", "num_features": 4096, "max_steps": 20, "hidden_size": hidden_size}
-    tables |= {"teacher": model, "student": model, "rounds": {"protocol": "one-shot"}}
+    tables |= {"teacher": model, "student": model, "algorithm": {"name": "one-shot"}}
     return audit_seed(run(data=data, clients=ONE_CLIENT, labels={}, **tables))
 
 
@@ -139,7 +139,7 @@ def test_audit_of_a_table_attacks_every_round(run, tmp_path, monkeypatch, teache
         labels={},
         teacher=teacher,
         student={"model": "mlp", "max_steps": 20},
-        rounds={"protocol": "anchored", "count": 3},
+        algorithm={"name": "anchored", "rounds": 3},
     )
     tasks = []
     monkeypatch.setattr(

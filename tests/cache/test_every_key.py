@@ -53,7 +53,7 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "server.*": {"server.max_samples": 24},
     "server.from": {"data.source": {"train": "data.csv", "validation": "public.csv"}},
     "server.domain": {"data.domain_column": "site"},
-    "rounds.*": {"rounds": {"count": 2, "digest_epochs": 1, "revisit_epochs": 1}},
+    "algorithm.*": {"algorithm": {"rounds": 2, "digest_epochs": 1, "revisit_epochs": 1}},
     "topics*": TOPICS,
     "topics.[ts]*": {"topics.baselines": ["centralized"]},
     "topics.teacher.override.*": {"topics.teacher.override": [{"clients": [0], "epochs": 4}]},
@@ -68,7 +68,7 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "*.statistics_cost": {"data.transfer.from": "synthetic"},
     "privacy.override.*": {"privacy.override": [{"clients": [0], "max_queries": 999}]},
     "faults.*": {"faults": {"rate": 0.1, "kinds": ["crash-after"]}, "run.max_retries": 9},
-    "rounds.patience": {"server": {"max_samples": 24, "use_as_teacher": False}},
+    "algorithm.patience": {"server": {"max_samples": 24, "use_as_teacher": False}},
     "topics.centralized": {"clients.count": 1},
     "topics.queries": {"topics.upload": None},
     "privacy.mechanism.name": {"privacy.mechanism": None, "privacy.epsilon": None},
@@ -89,8 +89,8 @@ VALUES: dict[str, Any] = {
     "labels.geometry": "hybrid",
     "metrics": ["nll"],
     "labels.min_frequency": 0.1,
-    "rounds.count": 3,
-    "rounds.revisit_epochs": 0,
+    "algorithm.rounds": 3,
+    "algorithm.revisit_epochs": 0,
     "faults.clients": ["client-0"],
     "*.max_df": 0.3,
     "*.public_fraction": 0.3,
@@ -175,7 +175,7 @@ FIELDS = {
 IGNORED = {*stages._UNRELATED, *stages._AFTER_TRAINING}
 ALWAYS = {key for key in FIELDS if key.rpartition(".")[2] in IGNORED} | {
     *("seeds", "teacher.epochs", "student.epochs", "labels.power", "adversary.0.kind"),
-    *("aggregation.robust", "rounds.revisit_epochs", "server.max_samples", "privacy.epsilon"),
+    *("aggregation.robust", "algorithm.revisit_epochs", "server.max_samples", "privacy.epsilon"),
     *("topics.teacher.epochs", "topics:method.0.alpha"),
 }
 
@@ -247,9 +247,14 @@ def test_cached_result_equals_uncached_after_changing_a_key(key, shared, monkeyp
 def test_cached_rounds_equal_uncached_ones_after_a_change(tmp_path):
     write_data(tmp_path / "data.csv", size=VALIDATED_SIZE)
     methods = [{"name": "cross-entropy"}, {"name": "kd", "temperature": 2.0}]
-    base = {"rounds.count": 2, "teacher.max_steps": 2, "run.baselines": False, "method": methods}
+    base = {
+        "algorithm.rounds": 2,
+        "teacher.max_steps": 2,
+        "run.baselines": False,
+        "method": methods,
+    }
     complete(tiny(tmp_path, base))
-    for change in ({"method": methods[::-1]}, {"student.epochs": 1}, {"rounds.bounded": True}):
+    for change in ({"method": methods[::-1]}, {"student.epochs": 1}, {"algorithm.bounded": True}):
         cached, uncached = cached_and_uncached(tiny(tmp_path, base, change))
         assert cached == uncached and len(cached["rounds"]) > 1
 

@@ -16,7 +16,7 @@ from tests.deploy.jobs import run_job, submit
 from tests.deploy.reviews import deploy_reviews
 from tests.errors import codes, raises, run_cli
 
-ONE_SHOT = {"rounds.protocol": "one-shot"}  # Validation would depend on the student.
+ONE_SHOT = {"algorithm.name": "one-shot"}  # Validation would depend on the student.
 SECURE = {"privacy.secure_aggregation": True}
 LELP = {"teacher.hidden_size": 16, "method": [{"name": "lelp", "num_subclasses": 2}]}
 
@@ -55,14 +55,14 @@ def test_student_equals_that_of_a_full_run_without_clients_or_data(task, changes
 @pytest.mark.slow
 def test_validated_run_with_subclasses_is_reproduced(tmp_path):
     write_data(tmp_path / "data.csv", size=VALIDATED_SIZE)
-    first = complete(tiny(tmp_path, LELP, {"rounds.count": 1}))
+    first = complete(tiny(tmp_path, LELP, {"algorithm.rounds": 1}))
     assert outcome(fedkd.redistill(first.root).seeds[0])["hashes"] == outcome(first)["hashes"]
 
 
 def test_client_cannot_be_excluded_from_a_run_without_independent_teachers(tmp_path):
     write_data(tmp_path / "data.csv", size=VALIDATED_SIZE)
     first = complete(tiny(tmp_path, {"run.baselines": False, "teacher.max_steps": 2}))
-    with raises(ScenarioError, key="rounds.count"):
+    with raises(ScenarioError, key="algorithm.rounds"):
         fedkd.redistill(first.root, exclude=["client-1"])
 
 
@@ -140,7 +140,7 @@ def test_request_needing_other_releases_is_refused(changes, exclude, fields, sou
     assert not list(source.root.parents[2].glob("*distill*"))
 
 
-@pytest.mark.parametrize("task", [SECURE, {"rounds.count": 2}])
+@pytest.mark.parametrize("task", [SECURE, {"algorithm.rounds": 2}])
 def test_client_cannot_be_removed_after_secure_aggregation_or_several_rounds(task, tmp_path):
     write_data(tmp_path / "data.csv", size=VALIDATED_SIZE)
     folder = complete(tiny(tmp_path, task, {"teacher.max_steps": 2}))

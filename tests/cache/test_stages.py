@@ -182,7 +182,7 @@ def test_editing_a_module_imported_by_a_plugin_retrains_only_its_student(tmp_pat
     (plugin := tmp_path / "plugin.py").write_text(PLUGIN)
     changes, folders = {"plugins": [str(plugin)], "method.0.name": "scaled"}, []
     write_data(tmp_path / "data.csv", size=VALIDATED_SIZE)
-    changes["rounds.count"] = 1
+    changes["algorithm.rounds"] = 1
     for scale in ("1", "10"):
         (tmp_path / "cache_test_helper.py").write_text(f"SCALE = {scale}")
         sys.modules.pop("cache_test_helper", None)

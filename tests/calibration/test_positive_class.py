@@ -31,7 +31,7 @@ def run(root, source, **labels):
     data["transfer"] = {"from": "synthetic", "max_samples": 200}
     settings = {"data": data, "labels": labels, "clients": {"count": 2}, "method": "cross-entropy"}
     settings |= {"teacher": {"max_steps": 20}, "student": {"max_steps": 20}}
-    return fedkd.run(settings | {"rounds": {"count": 1}, "run": {"output_dir": str(root)}})
+    return fedkd.run(settings | {"algorithm": {"rounds": 1}, "run": {"output_dir": str(root)}})
 
 
 @pytest.mark.parametrize("order", [["cancer", "healthy"], ["healthy", "cancer"]])

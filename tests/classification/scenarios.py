@@ -14,7 +14,7 @@ from tests.patients import PATIENT_SCHEMA, patients
 
 SIZE = 400
 # Two short anchored rounds, for tests of something else. Anchored teachers ignore `epochs`.
-BRIEF = {"rounds.count": 2, "teacher.epochs": None, "teacher.max_steps": 30}
+BRIEF = {"algorithm.rounds": 2, "teacher.epochs": None, "teacher.max_steps": 30}
 
 
 def make_scenario(**tables: Any) -> Scenario:

@@ -114,8 +114,8 @@ def test_plan_only_warns_about_refusing_client_if_quorum_is_met() -> None:
 def test_single_round_refuses_client_and_sample_subsampling() -> None:
     """Noise calibrated to ``samples_per_round`` would exceed the budget on all samples."""
     for key in ("samples_per_round", "clients_per_round"):
-        with raises(ScenarioError, key=f"rounds.{key}", code="unused_key"):
-            plan(privacy=PATE, rounds={"count": 1, key: 1}, clients={"count": 2, "quorum": 2})
+        with raises(ScenarioError, key=f"algorithm.{key}", code="unused_key"):
+            plan(privacy=PATE, algorithm={"rounds": 1, key: 1}, clients={"count": 2, "quorum": 2})
 
 
 def test_missing_epsilon_error_points_to_the_clients_override() -> None:
@@ -154,6 +154,6 @@ def test_privacy_forecast_splits_budget_across_seeds_only_in_deployment(
 @pytest.mark.parametrize("mechanism", ["gaussian", "none"])
 def test_single_round_refuses_early_stopping(mechanism: str) -> None:
     privacy = {"mechanism": {"name": mechanism}, "epsilon": None if mechanism == "none" else 1}
-    rounds = {"count": 1, "patience": 1}
-    with raises(ScenarioError, key="rounds.patience", code="unused_key"):
-        plan(privacy=privacy, rounds=rounds)
+    rounds = {"rounds": 1, "patience": 1}
+    with raises(ScenarioError, key="algorithm.patience", code="unused_key"):
+        plan(privacy=privacy, algorithm=rounds)

@@ -18,7 +18,7 @@ LABEL_COUNTS = {
     "plugins": [str(Path(__file__).parents[1] / "privacy" / "label_counts.py")],
     "data.transfer": {"from": "train", "max_samples": 10},
     "privacy": {"statistics": [{"name": "label_counts"}]},
-    "rounds": {"protocol": "one-shot"},  # A client that validates reports its size.
+    "algorithm": {"name": "one-shot"},  # A client that validates reports its size.
 }
 
 

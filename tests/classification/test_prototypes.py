@@ -69,7 +69,7 @@ def test_canary_audit_passes_but_catches_a_third_of_the_noise(tmp_path, monkeypa
 )
 def test_settings_that_need_teachers_are_refused(tmp_path, key, value):
     scenario = tiny(tmp_path, PRIVATE, {key: value}, public=True)
-    blamed = {"rounds": "rounds.count", "method.0": "privacy.mechanism"}.get(key, key)
+    blamed = {"rounds": "algorithm.rounds", "method.0": "privacy.mechanism"}.get(key, key)
     with raises(ScenarioError, key=blamed):
         get_task(scenario).check(scenario)
 

@@ -118,7 +118,7 @@ def test_check_names_each_release_of_a_student_once(tmp_path):
 
 def test_check_forecasts_the_download_of_the_generator(tmp_path):
     quick = {"teacher.epochs": 1, "student.epochs": 1, "run.baselines": False}
-    scenario = hospitals(tmp_path, **quick, **{"rounds.protocol": "one-shot"})
+    scenario = hospitals(tmp_path, **quick, **{"algorithm.name": "one-shot"})
     forecast = notices(make_plan(scenario))["download"].details["bytes"]
     saved = []
 
@@ -156,7 +156,12 @@ def test_interrupted_run_resumes_without_asking_for_statistics_again(finished, t
 @pytest.mark.slow
 def test_generator_and_teachers_are_cached_until_the_data_changes(tmp_path, monkeypatch):
     monkeypatch.delenv("FEDKD_CACHE")
-    quick = {"teacher.epochs": 1, "student.epochs": 1, "run.baselines": False, "rounds.count": 1}
+    quick = {
+        "teacher.epochs": 1,
+        "student.epochs": 1,
+        "run.baselines": False,
+        "algorithm.rounds": 1,
+    }
 
     def reused(name, rows=None, **changes):
         result = run(hospitals(tmp_path, rows, name=name, **quick | changes))
@@ -288,12 +293,16 @@ def test_dp_needs_declared_ranges_and_warns_about_noise(tmp_path):
     "changes",
     [
         {
-            "method": [{"name": "lelp"}, {"name": "embedding-distillation"}, {"name": "feddf"}],
-            "rounds.protocol": "one-shot",
+            "method": [
+                {"name": "lelp"},
+                {"name": "embedding-distillation"},
+                {"name": "logit-average"},
+            ],
+            "algorithm.name": "one-shot",
         },
         {"method": [{"name": "knot", "weights": "bias"}], "baseline": [FEDAVG]},
         {"teacher.model": "sklearn", "teacher.max_steps": None, "clients.evaluate_student": True},
-        {"rounds.count": 2, "rounds.samples_per_round": 200},
+        {"algorithm.rounds": 2, "algorithm.samples_per_round": 200},
         {"server.max_samples": 60, "server.pretrain_teachers": True},
         {"privacy.statistics_only": True, "clients.evaluate_student": True},
     ],
@@ -353,7 +362,8 @@ def test_fine_tuning_under_dp_and_images_need_public_data(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "changes", [{"clients.evaluate_student": True}, {"rounds.count": 2}, {"privacy.epsilon": 50}]
+    "changes",
+    [{"clients.evaluate_student": True}, {"algorithm.rounds": 2}, {"privacy.epsilon": 50}],
 )
 def test_heads_on_one_encoder_read_synthetic_embeddings(tmp_path, changes):
     from tests.tiny_bert import write_tiny_bert
@@ -387,7 +397,7 @@ def test_backbones_take_anchored_rounds_and_frozen_ones_need_no_public_images(tm
     source = {"data.source": str(tmp_path / "images.npz")}
     if fine_tune:
         backbone |= {"fine_tune": True}
-        source |= {"data.transfer": {"from": "train", "max_samples": 30}, "rounds.count": 2}
+        source |= {"data.transfer": {"from": "train", "max_samples": 30}, "algorithm.rounds": 2}
     result = run(build(tmp_path, teacher=backbone, student=backbone, **source))
     assert ("embedding_statistics" in releases(result)) != fine_tune
     assert "send" in {entry["kind"] for entry in result.folder.records("ledger")}

@@ -66,7 +66,7 @@ def test_transfer_set_is_augmented_only_on_request(model, transfer, expected):
 def test_subsampled_rounds_are_refused():
     with raises(ScenarioError, key="data.transfer.num_augmented", value=5):
         config = scenario(
-            transfer={"num_augmented": 5}, rounds={"count": 2, "samples_per_round": 50}
+            transfer={"num_augmented": 5}, algorithm={"rounds": 2, "samples_per_round": 50}
         )
         get_task(config).check(config)
 
@@ -86,7 +86,7 @@ def test_student_trains_on_the_chosen_samples(tmp_path, monkeypatch, test_size, 
     monkeypatch.setattr(
         training, "fit", lambda *a, **k: histories.append(fit(*a, **k)) or histories[-1]
     )
-    config = scenario(tmp_path, test_size=test_size, rounds={"protocol": "one-shot"})
+    config = scenario(tmp_path, test_size=test_size, algorithm={"name": "one-shot"})
     folder = run(config)
     total = folder.read_manifest().num_transfer
     assert [history.num_train for history in histories] == [total - 8 - num_held_out]

@@ -182,7 +182,7 @@ def with_dates_and_percentages(frame):
 def run_first_method():
     """Train only the student that a run returns, in two rounds with unchanged settings."""
     first = tomllib.loads(Path("a.toml").read_text())["method"][:1]
-    changes = {"method": first, "rounds.count": 2, "baseline": None, "run.baselines": False}
+    changes = {"method": first, "algorithm.rounds": 2, "baseline": None, "run.baselines": False}
     return fedkd.run("a.toml", changes)
 
 

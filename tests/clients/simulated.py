@@ -29,7 +29,9 @@ def set_algorithm(client_dir: Path, **rounds: object) -> None:
         values["num_bias_inputs"], follow_ups, predicts_test=True, evaluates=True
     )
     algorithm = (
-        ConsensusRounds(teachers=teachers, rounds=rounds) if rounds else OneShot(teachers=teachers)
+        ConsensusRounds(teachers=teachers, algorithm=rounds)
+        if rounds
+        else OneShot(teachers=teachers)
     )
     values["algorithm"]["settings"] = algorithm.model_dump(mode="json")
-    write_json(client_dir / "client.json", values | {"rounds": rounds or None})
+    write_json(client_dir / "client.json", values | {"algorithm": rounds or None})

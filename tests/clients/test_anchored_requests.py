@@ -95,9 +95,9 @@ class Server:
 
 @pytest.fixture(scope="module")
 def anchored(tmp_path_factory) -> RunDirectory:
-    rounds = {"count": 2, "protocol": "anchored"}
+    rounds = {"rounds": 2, "name": "anchored"}
     out = tmp_path_factory.mktemp("anchored")
-    return prepare_run(small(out, public=True, teacher=MODEL, student=MODEL, rounds=rounds), 0)
+    return prepare_run(small(out, public=True, teacher=MODEL, student=MODEL, algorithm=rounds), 0)
 
 
 @pytest.fixture
@@ -152,7 +152,7 @@ def test_understated_total_gives_no_more_weight_than_being_the_only_client(serve
 
 
 def test_teacher_predicts_only_on_the_queries_of_its_round(server, monkeypatch):
-    monkeypatch.setattr("fedkd.pipeline.settings.MAX_ROUND_QUERIES", len(server.queries) - 1)
+    monkeypatch.setattr("fedkd.aggregation.anchored.MAX_ROUND_QUERIES", len(server.queries) - 1)
     monkeypatch.setattr(algorithms, "_build_schedule", algorithms._build_schedule.__wrapped__)
     server.start(1)
     server.train(1)

@@ -83,10 +83,10 @@ def test_empty_or_out_of_bounds_sample_range_is_rejected(rows, client, teacher):
 
 def test_class_bias_estimate_sums_to_one_and_argmax_variant_uses_smoothed_counts(client, teacher):
     transfer_id = fingerprint(client.public_inputs("transfer"))
-    mean = teacher.release_bias(transfer_id).arrays["bias"]
+    mean = teacher.bias()
     file = client.folder / "client.json"
     write_json(file, read_json(file) | {"bias_estimator": "argmax"})
-    counts = ClassifierClient(load_client(client.folder)).release_bias(transfer_id).arrays["bias"]
+    counts = ClassifierClient(load_client(client.folder)).bias()
     num_inputs, num_classes = client.config.num_bias_inputs, len(client.config.class_names)
     np.testing.assert_allclose([mean.sum(), counts.sum()], 1, rtol=1e-5)
     assert counts.min() >= 1 / (num_inputs + num_classes) - 1e-9
@@ -99,7 +99,7 @@ def test_class_bias_estimate_from_a_single_random_input_sums_to_one(client):
     transfer_id = fingerprint(client.public_inputs("transfer"))
     for seed in range(3):
         one = replace(client, config=replace(client.config, num_bias_inputs=1, seed=seed))
-        bias = ClassifierClient(one).release_bias(transfer_id).arrays["bias"]
+        bias = ClassifierClient(one).bias()
         assert bias.sum(dtype=float) == pytest.approx(1, abs=1e-6)
 
 

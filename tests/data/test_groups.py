@@ -131,7 +131,7 @@ def test_run_validates_on_other_people_and_keeps_their_ids_on_the_clients(tmp_pa
     data |= {"group_column": "patient_id", "transfer": {"from": "train", "max_samples": 96}}
     model = {"model": "mlp", "epochs": 1}
     settings = {"data": data, "clients": {"count": 2}, "teacher": model, "student": model}
-    settings["rounds"] = {"protocol": "one-shot"}
+    settings["algorithm"] = {"name": "one-shot"}
     (seed,) = fedkd.run(settings | {"method": "cross-entropy"}).seeds
     assert {(272, 272), (544, 544), (96, 96)} <= set(splits)  # teachers and both baselines
     files = (file for file in seed.root.rglob("*") if file.is_file())

@@ -23,7 +23,7 @@ FIXED_NOISE = "mechanism = { name = 'dp-sgd', steps = 2, noise_multiplier = 9 }\
 SECURE = {"privacy": {"secure_aggregation": True}, "aggregation": {"prior_correction": "none"}}
 ROUNDS = {
     "data": {"source": "public.csv", "transfer": {"from": "train"}},
-    "rounds": {"protocol": "consensus", "count": 3},
+    "algorithm": {"name": "consensus", "rounds": 3},
 }
 
 

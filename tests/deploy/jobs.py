@@ -36,7 +36,7 @@ def deployed_client_app(folder: Path, names: Sequence[str]) -> ClientApp:
 def read_job(file: Path, overrides: Sequence[str] = ()):
     """Read a scenario, and bound its rounds unless it says otherwise."""
     if lacks_bound_choice(read_scenario(file, overrides)):
-        overrides = [*overrides, "rounds.bounded=true"]
+        overrides = [*overrides, "algorithm.bounded=true"]
     return read_scenario(file, overrides)
 
 

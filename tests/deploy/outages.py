@@ -34,14 +34,14 @@ BUDGET = "epsilon = 1\nmax_unmasked_epsilon = 14\nallow = ['defaults', 'student_
 TEACHING = BUDGET.replace("'defaults'", "'defaults', 'votes'")
 SMALL = "data.transfer.max_samples=100", "student.epochs=3", "student.hidden_sizes=[8]"
 JOBS = {
-    "plain": (CONSENT, "rounds.count=2", "rounds.bounded=true"),
-    "secure": (CONSENT, "rounds.count=2", "privacy.secure_aggregation=true"),
-    "dp": (BUDGET, "privacy={epsilon=1, secure_aggregation=true}", "rounds.protocol='one-shot'"),
-    "dp-rounds": (TEACHING, "privacy.epsilon=1", "rounds.count=2"),
+    "plain": (CONSENT, "algorithm.rounds=2", "algorithm.bounded=true"),
+    "secure": (CONSENT, "algorithm.rounds=2", "privacy.secure_aggregation=true"),
+    "dp": (BUDGET, "privacy={epsilon=1, secure_aggregation=true}", "algorithm.name='one-shot'"),
+    "dp-rounds": (TEACHING, "privacy.epsilon=1", "algorithm.rounds=2"),
     "secure-dp-rounds": (
         TEACHING,
         "privacy={epsilon=1, secure_aggregation=true}",
-        "rounds.count=2",
+        "algorithm.rounds=2",
     ),
 }
 Fault = Callable[[str, str], str | None]

@@ -36,7 +36,7 @@ def test_client_without_consent_approves_the_job_but_refuses_its_rounds(tmp_path
 @pytest.mark.parametrize("secure", [False, True])
 def test_consenting_clients_run_rounds_that_are_bounded_unless_they_are_masked(tmp_path, secure):
     root = hospitals.deploy(tmp_path, CONSENT)
-    job = submit(root, "rounds.count=2", f"privacy.secure_aggregation={str(secure).lower()}")
+    job = submit(root, "algorithm.rounds=2", f"privacy.secure_aggregation={str(secure).lower()}")
     run = run_job(root, job)
     assert anchoring_clients(run) == set(hospitals.NAMES)
     assert None not in held_out_losses(run)
@@ -71,7 +71,7 @@ def test_small_deployment_that_forbids_independent_teachers_gives_no_student(tmp
 def test_more_rounds_than_the_default_are_never_approved_automatically(tmp_path, consent):
     root = hospitals.deploy(tmp_path, f"{consent}approval.automatic = true\n")
     for count, is_approved in ((5, True), (6, False)):
-        job = submit(root, f"rounds.count={count}")
+        job = submit(root, f"algorithm.algorithm={count}")
         assert receive_job(root / "clients/a", job.to_bytes()) == is_approved
 
 

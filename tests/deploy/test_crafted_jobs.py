@@ -130,7 +130,7 @@ def test_public_data_that_fails_on_one_class_or_fills_the_memory_is_malformed(tm
     "tables",
     [
         {"release": {"num_bias_inputs": 10**10}},
-        ROUNDS | {"rounds": {"count": 10**12}},
+        ROUNDS | {"algorithm": {"rounds": 10**12}},
         {"run": {"input_dir": "~nobody-at-all"}},
         {"teacher": {"override": [{"name": "x"}], "model": []}, "topics": [1]},
         {"privacy": {"mechanism": {"name": "dp-sgd", "noise_multiplier": 1, "steps": 10**400}}},
@@ -166,7 +166,7 @@ def test_topic_job_does_not_serve_classifier_predictions(topic_deployment):
 def test_expensive_training_needs_the_operator(tmp_path, count, is_routine):
     client = deploy_reviews(tmp_path / "d", f"{AUTOMATIC}allow = ['defaults', 'codistillation']")
     dp = {"privacy": {"mechanism": {"name": "dp-sgd", "noise_multiplier": 99, "steps": count}}}
-    for tables in (dp, ROUNDS | {"rounds": {"digest_epochs": count}}):
+    for tables in (dp, ROUNDS | {"algorithm": {"digest_epochs": count}}):
         job = forge(submit(tmp_path / "d"), **tables)
         assert receive_job(client, job.to_bytes()) == is_routine
         approve(client, job)
@@ -202,7 +202,7 @@ def test_new_noisy_releases_stay_within_the_forecast(tmp_path):
 def test_each_rounds_queries_are_answered_by_one_teacher(tmp_path):
     """Otherwise, n rounds would give n (n + 1) / 2 sets of predictions."""
     client = deploy_reviews(tmp_path / "d", "allow = ['defaults', 'codistillation']")
-    job = submit(tmp_path / "d", "rounds={protocol='consensus', count=2, samples_per_round=50}")
+    job = submit(tmp_path / "d", "algorithm={name='consensus', rounds=2, samples_per_round=50}")
     approve(client, job)
     run = job.runs[0]
     fields = {"transfer_id": fingerprint(job.public[0].transfer), "start": 50, "stop": 100}
@@ -217,9 +217,9 @@ def test_each_rounds_queries_are_answered_by_one_teacher(tmp_path):
 @pytest.mark.parametrize("size", [90, 10**30])
 def test_rounds_cannot_reach_beyond_the_transfer_set(tmp_path, size):
     client = deploy_reviews(tmp_path / "d")
-    rounds = {"protocol": "consensus", "count": 3, "samples_per_round": size}
-    with raises(DataError, key="rounds.samples_per_round"):
-        approve(client, forge(submit(tmp_path / "d"), rounds=rounds))
+    rounds = {"name": "consensus", "rounds": 3, "samples_per_round": size}
+    with raises(DataError, key="algorithm.samples_per_round"):
+        approve(client, forge(submit(tmp_path / "d"), algorithm=rounds))
 
 
 @pytest.mark.parametrize("hidden_size", [0, 64])

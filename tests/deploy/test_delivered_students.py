@@ -139,7 +139,7 @@ def test_own_module_is_delivered(tmp_path):
 
     fedkd.register(delivered_net, "delivered_net")
     root = hospitals.deploy(tmp_path)
-    job = submit(root, "student={model='module', factory='delivered_net'}", "rounds.count=1")
+    job = submit(root, "student={model='module', factory='delivered_net'}", "algorithm.rounds=1")
     assert download(root / "clients/a", run_job(root, job))
 
 

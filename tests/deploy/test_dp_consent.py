@@ -114,7 +114,7 @@ def test_demo_consents_only_to_what_its_job_needs(tmp_path):
         tmp_path / "client_level", public=True, privacy={"epsilon": 3, "unit": "client"}
     )
     assert policy_for(client_level)["unit"] == "client"
-    exposed = small(tmp_path / "exposed", public=True, rounds={"count": 2})
+    exposed = small(tmp_path / "exposed", public=True, algorithm={"rounds": 2})
     assert policy_for(exposed) == {
         "allow_without_dp": True,
         "allow": ["defaults", "codistillation"],

@@ -65,7 +65,7 @@ def result(tmp_path_factory):
     settings = {
         "run": {"output_dir": tmp_path_factory.mktemp("runs"), "baselines": False},
         "data.transfer.max_samples": 400,
-        "rounds.count": 2,
+        "algorithm.rounds": 2,
         "teacher.max_steps": 10,
         "student.epochs": 15,
     }
@@ -144,15 +144,15 @@ def test_bound_has_no_default_in_an_export_or_a_job(result):
     cli(f"export {result.folder} other --job", "yes")
     assert tomllib.loads(Path("other/job.toml").read_text())["rounds"]["bounded"] is True
     notices = export_job(result.seeds[0], Path("third"), bounded=True)
-    assert details(notices, "differs", "key") == {"rounds.bounded"}
-    with raises(ScenarioError, key="rounds.bounded"):
-        invite("rounds={count=2}")
-    with raises(ScenarioError, key="rounds.bounded"):
-        cli("check job/job.toml --set rounds={count=2}")
+    assert details(notices, "differs", "key") == {"algorithm.bounded"}
+    with raises(ScenarioError, key="algorithm.bounded"):
+        invite("algorithm={rounds=2}")
+    with raises(ScenarioError, key="algorithm.bounded"):
+        cli("check job/job.toml --set algorithm={rounds=2}")
     assert not Path("server").exists()
 
 
-@pytest.mark.parametrize("overrides", [[], ["rounds.count=1"], ["privacy.epsilon=8"]])
+@pytest.mark.parametrize("overrides", [[], ["algorithm.rounds=1"], ["privacy.epsilon=8"]])
 def test_algorithm_does_not_depend_on_the_backend(overrides):
     inline, remote = (
         read_scenario("quickstart", [*overrides, f"run.backend={backend}"]).plan.algorithm
@@ -164,7 +164,7 @@ def test_algorithm_does_not_depend_on_the_backend(overrides):
 def test_consent_runs_the_simulated_job_once_and_no_other(result):
     enroll()
     assert not read_client_policy(EAST).approval.automatic
-    for change in ("seeds=[1]", "rounds.count=3"):
+    for change in ("seeds=[1]", "algorithm.rounds=3"):
         assert not receive_job(EAST, submit(change).to_bytes())
     run = deploy(submit())
     assert not describe_shortfall({"0": run.warnings()})
@@ -242,7 +242,7 @@ def test_join_leaves_nothing_without_a_decision_consent_and_valid_data(
 
 
 def test_join_with_a_budget_needs_the_columns_of_the_job():
-    invite("privacy.epsilon=1", "rounds={}")
+    invite("privacy.epsilon=1", "algorithm={}")
     pd.read_csv("east.csv").iloc[:, [0, -1]].to_csv("narrow.csv", index=False)
     with raises(DataError):
         join("--epsilon 1 --yes --data narrow.csv")
@@ -291,13 +291,13 @@ def test_consent_covers_a_start_from_an_earlier_student_unless_it_predates_that_
 def test_log_says_why_the_consent_does_not_cover_a_job():
     enroll()
     with mock.patch("fedkd.app.deploy.approval.decisions.logger") as logger:
-        assert not receive_job(EAST, submit("rounds.count=3").to_bytes())
+        assert not receive_job(EAST, submit("algorithm.rounds=3").to_bytes())
     assert logger.warning.call_args.args[-1].code == "other_job"
 
 
 @pytest.mark.parametrize(("options", "size"), [(CONSENT, 317), ("--epsilon 1 --yes", 250)])
 def test_refreshed_application_has_the_new_size_unless_that_is_private(options, size):
-    enroll(*(() if options == CONSENT else ("privacy.epsilon=1", "rounds={}")), east=options)
+    enroll(*(() if options == CONSENT else ("privacy.epsilon=1", "algorithm={}")), east=options)
     patients(317).to_csv("east.csv", index=False)
     cli(f"deploy refresh {EAST}")
     cli(f"deploy admit server {EAST}/application.json")
@@ -309,7 +309,7 @@ def test_refreshed_application_has_the_new_size_unless_that_is_private(options, 
 
 def test_only_the_operator_sets_the_budget_and_accepts_collusion():
     privacy = "privacy.epsilon=50", "privacy.max_unmasked_epsilon=99", "privacy.spare_clients=0"
-    invite(*privacy, SECURE, "rounds={}")
+    invite(*privacy, SECURE, "algorithm={}")
     with raises(BudgetError, key="--max-unmasked-epsilon"):
         join("--epsilon 2 --yes")
     join("--max-unmasked-epsilon 4", "2\nyes")
@@ -339,7 +339,7 @@ def test_only_the_operator_says_who_the_people_are():
     rows = SITES["east"].assign(visit=visits, patient=[visit % 50 for visit in visits])
     rows.to_csv("east.csv", index=False)
     Path("own.toml").write_text("epsilon = 1\nunit = 'person'\n")
-    invite("privacy.epsilon=1", "rounds={}", "data.group_column=visit")
+    invite("privacy.epsilon=1", "algorithm={}", "data.group_column=visit")
     for choice in ("--policy own.toml", "--epsilon 1"):
         with raises(PolicyError, key="data.group_column", value="visit"):
             join(f"{choice} --yes")
@@ -350,7 +350,7 @@ def test_only_the_operator_says_who_the_people_are():
 def test_only_the_operator_accepts_client_level_accounting():
     patients(100, 9).drop(columns="outcome").to_csv("public.csv", index=False)
     public = "data.source=public.csv", "data.labeled=false", "data.transfer={}"
-    invite(*public, "privacy.epsilon=1", "privacy.unit=client", "rounds={count=1}")
+    invite(*public, "privacy.epsilon=1", "privacy.unit=client", "algorithm={rounds=1}")
     with raises(PolicyError, code="weaker_unit"):
         join("--epsilon 1 --yes")
     Path("own.toml").write_text("epsilon = 1\nunit = 'client'\n")
@@ -358,7 +358,7 @@ def test_only_the_operator_accepts_client_level_accounting():
 
 
 def test_public_size_does_not_count_the_rows_that_the_invitation_selects():
-    invite("privacy.epsilon=1", "rounds={}", "data.label_column=secret")
+    invite("privacy.epsilon=1", "algorithm={}", "data.label_column=secret")
     for name, num_selected in (("east", 40), ("north", 251)):
         secret = ["ill"] * num_selected + ["other"] * (253 - num_selected)
         SITES[name].assign(secret=secret).to_csv(f"{name}.csv", index=False)

@@ -42,7 +42,7 @@ def test_grown_clients_take_part_in_every_step_at_their_agreed_weight(
         return teach(*args, share=share, **kwargs)
 
     monkeypatch.setattr(LocalData, "teach", record_share)
-    settings = "rounds.count=2", f"privacy.secure_aggregation={str(secure).lower()}"
+    settings = "algorithm.rounds=2", f"privacy.secure_aggregation={str(secure).lower()}"
     run = run_job(root, submit(root, *SMALL, *settings, "clients.evaluate_student=true"))
 
     for code in ("impossible_sums", "round_failed", "clipped_statistic", "missing_statistics"):

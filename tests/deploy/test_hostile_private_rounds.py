@@ -45,7 +45,7 @@ from tests.runtime.requests import (
 
 POLICY = "epsilon = 20\nallow = ['defaults', 'votes', 'validation', 'student_evaluation']\n"
 # Rows of an odd width differ in their alignment, and thus in how BLAS rounds their products.
-JOB = ("privacy.epsilon=4", "rounds.count=2", "student.hidden_sizes=[13]")
+JOB = ("privacy.epsilon=4", "algorithm.rounds=2", "student.hidden_sizes=[13]")
 NUM_TRIALS = 40
 STATISTICS = {"moments": 0, "num_bins": 4}
 

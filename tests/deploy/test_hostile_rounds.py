@@ -28,7 +28,7 @@ from tests.runtime.requests import SEND, StepRequest, student_fields
 NAMES = "abcd"
 SIZES = dict.fromkeys(NAMES, 50)
 MODEL = {"model": "bow", "num_features": 64, "hidden_size": 4, "max_steps": 2}
-ROUNDS = "rounds={count=2, protocol='anchored'}", "student.num_features=64", "student.hidden_size=4"
+ROUNDS = "algorithm={rounds=2, name='anchored'}", "student.num_features=64", "student.hidden_size=4"
 
 
 class Coordinator:

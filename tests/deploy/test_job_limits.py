@@ -94,7 +94,7 @@ def test_client_without_pinned_classes_needs_its_operator_for_those_that_it_lack
         (2, {"student": {"num_features": 2**26, "hidden_size": 64}}, MEMORY),
         (2, {"student": {"model": "encoder", "name": "a/b", "eval_batch_tokens": 10**8}}, MEMORY),
         (2, {"method": [{"name": "lelp", "num_subclasses": 10**7}]}, MEMORY),
-        (2, ROUNDS | {"rounds": {"protocol": "consensus", "digest_epochs": 10**9}}, TIME),
+        (2, ROUNDS | {"algorithm": {"name": "consensus", "digest_epochs": 10**9}}, TIME),
     ],
     ids=["classes", "hidden-size", "hash-buckets", "batches", "subclasses", "epochs"],
 )
@@ -108,7 +108,7 @@ def test_rounds_and_seeds_multiply_the_time_until_the_operator_raises_the_limit(
     base = forge(submit(client.parents[1], "data={transfer.from='synthetic'}"), data=SYNTHETIC)
 
     def hours(num_seeds, num_rounds):
-        job = forge(base, seeds=[*range(num_seeds)], rounds={"count": num_rounds})
+        job = forge(base, seeds=[*range(num_seeds)], algorithm={"rounds": num_rounds})
         job = Job(**job.model_dump() | {"public": dict.fromkeys(range(num_seeds), job.public[0])})
         return JobPlan(client, job).cost.cpu_hours
 
@@ -162,7 +162,7 @@ def test_topic_job_cannot_ask_for_huge_embeddings(topic_deployment):
 def test_topic_job_cannot_send_huge_student_topics(topic_deployment):
     client = topic_deployment / "clients/client-0"
     set_policy(client, "allow = ['defaults', 'codistillation']")
-    job = submit(topic_deployment, "rounds.count=2")
+    job = submit(topic_deployment, "algorithm.rounds=2")
     JobPlan(client, job)
     job = forge(job, topics=job.scenario["topics"] | {"student": {"num_topics": 10**7}})
     assert_refused_for(client, job, key=MEMORY)
@@ -211,7 +211,7 @@ def test_estimate_counts_the_layers_of_every_student(client, small, large):
 
 @pytest.mark.parametrize("key", ["batch_size", "eval_batch_size", "max_length"])
 def test_batches_of_an_approved_transformer_count_toward_the_memory_limit(client, key):
-    job = submit(client.parents[1], "rounds.protocol='anchored'", "rounds.count=2")
+    job = submit(client.parents[1], "algorithm.name='anchored'", "algorithm.rounds=2")
     student = {"model": "transformer", "name": "some/checkpoint"}
     usual = forge(job, student=student)
     receive_job(client, usual.to_bytes())

@@ -226,7 +226,7 @@ def test_client_still_operates_if_its_approved_job_has_removed_round_settings(
     job = read_json(job_file)
     job["scenario"]["rounds"] = rounds
     write_json(job_file, job)
-    write_json(config_file, read_json(config_file) | {"rounds": rounds})
+    write_json(config_file, read_json(config_file) | {"algorithm": rounds})
     assert load_client(seed_dir(client)).config.rounds.count == 2
     assert start_new_budget(client, "new dataset", print).code == "budget_started"
 

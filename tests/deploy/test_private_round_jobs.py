@@ -26,7 +26,7 @@ from tests.runtime.requests import SEND, STEP, StepRequest, array_fields
 POLICY = "epsilon = 20\nallow = ['defaults', 'votes', 'validation']\n"
 JOB = (
     "privacy.epsilon=4",
-    "rounds.count=2",
+    "algorithm.rounds=2",
     "student.hidden_sizes=[16]",
     "clients.evaluate_student=false",
 )

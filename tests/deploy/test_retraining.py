@@ -40,8 +40,12 @@ from tests.subprocess_site.seeded_secrets import seeded
 
 pytestmark = pytest.mark.slow
 
-SMALL = "data.transfer.max_samples=200", "student={model='mlp', hidden_sizes=[]}", "rounds.count=2"
-PLAIN = *SMALL, "rounds.bounded=false"
+SMALL = (
+    "data.transfer.max_samples=200",
+    "student={model='mlp', hidden_sizes=[]}",
+    "algorithm.rounds=2",
+)
+PLAIN = *SMALL, "algorithm.bounded=false"
 PRIVATE = *SMALL, "privacy.epsilon=1"
 
 

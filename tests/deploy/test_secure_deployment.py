@@ -65,7 +65,7 @@ def test_deployed_secure_rounds_need_every_clients_consent(tmp_path: Path) -> No
         tmp_path / "runs",
         public=True,
         privacy={"secure_aggregation": True},
-        rounds={"count": 2, "digest_epochs": 1, "revisit_epochs": 1},
+        algorithm={"rounds": 2, "digest_epochs": 1, "revisit_epochs": 1},
         aggregation={"max_client_weight": 0.26},
         teacher=model,
         student=model,

@@ -64,7 +64,7 @@ def submit(file: Path, *overrides: str) -> tuple[dict[str, int], int]:
 @pytest.mark.slow
 def test_scenario_of_a_fit_sends_only_its_public_texts():
     sites = {name: rows(f"canary{name}")[["text", "label"]] for name in "ab"}
-    settings = {"data.transfer": list(rows("open").text), "baseline": [], "rounds.count": 1}
+    settings = {"data.transfer": list(rows("open").text), "baseline": [], "algorithm.rounds": 1}
     settings |= {"run.baselines": False, "student.epochs": 1, "teacher.epochs": 1}
     result = fedkd.fit(sites, "label", overrides=settings)
     assert submit(result.folder / "0/scenario.toml") == ({"data.transfer.source": 100}, 0)
@@ -134,7 +134,7 @@ def test_submit_names_the_rows_but_prints_only_the_id_to_stdout(monkeypatch):
     )
     file = init("a.csv b.csv --label label --text text --public-samples 60")
     result = CliRunner().invoke(
-        app, f"deploy submit server {file} --set rounds.protocol=one-shot", catch_exceptions=False
+        app, f"deploy submit server {file} --set algorithm.name=one-shot", catch_exceptions=False
     )
     assert re.fullmatch(r"[0-9a-f]{16}\n", result.stdout)
     assert "60" in result.stderr and "data.source" in result.stderr

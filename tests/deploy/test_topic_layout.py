@@ -54,7 +54,7 @@ def test_topic_deployment_matches_simulation_and_resumes_without_retraining(
     ]
     topics = {"baselines": ["lda"]}
     scenario = topic_scenario(
-        tmp_path / "runs", data=data, method=methods, topics=topics, rounds={"count": rounds}
+        tmp_path / "runs", data=data, method=methods, topics=topics, algorithm={"algorithm": rounds}
     )
     inline = simulate(scenario)
     folder = make_topic_deployment(tmp_path, scenario, inline)
@@ -205,7 +205,7 @@ def test_private_texts_are_tokenized_like_the_public_corpus(tmp_path: Path) -> N
 def test_topic_job_needs_no_test_set(topic_deployment: Path) -> None:
     assert not submit(topic_deployment, "data.test_size=0").public[0].test
     job = submit(
-        topic_deployment, "data.labeled=false", "data.transfer.max_samples=90", "rounds.count=2"
+        topic_deployment, "data.labeled=false", "data.transfer.max_samples=90", "algorithm.rounds=2"
     )
     assert (len(job.public[0].transfer), job.public[0].test) == (90, ())
     run = run_job(topic_deployment, job)

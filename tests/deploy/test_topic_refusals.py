@@ -122,7 +122,7 @@ def test_deployed_client_rejects_unapproved_requests_and_pins_one_vocabulary(
 
 def test_approval_counts_the_queries_of_the_accepted_steps(topic_deployment: Path) -> None:
     client = topic_deployment / "clients" / "client-0"
-    job = submit(topic_deployment, "rounds.count=2")
+    job = submit(topic_deployment, "algorithm.rounds=2")
     per_round = 2 * len(job.public[0].transfer)
     set_policy(client, f"max_queries = {per_round - 1}")
     with raises(PolicyError, key="max_queries"):

@@ -57,7 +57,7 @@ def test_round_that_does_not_lower_the_loss_is_not_kept(tmp_path, monkeypatch):
 
 
 def test_rounds_without_validation_have_no_loss(tmp_path):
-    rounds = read_rounds(run(skewed(tmp_path, rounds={"protocol": "consensus", "count": 2})))
+    rounds = read_rounds(run(skewed(tmp_path, algorithm={"name": "consensus", "rounds": 2})))
     assert [(m.round, m.val_loss) for m in rounds] == [(1, None), (2, None)]
 
 

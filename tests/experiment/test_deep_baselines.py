@@ -34,7 +34,7 @@ def fits(monkeypatch):
     return calls
 
 
-ONE_SHOT = {"data.transfer.from": "train", "rounds.protocol": "one-shot"}
+ONE_SHOT = {"data.transfer.from": "train", "algorithm.name": "one-shot"}
 
 
 @pytest.mark.usefixtures("blank_charts")

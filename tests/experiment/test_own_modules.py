@@ -77,10 +77,10 @@ def swapping_step(module, inputs, loss_fn):
 
 ROOT = Path(__file__).resolve().parents[2]
 X, Y = signals(100, 9)
-QUICK = {"method": "cross-entropy", "run.baselines": False, "rounds.count": 2}
+QUICK = {"method": "cross-entropy", "run.baselines": False, "algorithm.rounds": 2}
 for role in ("teacher", "student"):
     QUICK |= {f"{role}.max_steps": 25, f"{role}.learning_rate": 0.05}
-ONE_SHOT = QUICK | {"rounds": {"protocol": "one-shot", "count": None}}
+ONE_SHOT = QUICK | {"algorithm": {"name": "one-shot", "algorithm": None}}
 BASE = {"data": {"source": signals(400, 0), "transfer": signals(100, 1)[0]}, "clients.count": 2}
 DP = ONE_SHOT | {"privacy.epsilon": 8}
 
@@ -324,7 +324,7 @@ def test_scenario_file_names_a_factory_of_its_plugin():
     model = '{ model = "module", factory = "build", max_steps = 25, learning_rate = 0.05 }'
     Path("own.toml").write_text(
         f'name = "own"\nplugins = ["nets.py"]\nteacher = {model}\nstudent = {model}\n'
-        'clients.count = 2\nrounds.count = 2\nmethod = [{ name = "cross-entropy" }]\n'
+        'clients.count = 2\nalgorithm.rounds = 2\nmethod = [{ name = "cross-entropy" }]\n'
         '[data]\nsource = "data.npz"\ninput_type = "array"\n'
         'transfer = { from = "train", max_samples = 80 }'
     )

@@ -209,9 +209,9 @@ def test_deployed_client_refuses_a_selection_that_the_schema_would_change(
     configure(root / "clients/a", teacher={"model": "sklearn", "estimator": "own"})
     if code:
         with raises(FedkdError, code=code):
-            run_job(root, submit(root, "rounds.count=1"))
+            run_job(root, submit(root, "algorithm.rounds=1"))
     else:
-        run = run_job(root, submit(root, "rounds.count=1"))
+        run = run_job(root, submit(root, "algorithm.rounds=1"))
         assert not [event for event in run.records("events") if event["event"] == "unusable reply"]
 
 

@@ -27,7 +27,7 @@ PLAIN = {"name": "cross-entropy"}
 FEDDF = {"name": "feddf"}
 LELP = {"name": "lelp", "display_name": "lelp", "num_subclasses": 2, "temperature": 2}
 MODEL = {"model": "bow", "hidden_size": 12, "max_steps": 8}
-ROUNDS = {"rounds": {"count": 2}}
+ROUNDS = {"algorithm": {"rounds": 2}}
 VOTES = {"privacy": {"epsilon": 8}} | ROUNDS
 
 
@@ -92,7 +92,7 @@ def test_interrupted_rows_resume_and_each_is_redistilled_from_its_own_rounds(tmp
     ("name", "changes", "algorithm", "deviations"),
     [
         ("ds-fl", {}, "consensus", ["subsets", "queries"]),
-        ("ds-fl", {"public": True, "rounds": {"samples_per_round": 30}}, "consensus", []),
+        ("ds-fl", {"public": True, "algorithm": {"samples_per_round": 30}}, "consensus", []),
         ("feddf", {}, "consensus", ["broadcast", "start", "queries"]),
         ("feddf", {"public": True}, "one-shot", ["protocol", "start"]),
         ("fedmd", {}, "consensus", ["digest", "subsets", "student", "pretraining", "queries"]),
@@ -112,7 +112,7 @@ def test_published_method_brings_its_protocol(tmp_path, name, changes, algorithm
 
 
 def test_error_names_the_method_by_its_position_in_the_scenario(tmp_path):
-    scenario = tiny(tmp_path, [KNOT, PLAIN, LELP], rounds={"protocol": "consensus"})
+    scenario = tiny(tmp_path, [KNOT, PLAIN, LELP], algorithm={"name": "consensus"})
     with pytest.raises(ScenarioError) as caught:
         make_plan(scenario)
     assert {error.key for error in caught.value.flatten()} == {"method.2.name"}
@@ -135,9 +135,9 @@ def test_each_experiment_is_deployed_as_its_own_job(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("changes", "key"),
     [
-        ({"rounds": {"count": 1, "client_fraction": 0.5}}, "rounds.client_fraction"),
-        ({"rounds": {"protocol": "one-shot", "digest_epochs": 2}}, "rounds.digest_epochs"),
-        ({"rounds": {"protocol": "one-shot", "bounded": True}}, "rounds.bounded"),
+        ({"algorithm": {"rounds": 1, "client_fraction": 0.5}}, "algorithm.client_fraction"),
+        ({"algorithm": {"name": "one-shot", "digest_epochs": 2}}, "algorithm.digest_epochs"),
+        ({"algorithm": {"name": "one-shot", "bounded": True}}, "algorithm.bounded"),
         ({"release": {"top_k": 2}}, "release.top_k"),
         ({"release": {"num_bias_inputs": 7}}, "release.num_bias_inputs"),
         (
@@ -177,9 +177,9 @@ def test_sinkhorn_accepts_its_settings_on_any_ground_cost(tmp_path):
 
 
 def test_job_must_state_the_bound_if_a_later_row_has_anchored_rounds(tmp_path):
-    scenario = tiny(tmp_path, [{"name": "feddf"}, PLAIN]).model_copy(update={"rounds": None})
+    scenario = tiny(tmp_path, [{"name": "feddf"}, PLAIN]).model_copy(update={"algorithm": None})
     assert [e.plan.algorithm.name for e in scenario.experiments] == ["consensus", "anchored"]
-    with raises(ScenarioError, key="rounds.bounded", code="missing_key"):
+    with raises(ScenarioError, key="algorithm.bounded", code="missing_key"):
         check_bound_choice(scenario)
 
 

@@ -40,10 +40,10 @@ COMMON = {
     "clients.evaluate_student": False,
 }
 MODELS = {"student": MODEL, "teacher": MODEL}
-SYNTHETIC = COMMON | MODELS | {"rounds.count": 2, "rounds.bounded": True}
+SYNTHETIC = COMMON | MODELS | {"algorithm.rounds": 2, "algorithm.bounded": True}
 SYNTHETIC["data"] = {"schema": SCHEMA, "transfer": {"from": "synthetic", "max_samples": 200}}
 PUBLIC = COMMON | MODELS | {"data": {"source": ROWS, "labeled": False, "input_type": "table"}}
-ONE_SHOT = PUBLIC | {"rounds.protocol": "one-shot"}
+ONE_SHOT = PUBLIC | {"algorithm.name": "one-shot"}
 
 
 def accuracy(student) -> float:

@@ -22,7 +22,7 @@ from fedkd.flower.job import JOIN
 from tests.errors import assert_refused, raises
 from tests.flower.apps import ONE_SHOT, ROWS, SCHEMA, SITES, SYNTHETIC, App, accuracy, table
 
-PRIVATE = SYNTHETIC | {"privacy": {"epsilon": 3.0, "delta": 1e-5}, "rounds": None}
+PRIVATE = SYNTHETIC | {"privacy": {"epsilon": 3.0, "delta": 1e-5}, "algorithm": None}
 BUDGET = {"epsilon": 4.0, "delta": 1e-5}
 
 
@@ -107,13 +107,13 @@ def test_noise_does_not_follow_from_the_seed(uses_dp, tmp_path):
 @pytest.mark.parametrize(
     ("own", "changes"),
     [
-        (PRIVATE, {"privacy": None, "rounds.bounded": True}),
+        (PRIVATE, {"privacy": None, "algorithm.bounded": True}),
         (PRIVATE, {"privacy.epsilon": 4.0}),
         (
-            SYNTHETIC | {"privacy.secure_aggregation": True, "rounds.bounded": False},
+            SYNTHETIC | {"privacy.secure_aggregation": True, "algorithm.bounded": False},
             {"privacy.secure_aggregation": False},
         ),
-        (SYNTHETIC, {"rounds.count": 6}),
+        (SYNTHETIC, {"algorithm.rounds": 6}),
         (SYNTHETIC, {"seeds": [1]}),
         (SYNTHETIC, {"student.hidden_sizes": [64]}),
         (SYNTHETIC, {"data.schema": {"fields": SCHEMA["fields"][:1]}}),

@@ -66,7 +66,7 @@ def test_rounds_without_public_data_and_their_reuse(tmp_path):
 
 
 def test_trained_model_estimator_and_network_share_the_rounds(tmp_path):
-    app = App(tmp_path, PUBLIC | {"rounds.count": 2, "rounds.bounded": True})
+    app = App(tmp_path, PUBLIC | {"algorithm.rounds": 2, "algorithm.bounded": True})
     fitted = LogisticRegression().fit(SITES[0][["a", "b"]], SITES[0].label)
     app.change(0, data=None, teacher=fitted, policy=ONE_ROUND)
     app.change(1, teacher=LogisticRegression())
@@ -93,7 +93,8 @@ def test_module_gets_the_students_weights(data, tmp_path):
     student = {"model": module, "max_steps": 40, "learning_rate": 0.05}
     app = App(
         tmp_path,
-        COMMON | {"data": data, "student": student, "rounds.count": 2, "rounds.bounded": True},
+        COMMON
+        | {"data": data, "student": student, "algorithm.rounds": 2, "algorithm.bounded": True},
     )
     result = app.run()
     assert accuracy(result.student) > 0.9 and not failed_clients(result)
@@ -114,7 +115,9 @@ def test_texts(is_public, tmp_path):
     data = {"transfer": {"from": "synthetic", "max_samples": 200}}
     if is_public:
         data = {"source": reviews(9)[["text"]], "labeled": False}
-    result = App(tmp_path, COMMON | {"data": data, "rounds.count": 1}, map(reviews, range(3))).run()
+    result = App(
+        tmp_path, COMMON | {"data": data, "algorithm.rounds": 1}, map(reviews, range(3))
+    ).run()
     assert result.student.predict(["dull slow", "kind warm"]).tolist() == CLASSES
 
 
@@ -127,7 +130,7 @@ def test_factories_read_arrays(tmp_path):
 
     student = {"model": build, "max_steps": 40, "learning_rate": 0.05}
     scenario = COMMON | {"data": {"source": arrays(ROWS), "labeled": False}, "student": student}
-    scenario |= {"rounds.count": 2, "rounds.bounded": True}
+    scenario |= {"algorithm.rounds": 2, "algorithm.bounded": True}
     app = App(tmp_path, scenario, [(arrays(site), site.label) for site in SITES])
     app.change(0, teacher=lambda: build(8))
     result = app.run()
@@ -154,8 +157,8 @@ def test_module_reads_texts(tmp_path):
     scenario = COMMON | {
         "data": data,
         "student": student,
-        "rounds.count": 2,
-        "rounds.bounded": True,
+        "algorithm.rounds": 2,
+        "algorithm.bounded": True,
     }
     result = App(tmp_path, scenario, map(reviews, range(3))).run()
     assert result.student.predict(["dull", "kind"]).tolist() == CLASSES

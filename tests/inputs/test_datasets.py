@@ -23,7 +23,7 @@ from fedkd.models.coverage import check_coverage
 from tests.errors import codes, raises
 
 NAMES = ["cat", "dog", "fox"]
-QUICK = {"method": "cross-entropy", "run.baselines": False, "rounds.protocol": "one-shot"}
+QUICK = {"method": "cross-entropy", "run.baselines": False, "algorithm.name": "one-shot"}
 for role in ("teacher", "student"):
     QUICK |= {f"{role}.max_steps": 40, f"{role}.learning_rate": 0.05}
 

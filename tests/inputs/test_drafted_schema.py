@@ -149,7 +149,7 @@ def test_up_to_a_thousand_frequent_categories_are_distinguished(num_codes, num_l
 
 @pytest.mark.slow
 def test_student_and_its_export_learn_the_gap_between_two_dates():
-    brief = {"data.transfer.max_samples": 1000, "rounds.count": 2, "teacher.max_steps": 30}
+    brief = {"data.transfer.max_samples": 1000, "algorithm.rounds": 2, "teacher.max_steps": 30}
     run = fedkd.run(settings(stays(900)), brief | {"run.threads": 1, "run.baselines": False})
     new = stays(500, seed=1)
     probs = run.student.output_probabilities(new)

@@ -84,7 +84,7 @@ def scenario(tmp_path, private, public, schema=None):
         schema.write(tmp_path / "schema.json")
         data["schema"] = str(tmp_path / "schema.json")
     run = {"output_dir": str(tmp_path), "threads": 1, "baselines": False}
-    tables = {"data": data, "clients": {"count": 2}, "rounds": {"count": 2}, "run": run}
+    tables = {"data": data, "clients": {"count": 2}, "algorithm": {"rounds": 2}, "run": run}
     model = {"model": "mlp", "max_steps": 40}
     return tables | {"method": "cross-entropy", "teacher": model, "student": dict(model)}
 

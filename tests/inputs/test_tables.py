@@ -205,7 +205,7 @@ def test_distill_reads_a_dataframe_with_categories_and_missing_values():
         {"teacher": LogisticRegression(C=100), "clients.evaluate_student": True},
         {
             "teacher.override": [{"clients": [0], **SHORT}],
-            "rounds.count": 2,
+            "algorithm.rounds": 2,
             "method.0.weights": "bias",
         },
     ],

@@ -16,7 +16,7 @@ from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.methods.base import Method
-from fedkd.methods.baselines import CrossEntropy, FedDF, SymmetricKL
+from fedkd.methods.baselines import CrossEntropy, LogitAverage, SymmetricKL
 from fedkd.methods.knot import KNOT
 from fedkd.metrics.scores import compute_scores
 from fedkd.transport.barycenter import barycenter
@@ -139,8 +139,8 @@ def test_logit_gradient_matches_dual_formula_and_finite_differences() -> None:
         (KNOT(objective="sum", ce_weight=0.1), "hybrid"),
         (CrossEntropy(), "onehot"),
         (SymmetricKL(), "onehot"),
-        (FedDF(), "onehot"),
-        (FedDF(temperature=2.0), "onehot"),
+        (LogitAverage(), "onehot"),
+        (LogitAverage(temperature=2.0), "onehot"),
     ],
 )
 @pytest.mark.slow

@@ -19,7 +19,13 @@ from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.losses import knot_loss
 from fedkd.methods import knot
 from fedkd.methods.base import Method, Targets
-from fedkd.methods.baselines import DSFL, CrossEntropy, FedDF, FedMD, SymmetricKL
+from fedkd.methods.baselines import (
+    CrossEntropy,
+    LogitAverage,
+    LogitMatching,
+    SharpenedAverage,
+    SymmetricKL,
+)
 from fedkd.methods.knot import KNOT
 from fedkd.transport.barycenter import barycenter
 from fedkd.transport.ground_cost import LabelSpace
@@ -39,9 +45,9 @@ ALL_METHODS: list[Method] = [
     CrossEntropy(weights="norm", normalize_weights=False),
     SymmetricKL(weights="norm"),
     SymmetricKL(weights="uniform", normalize_weights=False),
-    FedDF(temperature=3.0),
-    FedMD(),
-    DSFL(),
+    LogitAverage(temperature=3.0),
+    LogitMatching(),
+    SharpenedAverage(),
 ]
 
 
@@ -165,7 +171,7 @@ def test_feddf_and_dsfl_targets_match_reference(make_predictions: MakePrediction
     p = reference_probs(predictions)
     product = np.prod(p ** size_weights()[:, None, None], axis=0)
     for temperature in (1.0, 2.0):
-        targets = FedDF(temperature=temperature, weights="size").build_targets(
+        targets = LogitAverage(temperature=temperature, weights="size").build_targets(
             predictions, make_space()
         )
         raised = product ** (1 / temperature)
@@ -173,7 +179,7 @@ def test_feddf_and_dsfl_targets_match_reference(make_predictions: MakePrediction
             targets.probs, raised / raised.sum(axis=1, keepdims=True), rtol=1e-5
         )
     scores = np.exp(np.einsum("t,trc->rc", size_weights(), p) / 0.1)
-    sharp = DSFL(weights="size").build_targets(predictions, make_space()).probs
+    sharp = SharpenedAverage(weights="size").build_targets(predictions, make_space()).probs
     np.testing.assert_allclose(sharp, scores / scores.sum(axis=1, keepdims=True), rtol=1e-5)
 
 
@@ -182,7 +188,7 @@ def test_fedmd_loss_is_the_l1_loss_of_centered_logits(make_predictions: MakePred
     mean = np.einsum("t,trc->rc", size_weights(), np.log(reference_probs(predictions)))
     pair = (x - x.mean(dim=1, keepdim=True) for x in (student_logits(), torch.as_tensor(mean)))
     expected = torch.nn.functional.l1_loss(*(x[indices] for x in pair))
-    assert loss_value(FedMD(weights="size"), predictions, indices) == pytest.approx(
+    assert loss_value(LogitMatching(weights="size"), predictions, indices) == pytest.approx(
         float(expected), rel=1e-5
     )
 
@@ -191,7 +197,7 @@ def test_tempered_cross_entropy_is_scaled_by_the_temperature_squared(
     make_predictions: MakePredictions,
 ) -> None:
     predictions, indices = make_predictions(teacher_probs(), SIZES), [0, 1]
-    method = FedDF(temperature=2.0)
+    method = LogitAverage(temperature=2.0)
     target = method.build_targets(predictions, make_space()).probs[indices].double()
     expected = (
         -(target * torch.log_softmax(student_logits()[indices] / 2, dim=1)).sum(dim=1).mean() * 4

@@ -22,10 +22,10 @@ def specs(*tables: dict[str, Any]) -> list[MethodSpec]:
 def test_registry_lists_all_built_in_methods() -> None:
     assert set(METHODS.built_in()) == {
         "cross-entropy",
-        "ds-fl",
+        "sharpened-average",
         "embedding-distillation",
-        "feddf",
-        "fedmd",
+        "logit-average",
+        "logit-matching",
         "kd",
         "knot",
         "lelp",
@@ -51,7 +51,7 @@ def test_rejects_display_name_reserved_for_baselines(name: str) -> None:
         ),
         ({"name": "cross-entropy"}, "cross-entropy"),
         ({"name": "cross-entropy", "weights": "uniform"}, "cross-entropy/uniform"),
-        ({"name": "feddf"}, "feddf"),
+        ({"name": "logit-average"}, "logit-average"),
         ({"name": "knot", "display_name": "mine"}, "mine"),
     ],
 )
@@ -86,7 +86,7 @@ def test_parse_methods_preserves_order_and_values() -> None:
         ),
         ([{"name": "knot", "objective": "max"}], {"key": "method.0.objective"}),
         ([{"name": "cross-entropy", "relative_reg": 1}], {"key": "method.0.relative_reg"}),
-        ([{"name": "feddf", "temperature": -1}], {"key": "method.0.temperature"}),
+        ([{"name": "logit-average", "temperature": -1}], {"key": "method.0.temperature"}),
         (
             [{"name": "knot", "objective": "mixture", "normalize_weights": False}],
             {"key": "method.0.normalize_weights"},
@@ -96,7 +96,7 @@ def test_parse_methods_preserves_order_and_values() -> None:
             for key, value in (("solver", "geomloss_compat"), ("debias", True), ("reach", 0.5))
         ),
         (
-            [{"name": "ds-fl", "normalize_weights": False}],
+            [{"name": "sharpened-average", "normalize_weights": False}],
             {"key": "method.0.normalize_weights"},
         ),
         ([{"name": "knot"}, {"name": "knot", "relative_reg": 0.1}], {"key": "method.1"}),

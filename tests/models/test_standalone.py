@@ -113,7 +113,7 @@ def test_only_the_last_rounds_student_is_saved_with_its_sentence_encoder(tiny_be
         },
         "clients": {"count": 2, "evaluate_student": True},
         "method": [{"name": "cross-entropy"}],
-        "rounds": {"count": 2},
+        "algorithm": {"rounds": 2},
         "run": {"output_dir": str(tmp_path), "baselines": False},
     }
     fedkd.run(scenario | {"teacher": model, "student": model})

@@ -215,6 +215,6 @@ def test_deployed_client_reviews_the_statistic_and_stays_in_budget(tmp_path, dec
 
 @pytest.mark.slow
 def test_statistic_is_collected_once_in_a_secure_run_with_rounds(tmp_path):
-    run = simulate(tmp_path, {"rounds": {"count": 2}}, secure_aggregation=True)
+    run = simulate(tmp_path, {"algorithm": {"rounds": 2}}, secure_aggregation=True)
     assert total(run)["classes"].tolist() == true_counts(run).tolist()
     assert sum(entry["kind"] == "label_counts" for entry in run.records("ledger")) == 3

@@ -58,7 +58,7 @@ SHAREABLE = [
 BRIEF = {
     "data.transfer.max_samples": 300,
     "run.baselines": False,
-    "rounds.count": 1,
+    "algorithm.rounds": 1,
     "student.epochs": 1,
 }
 
@@ -154,7 +154,7 @@ def test_failing_client_is_quoted_in_the_terminal_only(tmp_path, monkeypatch):
         raise DataError("Cannot read $value.", key="data.source", value="Mrs Quillfeather")
 
     monkeypatch.setattr(ClassifierClient, "train", fail)
-    changes = {"rounds.protocol": "one-shot"}
+    changes = {"algorithm.name": "one-shot"}
     with pytest.raises(QuorumError, match="Quillfeather"):
         run_scenario(tables(private_directory(tmp_path), **changes))
     assert not leaks(tmp_path, ["events.jsonl", "wire.jsonl"])

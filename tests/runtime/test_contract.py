@@ -21,7 +21,7 @@ from tests.topics.small_run import small_topics, small_word_queries
 
 WITHOUT_RAY = ["ledger", "masked", "resumed", "bound"]
 ONE_METHOD = {"method": [{"name": "cross-entropy"}]}
-TWO_ROUNDS = {"rounds": {"count": 2}}
+TWO_ROUNDS = {"algorithm": {"rounds": 2}}
 PLAIN_MEAN = ONE_METHOD | {"aggregation": {"prior_correction": "none", "instance_weights": "none"}}
 HIDDEN = {"model": "bow", "hidden_size": 16, "epochs": 2}
 LELP = {"name": "lelp", "objective": "decoupled", "splitter": "pca", "num_subclasses": 2}

@@ -117,7 +117,7 @@ def test_mistakes_of_the_server_function_are_named(teach, lesson, kind, fields):
 @pytest.mark.parametrize(
     ("changes", "key", "code"),
     [
-        ({"rounds.count": 2}, "rounds", "unused_key"),
+        ({"algorithm.rounds": 2}, "rounds", "unused_key"),
         ({"aggregation.robust": "median"}, "aggregation", "unused_key"),
         ({"method": [{"name": "kd", "weights": "norm"}]}, "method.0.weights", "unused_key"),
         ({"method": "lelp"}, "method.0.name", "conflict"),

@@ -223,7 +223,7 @@ def test_client_in_an_earlier_exact_sum_is_named_but_never_left_out(root):
 @pytest.mark.usefixtures("client_without_steps")
 def test_client_that_describes_no_steps_cannot_prevent_a_student(tmp_path):
     root = deploy(tmp_path, CONSENT)
-    run = run_job(root, submit(root, *SMALL, SECURE, "rounds.count=2"))
+    run = run_job(root, submit(root, *SMALL, SECURE, "algorithm.rounds=2"))
     assert run.done and events(run, code="declined_steps", clients=["d"])
 
 
@@ -426,7 +426,7 @@ def test_job_names_only_a_module_factory_that_is_registered(root, monkeypatch):
     scenario = SCENARIO.replace('algorithm.name = "add"', 'method = [{ name = "cross-entropy" }]')
     (root / "server/scenario.toml").write_text(scenario)
     settings = ("student.model=module", "student.max_steps=5", "data.transfer.max_samples=100")
-    settings += ("rounds.protocol=one-shot", "clients.evaluate_student=false")
+    settings += ("algorithm.name=one-shot", "clients.evaluate_student=false")
     with raises(ScenarioError, code="unknown_name"):
         submit(root, *settings, "student.factory=torch.nn:Identity")
     fedkd.register(lambda num_features: nn.Linear(num_features, 2), "net")

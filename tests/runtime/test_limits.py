@@ -24,11 +24,11 @@ from tests.system.small import run
 from tests.topics.small_run import small_topics, small_word_queries
 
 LELP = {"name": "lelp", "splitter": "pca", "objective": "joint", "temperature": 1}
-CONSENSUS = {"protocol": "consensus", "count": 3}
+CONSENSUS = {"name": "consensus", "rounds": 3}
 VOTES = {
     "privacy.epsilon": 1,
     "privacy.statistics_only": False,
-    "rounds.count": 2,
+    "algorithm.rounds": 2,
     "student.epochs": 2,
     "run.baselines": False,
 }
@@ -42,16 +42,16 @@ CASES = {
             "override": [{"clients": [0], "allow": ["defaults", "-anchored_rounds", "-validation"]}]
         }
     },
-    "consensus": {"rounds": CONSENSUS},
+    "consensus": {"algorithm": CONSENSUS},
     "lelp": {"method": [LELP]},
     "only-predictions": {"privacy": {"override": [{"clients": [0], "allow": ["predictions"]}]}},
     "one-shot": {
-        "rounds": {"protocol": "one-shot"},
+        "algorithm": {"name": "one-shot"},
         "method": [LELP | {"weights": "bias"}, {"name": "knot", "weights": "bias"}],
     },
 }
 CONSENT = "allow = ['defaults', 'exact_statistics', 'anchored_rounds', 'validation']\n"
-JOB = "rounds.count=2", "clients.evaluate_student=false"
+JOB = "algorithm.rounds=2", "clients.evaluate_student=false"
 # The statistics, three validations, and 400 queries for an independent and two anchored teachers.
 JOB_QUERIES = 1 + 3 + 3 * 400
 
@@ -66,7 +66,7 @@ def demanded(scenario) -> dict[str, int]:
 
 
 def test_every_round_counts(tmp_path):
-    assert demanded(skewed(tmp_path, rounds={"count": 5}))["max_queries"] == 1 + 6 + 5 * 300
+    assert demanded(skewed(tmp_path, algorithm={"rounds": 5}))["max_queries"] == 1 + 6 + 5 * 300
 
 
 @pytest.mark.parametrize("case", CASES)
@@ -102,7 +102,7 @@ def voting(out, privacy):
     [
         (voting, {}),
         (small_topics, {"allow": ["predictions", "word_counts"]}),
-        (partial(small_topics, rounds={"count": 2}), {}),
+        (partial(small_topics, algorithm={"rounds": 2}), {}),
         (small_word_queries, {}),
         (partial(small_word_queries, clients={"count": 3}), SECURE),
     ],
@@ -160,7 +160,7 @@ def test_client_that_allows_only_predictions_takes_part_and_sends_nothing_else(t
     root = hospitals.deploy(tmp_path, CONSENT)
     client = root / "clients/a"
     set_policy(client, "allow = ['predictions']\nmax_queries = 400")
-    run_job(root, submit(root, "rounds.count=2"))
+    run_job(root, submit(root, "algorithm.rounds=2"))
     entries = [e for e in read_ledger(client / "state/ledger.jsonl") if e["row_range"]]
     assert {(e["kind"], *e["arrays"]) for e in entries} == {("probabilities", "probs")}
 

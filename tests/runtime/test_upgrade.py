@@ -34,7 +34,7 @@ def test_old_job_keeps_counting_and_blocks_no_new_one(tmp_path):
         allow("exact_statistics", "student_evaluation", "anchored_rounds", "validation"),
     )
     client = root / "clients/a"
-    old = submit(root, "rounds.count=2")
+    old = submit(root, "algorithm.rounds=2")
     approve(client, old)
     folder = client / "state" / old.id / "0"
     downgrade_config(folder)
@@ -50,7 +50,7 @@ def test_old_job_keeps_counting_and_blocks_no_new_one(tmp_path):
     # It would no longer hold out samples, and the difference of two replies would expose them.
     assert_refused(ask_statistic(root, old, "a"), PolicyError)
     check_client(client)
-    new = submit(root, "rounds.count=2")
+    new = submit(root, "algorithm.rounds=2")
     assert anchoring_clients(run_job(root, new)) == set(hospitals.NAMES)
     upgraded, fresh = (open_budget(root / "clients" / name / "state", "").ledger for name in "ab")
     assert upgraded.samples_released == fresh.samples_released + 1
@@ -74,7 +74,7 @@ def test_old_job_cannot_be_approved_again(tmp_path):
     """Its rounds have other steps now, which would spend their share of the budget again."""
     root = hospitals.deploy(tmp_path, "epsilon = 20\n" + allow("votes"))
     client = root / "clients/a"
-    job = submit(root, "privacy.epsilon=4", "rounds.count=2")
+    job = submit(root, "privacy.epsilon=4", "algorithm.rounds=2")
     approve(client, job)
     (client / "state" / job.id / "0/policy.toml").write_text("allow_instance_weights = true")
     with raises(DeployError, code="outdated_job"):

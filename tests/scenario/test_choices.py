@@ -47,7 +47,7 @@ def test_copy_with_other_settings_gets_its_own_plan():
 def test_writing_out_the_choices_changes_nothing(tmp_path):
     default = hospitals(tmp_path, **UNSET, **{"teacher.epochs": None})
     explicit = hospitals(tmp_path, **choices(default), **{"teacher.epochs": None})
-    assert choices(default)["rounds.protocol"] == "anchored"
+    assert choices(default)["algorithm.name"] == "anchored"
     assert not explicit.plan.choices
     assert explicit.config_hash == default.config_hash
 
@@ -60,20 +60,20 @@ def test_writing_out_the_choices_changes_nothing(tmp_path):
         ({"privacy.secure_aggregation": True}, 5, 1),
         ({"aggregation.max_client_weight": 0.9}, 5, 1),
         ({"aggregation.instance_weights": "open-set"}, 5, 1),
-        ({"rounds.count": 1}, 1, 1),
+        ({"algorithm.rounds": 1}, 1, 1),
         ({"aggregation.robust": "median"}, 5, 1),
         ({"method": [{"name": "knot", "weights": "bias"}]}, 5, 1),
         ({"method": [{"name": "knot"}, {"name": "kd", "weights": "uniform"}]}, 5, 1),
-        ({"rounds.protocol": "one-shot"}, None, 1),
+        ({"algorithm.name": "one-shot"}, None, 1),
         ({"privacy.epsilon": 3}, None, 1),
         ({"method": [{"name": "fedmd"}]}, None, 5),
-        ({"method": [{"name": "fedmd"}], "rounds.count": 3}, None, 3),
+        ({"method": [{"name": "fedmd"}], "algorithm.rounds": 3}, None, 3),
     ],
 )
 def test_plan_chooses_the_rounds(tmp_path, changes, validated, on_consensus):
     plan = hospitals(tmp_path, **changes).plan
     count = plan.algorithm.rounds.count if plan.algorithm.name == "anchored" else None
-    assert (count, plan.rounds.count) == (
+    assert (count, plan.teacher_rounds.count) == (
         validated,
         on_consensus,
     )
@@ -82,7 +82,7 @@ def test_plan_chooses_the_rounds(tmp_path, changes, validated, on_consensus):
 @pytest.mark.parametrize(
     ("changes", "key"),
     [
-        ({"rounds.protocol": "one-shot", "rounds.count": 3}, "rounds.count"),
+        ({"algorithm.name": "one-shot", "algorithm.rounds": 3}, "algorithm.rounds"),
         ({"data.transfer.use_as_teacher": True}, "data.transfer.use_as_teacher"),
         ({"method": [{"name": "knot", "calibration": "full"}]}, "method.0.calibration"),
     ],
@@ -129,8 +129,8 @@ def test_unsuitable_generator_is_refused(tmp_path, name, changes):
         ({"teacher": {"model": "predictions", "path": "a.csv"}}, {"teacher.model"}),
         ({"method": [{"name": "lelp", "splitter": "oracle"}]}, {"method.0.splitter"}),
         (
-            {"privacy": {"epsilon": 3}, "rounds": {"count": 2, "protocol": "consensus"}},
-            {"rounds.count", "privacy.epsilon"},
+            {"privacy": {"epsilon": 3}, "algorithm": {"rounds": 2, "name": "consensus"}},
+            {"algorithm.rounds", "privacy.epsilon"},
         ),
         ({"privacy": {"epsilon": 3, "unit": "client"}}, {"privacy.unit"}),
         (

@@ -60,8 +60,8 @@ def test_settings_that_change_results_change_the_hash():
         {"teacher": {"override": [{"clients": [1], "epochs": 2}]}},
         {"method": [{"name": "knot", "weights": "bias"}]},
         {"privacy": {"mechanism": {"name": "dp-sgd"}}},
-        {"rounds": {"clients_per_round": 1}},
-        {"rounds": {"client_fraction": 1.0}},
+        {"algorithm": {"clients_per_round": 1}},
+        {"algorithm": {"client_fraction": 1.0}},
     ]
     assert len(set(map(hash_of, changes))) == len(changes)
 

@@ -22,8 +22,15 @@ from tests.errors import raises
 
 pytestmark = pytest.mark.usefixtures("hard_labels")
 
-MEAN_METHODS = ["knot", "kd", "cross-entropy", "ds-fl"]
-ALL_METHODS = [*MEAN_METHODS, "feddf", "fedmd", "symmetric-kl", "lelp", "embedding-distillation"]
+MEAN_METHODS = ["knot", "kd", "cross-entropy", "sharpened-average"]
+ALL_METHODS = [
+    *MEAN_METHODS,
+    "logit-average",
+    "logit-matching",
+    "symmetric-kl",
+    "lelp",
+    "embedding-distillation",
+]
 
 
 def knot(**settings):
@@ -31,7 +38,7 @@ def knot(**settings):
 
 
 def rounds(**settings):
-    return {f"rounds.{key}": value for key, value in {"count": 2, **settings}.items()}
+    return {f"algorithm.{key}": value for key, value in {"count": 2, **settings}.items()}
 
 
 def first_client(**settings):
@@ -42,7 +49,7 @@ MAIN = {
     **{name: {"privacy.mechanism.name": name} for name in ("dp-sgd", "pate", "hard-labels")},
     "prototypes": {"privacy.mechanism.name": "gaussian"},
     "secure": {"privacy.secure_aggregation": True},
-    "rounds": rounds(),
+    "algorithm": rounds(),
     "median": {"aggregation.robust": "median"},
     "cap": {"aggregation.max_client_weight": 0.3},
     "server": {"server.source": "labeled.csv"},
@@ -63,7 +70,7 @@ OPTIONS = {
     "knot-sum": knot(objective="sum"),
     "unnormalized": {"method": [{"name": "cross-entropy", "normalize_weights": False}]},
     "bias-weights": knot(weights="bias"),
-    "one-shot": {"rounds.protocol": "one-shot"},
+    "one-shot": {"algorithm.name": "one-shot"},
     "oracle": {"method": [{"name": "lelp", "splitter": "oracle"}]},
     "lelp-second": {"method": [{"name": "knot"}, {"name": "lelp"}]},
     "two-weights": {"method": [{"name": "knot"}, {"name": "kd", "weights": "uniform"}]},
@@ -124,10 +131,10 @@ OPTIONS = {
     "images": {"data.input_type": "image"},
     "encoder": {role: {"model": "encoder", "name": "a/b"} for role in ("teacher", "student")},
     "generator": {"data.transfer.generator": "text"},
-    "anchored": {"rounds.protocol": "anchored"},
+    "anchored": {"algorithm.name": "anchored"},
     "consensus": rounds(protocol="consensus"),
-    "votes": {"rounds.protocol": "votes"},
-    "bounded": {"rounds.bounded": True},
+    "votes": {"algorithm.name": "votes"},
+    "bounded": {"algorithm.bounded": True},
     "top-k": {"release.encoding": "top-k"},
     "statistics-only": {"privacy.statistics_only": True},
     "teachers": {"privacy.statistics_only": False},
@@ -140,12 +147,12 @@ OPTIONS = {
     "sweep": {"sweep.grid": {"privacy.epsilon": [1, 2]}},
 }
 MECHANISM, SECURE = "privacy.mechanism", "privacy.secure_aggregation"
-METHOD, PATIENCE = "method.0.name", "rounds.patience"
+METHOD, PATIENCE = "method.0.name", "algorithm.patience"
 # The blamed keys, once per reason. Pairs of MAIN and with methods that are not listed must work.
 EXPECTED = {
     # Methods
-    "feddf secure": [SECURE],
-    "fedmd secure": [SECURE],
+    "logit-average secure": [SECURE],
+    "logit-matching secure": [SECURE],
     "symmetric-kl secure": [SECURE],
     "symmetric-kl median": ["aggregation.robust"],
     "knot-sum secure": [SECURE],
@@ -185,8 +192,8 @@ EXPECTED = {
     "backdoor synthetic encoder": ["adversary.0.trigger"],
     "secure one-round": [],
     "secure slices": [],
-    "secure fraction": ["rounds.client_fraction"],
-    "secure one-sampled": ["rounds.clients_per_round"],
+    "secure fraction": ["algorithm.client_fraction"],
+    "secure one-sampled": ["algorithm.clients_per_round"],
     "secure patience server": [],
     "secure consensus declines": ["privacy.override.0.allow"],
     "secure consensus file-teacher": ["teacher.model"],
@@ -204,7 +211,7 @@ EXPECTED = {
     "pate bias-weights": [MECHANISM],
     "dp-sgd bias-weights": [],
     "dp-sgd file-teacher": [MECHANISM],
-    "prototypes rounds": ["rounds.count"],
+    "prototypes rounds": ["algorithm.rounds"],
     "prototypes median": ["aggregation.robust"],
     "prototypes cap": ["aggregation.max_client_weight"],
     "prototypes bias-weights": [MECHANISM],
@@ -213,7 +220,7 @@ EXPECTED = {
     "prototypes pretraining": ["server.pretrain_teachers"],
     "prototypes one-pate": ["privacy.override"],
     "exact-sums secure": [],
-    "exact-sums rounds": ["rounds.count"],
+    "exact-sums rounds": ["algorithm.rounds"],
     "exact-sums lelp": ["privacy.statistics"],
     "exact-sums dp-sgd": [MECHANISM],
     "one-prototypes": ["privacy.override"],
@@ -221,12 +228,11 @@ EXPECTED = {
     **{f"anchored {name}": [] for name in ("secure", "fraction", "median", "lelp", "deployed")},
     "anchored top-k": [],
     **{
-        f"anchored {name}": ["rounds.protocol"]
-        for name in ("dp-sgd", "server", "slices", "sklearn")
+        f"anchored {name}": ["algorithm.name"] for name in ("dp-sgd", "server", "slices", "sklearn")
     },
-    "anchored synthetic statistics-only": ["rounds.protocol"],
-    "anchored bounded secure": ["rounds.bounded"],
-    "consensus bounded": ["rounds.bounded"],
+    "anchored synthetic statistics-only": ["algorithm.name"],
+    "anchored bounded secure": ["algorithm.bounded"],
+    "consensus bounded": ["algorithm.bounded"],
     # Rounds and the server's data
     "consensus subclasses": ["teacher.num_subclasses"],
     "pretraining subclasses": ["teacher.num_subclasses"],
@@ -235,7 +241,7 @@ EXPECTED = {
     "shifts unlabeled": ["clients.label_shifts"],
     "pretraining saved-model": ["server.pretrain_teachers"],
     "consensus fraction quorum": ["clients.quorum"],
-    "slices server": ["rounds.samples_per_round"],
+    "slices server": ["algorithm.samples_per_round"],
     "patience": [PATIENCE],
     "evaluate transformer": ["student.model"],
     "evaluate transformer checkpoint": [],
@@ -275,7 +281,7 @@ EXPECTED = {
     "topics synthetic": ["data.transfer.from"],
     "word-answers": ["privacy.statistics.0.name"],
     **{f"words {name}": [] for name in ("secure", "synthetic", "lda", "deployed")},
-    "words rounds": ["rounds.count"],
+    "words rounds": ["algorithm.rounds"],
     "words dense": ["topics.upload"],
     "words cap": ["aggregation.max_client_weight"],
     "words synthetic public-fraction": ["topics.public_fraction"],
@@ -296,22 +302,29 @@ EXPECTED = {
     "synthetic encoder epsilon": [],
     **{
         f"synthetic table epsilon {name}": []
-        for name in ("rounds", "teachers", "lelp", "lelp secure", "feddf secure", "sklearn-teacher")
+        for name in (
+            "rounds",
+            "teachers",
+            "lelp",
+            "lelp secure",
+            "logit-average secure",
+            "sklearn-teacher",
+        )
     },
     **{
-        f"synthetic table epsilon {name}": ["rounds.protocol"]
+        f"synthetic table epsilon {name}": ["algorithm.name"]
         for name in (
             "teachers server",
             "slices",
             "fraction",
         )
     },
-    "synthetic table epsilon consensus": ["rounds.count"],
+    "synthetic table epsilon consensus": ["algorithm.rounds"],
     "epsilon teachers": [],
-    "votes": ["rounds.protocol"],
+    "votes": ["algorithm.name"],
     "synthetic table epsilon teachers sklearn": [],
     "synthetic table epsilon teachers sklearn-teacher": [],
-    "synthetic table epsilon bounded secure": ["rounds.bounded"],
+    "synthetic table epsilon bounded secure": ["algorithm.bounded"],
     "prototypes teachers": ["privacy.statistics_only"],
     "synthetic statistics-only lelp": ["privacy.statistics_only"],
     "synthetic dp-sgd": [],
@@ -406,7 +419,7 @@ def test_every_entry_point_reports_all_conflicts_before_any_work(tmp_path, monke
     scenario = build("secure median fraction pate")
     expected = {
         "aggregation.robust": "median",
-        "rounds.client_fraction": 0.5,
+        "algorithm.client_fraction": 0.5,
         "privacy.mechanism": "pate",
     }
     for entry_point in (make_plan, run_scenario, lambda s: check_deployable(s, list("abcdef"))):

@@ -68,6 +68,6 @@ def test_cell_agrees_with_the_compatibility_check(setting: str, method: str, cel
     published_rounds = {"protocol": "consensus", "count": 2}
     if cell == "loss only":
         with pytest.raises(ScenarioError):
-            check(method, origin, privacy, rounds=published_rounds)
-    elif method in ("fedmd", "feddf"):
-        check(method, origin, privacy, rounds=published_rounds)
+            check(method, origin, privacy, algorithm=published_rounds)
+    elif method in ("logit-matching", "logit-average"):
+        check(method, origin, privacy, algorithm=published_rounds)

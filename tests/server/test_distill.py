@@ -20,7 +20,7 @@ def test_untrained_student_triggers_warning(
     # With a tiny learning rate, the teachers' predictions carry no information.
     teacher = {"model": "bow", "epochs": 4, "learning_rate": learning_rate}
     method = {"name": "cross-entropy", "aggregation": {"instance_weights": "none"}}
-    folder = run(small(tmp_path, teacher=teacher, method=[method], rounds={"protocol": "one-shot"}))
+    folder = run(small(tmp_path, teacher=teacher, method=[method], algorithm={"name": "one-shot"}))
     assert codes(run_warnings([folder])).count("student_untrained") == (not learns)
 
 

@@ -33,7 +33,7 @@ from tests.cache.tiny import tiny, write_data
 
 pytestmark = pytest.mark.usefixtures("blank_charts")
 SITES = {"data.domain_column": "site", "clients.partition.by": "domain"}
-TWO_FOLDS = SITES | {"data.cv": 2, "rounds.count": 1, "teacher.max_steps": 2}
+TWO_FOLDS = SITES | {"data.cv": 2, "algorithm.rounds": 1, "teacher.max_steps": 2}
 
 
 def split(scenario):
@@ -154,7 +154,7 @@ def test_scores_are_those_of_the_students_that_did_not_see_the_rows(tmp_path, mo
 
 def test_card_says_that_the_folds_ran_another_protocol(tmp_path):
     write_data(tmp_path / "data.csv", size=399)  # Only one fold has enough for validation.
-    changes = {"rounds.count": 2, "run.baselines": False}
+    changes = {"algorithm.rounds": 2, "run.baselines": False}
     result = run_scenario(tiny(tmp_path, TWO_FOLDS, changes))
     (warning,) = (text for text in result.warnings if "of the folds" in text)
     assert warning in (result.seeds[0].root / "student" / "README.md").read_text()
@@ -162,7 +162,7 @@ def test_card_says_that_the_folds_ran_another_protocol(tmp_path):
 
 def test_run_is_one_shot_if_its_folds_are_too_small_to_validate(tmp_path):
     write_data(tmp_path / "data.csv", size=240)
-    scenario = tiny(tmp_path, TWO_FOLDS, {"rounds.count": 2, "run.baselines": False})
+    scenario = tiny(tmp_path, TWO_FOLDS, {"algorithm.rounds": 2, "run.baselines": False})
     assert "too_little_validation" in [warning.code for warning in fedkd.plan(scenario).warnings]
     result = read_result(run_scenario(scenario).seeds[0])
     assert result.algorithm == "one-shot"
@@ -207,7 +207,7 @@ def test_student_learns_from_all_rows_with_the_folds_selection(best, secure, tmp
     select = cross_validation.select_round
     chosen = {"best": best, "scales": [0.25, 1.25]}
     monkeypatch.setattr(cross_validation, "select_round", lambda f: replace(select(f), **chosen))
-    changes = {"rounds.count": 3, "run.baselines": False, "privacy.secure_aggregation": secure}
+    changes = {"algorithm.rounds": 3, "run.baselines": False, "privacy.secure_aggregation": secure}
     (run,) = run_scenario(tiny(tmp_path, TWO_FOLDS, changes)).seeds
 
     clients = [load_client(run.client(index)) for index in range(3)]
@@ -233,7 +233,7 @@ def test_mean_baseline_predicts_the_mean_of_the_other_folds(tmp_path):
 def test_every_experiment_and_baseline_is_cross_validated(tmp_path):
     changes = {
         "data.cv": 2,
-        "rounds": {"protocol": "consensus", "count": 2},
+        "algorithm": {"name": "consensus", "rounds": 2},
         "method": [{"name": "cross-entropy"}, {"name": "kd"}],
         "baseline": [
             {"name": "local-only"},

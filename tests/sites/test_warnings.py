@@ -63,7 +63,7 @@ def test_fit_without_baselines_names_the_site_without_events(tmp_path):
         name: pd.DataFrame({"x": rng.normal(size=300), "ill": rng.random(300) < rate})
         for name, rate in {"spa": 0, "clinic": 0.4, "hospice": 0.8}.items()
     }
-    overrides = {"run.baselines": False, "run.output_dir": str(tmp_path), "rounds.count": 1}
+    overrides = {"run.baselines": False, "run.output_dir": str(tmp_path), "algorithm.rounds": 1}
     overrides |= {"data.transfer.max_samples": 100, "student.max_steps": 5, "teacher.max_steps": 5}
     result = fedkd.fit(sites, "ill", overrides=overrides)
     (warning,) = (w for w in result.warnings if getattr(w, "code", "") == "site_calibration")

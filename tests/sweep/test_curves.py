@@ -37,9 +37,9 @@ def scenario(tmp_path):
         "data": data | {"transfer": {"max_samples": 100}},
         "clients": {"count": 2},
         "student": {"hidden_sizes": [], "epochs": 2},
-        "method": ["cross-entropy", "feddf"],
+        "method": ["cross-entropy", "logit-average"],
         "baseline": [{"name": "dp-fedavg", "num_rounds": 3, "learning_rate": 0.3}],
-        "rounds": {"protocol": "one-shot"},
+        "algorithm": {"name": "one-shot"},
         "run": {"output_dir": tmp_path},
     }
 
@@ -54,8 +54,8 @@ def test_sweep_over_epsilon_tabulates_each_run_at_its_own_epsilon(scenario):
     )
     for epsilon, entry in zip((0.5, 2.0), results.trials, strict=False):
         seeds = [read_result(folder) for folder in entry.trial.folders]
-        assert all(list(seed.methods) == ["cross-entropy", "feddf"] for seed in seeds)
-        for model in ("cross-entropy", "feddf", "statistics-alone", "dp-fedavg"):
+        assert all(list(seed.methods) == ["cross-entropy", "logit-average"] for seed in seeds)
+        for model in ("cross-entropy", "logit-average", "statistics-alone", "dp-fedavg"):
             rows = [(s.baselines | s.methods).get(model, s.methods["cross-entropy"]) for s in seeds]
             values = [row["accuracy"] for row in rows]
             point = table.loc[model, epsilon]
@@ -65,7 +65,7 @@ def test_sweep_over_epsilon_tabulates_each_run_at_its_own_epsilon(scenario):
         costs = fedkd.run(entry.trial.scenario).metrics.epsilon
         assert costs[["cross-entropy", "dp-fedavg"]].tolist() == pytest.approx([epsilon] * 2, 1e-3)
         assert costs["centralized"] == math.inf
-    assert table.loc["feddf", math.inf].has_teachers
+    assert table.loc["logit-average", math.inf].has_teachers
     assert ("centralized", math.inf) in table.index
     assert all((results.folder / f"privacy-utility.{kind}").is_file() for kind in ("png", "pdf"))
 
@@ -79,20 +79,23 @@ def test_budgets_with_teachers_get_another_run_for_the_statistics_alone(scenario
     alone = [run.methods["cross-entropy"]["accuracy"] for run in runs if not run.has_teachers]
     table = results.table.set_index(["model", "epsilon"])
     assert table.loc["statistics-alone", "mean"].to_dict() == dict(zip((1, 8), alone, strict=True))
-    assert table.loc[("feddf", 8), "mean"] == runs[1].methods["feddf"]["accuracy"]
+    assert table.loc[("logit-average", 8), "mean"] == runs[1].methods["logit-average"]["accuracy"]
 
 
 @pytest.mark.slow
 def test_votes_are_one_curve_and_methods_are_compared_on_dp_teachers(scenario):
-    changes = {"seeds": [0], "rounds": {"protocol": "votes", "count": 2}}
+    changes = {"seeds": [0], "algorithm": {"name": "votes", "rounds": 2}}
     changes |= {"teacher.hidden_sizes": [], "privacy.epsilon": 8}
     results = fedkd.sweep(scenario, {"privacy.epsilon": [4, 8]}, changes)
     scores = results.table.query("epsilon == 8").set_index("model")["mean"]
     others = {"private-votes", "statistics-alone", "dp-fedavg"}
-    assert set(scores.index) == {"cross-entropy", "feddf"} | others
+    assert set(scores.index) == {"cross-entropy", "logit-average"} | others
     trials = (entry.trial for entry in results.trials)
     *_, taught = (t for t in trials if t.scenario.plan.privacy.mechanism.name == "dp-sgd")
-    assert scores["feddf"] == read_result(taught.folders[0]).methods["feddf"]["accuracy"]
+    assert (
+        scores["logit-average"]
+        == read_result(taught.folders[0]).methods["logit-average"]["accuracy"]
+    )
 
 
 def test_statistics_alone_get_the_whole_budget_and_the_same_trust():
@@ -134,7 +137,7 @@ def test_python_sweep_warns_of_a_failed_trial_and_prints_the_others(tmp_path, mo
     results = replace(results, trials=(results.trials[0], failed))
     monkeypatch.setattr("fedkd.app.sweep.api.run_sweep", lambda plan: results)
     with pytest.warns(RuntimeWarning, match="the cause"):
-        fedkd.sweep("quickstart", {"rounds.count": [1, 2]}, {"run.output_dir": tmp_path})
+        fedkd.sweep("quickstart", {"algorithm.rounds": [1, 2]}, {"run.output_dir": tmp_path})
     assert "0.875" in repr(results) and len(repr(results)) < 1000
 
 

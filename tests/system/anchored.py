@@ -39,7 +39,7 @@ def skewed(out: Path, **changes: Any) -> Scenario:
         "teacher": FAST,
         "student": FAST,
         "method": [{"name": "cross-entropy"}],
-        "rounds": {"count": 2},
+        "algorithm": {"rounds": 2},
         "run": {"output_dir": str(out), "max_retries": 0},
     }
     return parse_scenario(values | changes)

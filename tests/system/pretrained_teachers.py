@@ -115,7 +115,7 @@ class FiveClients:
                 "teacher": {"model": "bow", "override": override},
                 "student": {"model": "bow"},
                 "method": [{"name": "cross-entropy"}],
-                "rounds": {"bounded": True},  # A job must state it.
+                "algorithm": {"bounded": True},  # A job must state it.
                 "run": {"output_dir": str(self.folder / backend), "backend": backend},
             }
         )

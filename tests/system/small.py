@@ -68,7 +68,7 @@ def small(out: Path, *, public: bool = False, chunk_size: int = 500, **changes: 
     if public:
         rounds = changes.get("rounds", {})
         protocol = "consensus" if rounds and rounds.get("count") != 1 else "one-shot"
-        changes["rounds"] = {"protocol": protocol} | rounds
+        changes["algorithm"] = {"name": protocol} | rounds
         if "one-shot" in (protocol, rounds.get("protocol")):  # Then one run serves both methods.
             values["method"].append({"name": "cross-entropy"})
     return parse_scenario(values | changes)
@@ -76,7 +76,7 @@ def small(out: Path, *, public: bool = False, chunk_size: int = 500, **changes: 
 
 def brief(out: Path, **changes: Any) -> Scenario:
     """Return ``small`` with two short anchored rounds, for tests that compare several runs."""
-    return small(out, **{"teacher": BRIEF_TEACHER, "rounds": {"count": 2}} | changes)
+    return small(out, **{"teacher": BRIEF_TEACHER, "algorithm": {"rounds": 2}} | changes)
 
 
 def run(

@@ -37,7 +37,7 @@ def test_colluding_clients_are_flagged_and_robust_aggregation_improves_accuracy(
         teacher={"model": "bow"},
         student={"model": "bow"},
         adversary=[{"clients": ["client-1", 4], "kind": "collude"}],
-        rounds={"protocol": "one-shot"},
+        algorithm={"name": "one-shot"},
         method=[
             {"name": "cross-entropy"},
             {"name": "cross-entropy", "aggregation": {"robust": "agreement"}},

@@ -38,7 +38,7 @@ def rated(folder, method, **tables):
         "labels": {"geometry": "ordinal"},
         "clients": UNEQUAL,
         "method": [{"name": "knot", **method}],
-        "rounds": {"count": 3},
+        "algorithm": {"rounds": 3},
     }
     return skewed(folder, **(defaults | tables))
 

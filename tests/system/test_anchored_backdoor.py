@@ -34,7 +34,7 @@ def test_backdoor_succeeds_only_without_the_bound(tmp_path, bounded, declines):
         clients={"count": 10, "partition": {"by": "domain"}},
         teacher={"model": "bow"},
         student={"model": "bow"},
-        rounds={"count": 2, "bounded": bounded},
+        algorithm={"rounds": 2, "bounded": bounded},
         adversary=[{"clients": [0], "kind": "backdoor", "trigger": TRIGGER}],
         privacy={
             "override": [

@@ -53,7 +53,7 @@ def scores(folder, name):
     ("changes", "count", "chosen"),
     [
         ({"teacher": TREES}, 5, set()),
-        ({"teacher": NEIGHBORS}, 1, {"rounds.count"}),
+        ({"teacher": NEIGHBORS}, 1, {"algorithm.rounds"}),
         ({"teacher": TREES, "student": TREES}, None, {"teachers"}),
         ({"teacher": TREES | {"override": [NEIGHBORS | {"clients": [0]}]}}, 5, {"some teachers"}),
     ],
@@ -63,14 +63,14 @@ def test_plan_says_which_estimators_predict_once(tmp_path, checkerboard, changes
     plan = federation(tmp_path, checkerboard, **changes).plan
     assert (plan.student_rounds and plan.student_rounds.count) == count
     keys = {choice.key for choice in plan.choices}
-    assert keys & {"rounds.count", "teachers", "some teachers"} == chosen
+    assert keys & {"algorithm.rounds", "teachers", "some teachers"} == chosen
 
 
 def test_boosted_trees_improve_the_student_beside_an_estimator_without_rounds(
     tmp_path, checkerboard
 ):
     teacher = TREES | {"override": [NEIGHBORS | {"clients": [0], "params": {}}]}
-    folder = run(federation(tmp_path, checkerboard, teacher=teacher, rounds={"count": 3}))
+    folder = run(federation(tmp_path, checkerboard, teacher=teacher, algorithm={"rounds": 3}))
     assert events(folder, code="rounds_declined", clients=["client-0"])
     first, final = scores(folder, "nll")
     assert final < 0.9 * first
@@ -79,7 +79,7 @@ def test_boosted_trees_improve_the_student_beside_an_estimator_without_rounds(
 @pytest.mark.slow
 def test_lelp_student_keeps_what_the_rounds_learned(tmp_path, checkerboard):
     method = {"name": "lelp", "splitter": "pca", "objective": "joint", "temperature": 1}
-    folder = run(federation(tmp_path, checkerboard, method=[method], rounds={"count": 3}))
+    folder = run(federation(tmp_path, checkerboard, method=[method], algorithm={"rounds": 3}))
     assert "subclasses" in {entry["kind"] for entry in folder.records("ledger")}
     first, final = scores(folder, "nll")
     assert final < 0.9 * first
@@ -95,8 +95,8 @@ def test_cnn_improves_on_public_images_without_statistics(tmp_path):
         "transfer": {"from": "train", "max_samples": 400},
     }
     cnn = {"model": "cnn", "channels": [8], "hidden_size": 32, "max_steps": 60}
-    rounds = {"protocol": "anchored", "count": 3}
-    folder = run(federation(tmp_path, data, teacher=cnn, student=cnn, rounds=rounds))
+    rounds = {"name": "anchored", "rounds": 3}
+    folder = run(federation(tmp_path, data, teacher=cnn, student=cnn, algorithm=rounds))
     released = {entry["kind"] for entry in folder.records("ledger") if entry["arrays"]}
     assert released == {"probabilities", VALIDATION}
     first, final = scores(folder, "nll")

@@ -97,7 +97,7 @@ def test_harmful_useless_or_diverged_teachers_leave_student_0_in_place(
 def test_too_little_validation_data_gives_the_one_shot_student(tmp_path, privacy):
     tables = {"data": DATA | {"max_samples": 120}, "clients": {"count": 3}, "privacy": privacy}
     scenario = skewed(tmp_path, **tables)
-    one_shot = skewed(tmp_path, rounds={"protocol": "one-shot"}, **tables)
+    one_shot = skewed(tmp_path, algorithm={"name": "one-shot"}, **tables)
     forecast = make_plan(scenario)
     assert [c.value for c in forecast.choices if c.key.startswith("rounds.")] == ["one-shot"]
     assert forecast.releases == make_plan(one_shot).releases
@@ -158,7 +158,7 @@ def test_client_that_misses_a_round_costs_only_its_contribution_and_rejoins(plai
 
 @pytest.mark.slow
 def test_only_sampled_clients_teach_and_all_validate(tmp_path):
-    folder = run(skewed(tmp_path, rounds={"count": 3, "clients_per_round": 2}))
+    folder = run(skewed(tmp_path, algorithm={"rounds": 3, "clients_per_round": 2}))
     groups = [tuple(teachers(folder, index)) for index in (1, 2, 3)]
     assert {len(group) for group in groups} == {2} and len(set(groups)) > 1
     assert all(validators(folder, index) == NAMES for index in range(4))
@@ -204,7 +204,7 @@ def test_run_resumed_at_each_stage_has_the_same_student_and_repeats_no_release(
 def test_federation_mixes_a_declining_client_a_correction_and_anchored_teachers(tmp_path):
     scenario = skewed(
         tmp_path,
-        rounds={"count": 3},
+        algorithm={"rounds": 3},
         teacher=FAST | {"override": [{"clients": [2], "hidden_sizes": [24]}]},
         privacy={
             "override": [{"clients": [0], "allow": ["defaults", "-anchored_rounds", "-validation"]}]
@@ -259,7 +259,7 @@ def test_secure_rounds_on_public_queries_go_on_without_a_client_that_the_first_s
         tmp_path,
         data=DATA | {"transfer": {"from": "train", "max_samples": 300, "num_augmented": 0}},
         clients={"count": 5, "quorum": 4},
-        rounds={"count": 2, "protocol": "anchored"},
+        algorithm={"rounds": 2, "name": "anchored"},
         privacy=SECURE,
     )
     folder = run(scenario, client_app=FaultyClient(4, lambda name, _: name == "train"))

@@ -44,10 +44,10 @@ SECURE = {"privacy.secure_aggregation": True}
 PUBLIC = {
     "data.transfer.from": "train",
     "method": [{"name": "knot", "weights": "bias"}, {"name": "cross-entropy", "weights": "bias"}],
-    "rounds.protocol": "one-shot",
+    "algorithm.name": "one-shot",
 }
-ONE_ROUND = {"rounds.count": 1}
-ANCHORED = {"rounds.count": 2, "teacher.max_steps": 5, "teacher.epochs": None}
+ONE_ROUND = {"algorithm.rounds": 1}
+ANCHORED = {"algorithm.rounds": 2, "teacher.max_steps": 5, "teacher.epochs": None}
 ROUTES = {
     "text": ("text", ONE_ROUND),
     "table": ("table", ONE_ROUND),

@@ -61,7 +61,7 @@ def scenario(tmp_path_factory) -> Run:
         clients={"count": 3, "partition": {"by": "dirichlet", "alpha": 0.3}},
         teacher=MODEL,
         student=MODEL,
-        rounds={"protocol": "one-shot"},
+        algorithm={"name": "one-shot"},
         aggregation={"instance_weights": "open-set", "prior_correction": "mean-prediction"},
         method=[{"name": name, "display_name": name} for name in NAMES],
     )

@@ -22,7 +22,7 @@ from tests.system.small import run
 from tests.tiny_bert import write_tiny_bert
 
 EXPLODING = {"learning_rate": 1e30}
-ONE_SHOT = {"protocol": "one-shot"}
+ONE_SHOT = {"name": "one-shot"}
 
 
 @pytest.mark.parametrize(
@@ -63,7 +63,9 @@ def test_simulated_faults_of_all_clients_only_end_the_rounds(tmp_path, kind):
 )
 def test_one_diverged_teacher_stops_a_simulation_despite_a_quorum(tmp_path, teacher, rounds):
     teacher = teacher | {"override": [{"clients": [1], **EXPLODING}]}
-    scenario = skewed(tmp_path, teacher=teacher, rounds=rounds, clients={"count": 4, "quorum": 2})
+    scenario = skewed(
+        tmp_path, teacher=teacher, algorithm=rounds, clients={"count": 4, "quorum": 2}
+    )
     with raises(ModelError, code="diverged", key="teacher.learning_rate", value="client-1"):
         run(scenario)
 
@@ -71,7 +73,7 @@ def test_one_diverged_teacher_stops_a_simulation_despite_a_quorum(tmp_path, teac
 @pytest.mark.parametrize("rounds", [{"count": 2}, ONE_SHOT], ids=str)
 def test_diverged_student_stops_a_run(tmp_path, rounds):
     with raises(ModelError, code="diverged", key="student.learning_rate"):
-        run(skewed(tmp_path, student=FAST | EXPLODING, rounds=rounds))
+        run(skewed(tmp_path, student=FAST | EXPLODING, algorithm=rounds))
 
 
 def test_nan_weights_from_a_plugins_own_loop_stop_a_simulation(tmp_path, monkeypatch):
@@ -94,7 +96,7 @@ def test_deployed_client_replies_as_usual_after_diverging(tmp_path):
     job = submit(
         root,
         "data.transfer.max_samples=100",
-        "rounds={count=2, bounded=true}",
+        "algorithm={rounds=2, bounded=true}",
         "clients.evaluate_student=false",
     )
     folder = run_job(root, job)
@@ -136,4 +138,4 @@ def test_diverged_sub_teacher_stops_a_simulation_instead_of_abstaining(tmp_path)
     student = {"model": "bow", "hidden_size": 4, "max_steps": 5}
     models = {"teacher": student | EXPLODING, "student": student}
     with raises(ModelError, code="diverged"):
-        run(skewed(tmp_path, data=data, privacy=privacy, rounds=ONE_SHOT, **models))
+        run(skewed(tmp_path, data=data, privacy=privacy, algorithm=ONE_SHOT, **models))

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from clients.site import LocalSite
-from fedkd.algorithms._rule import check_veto
 from fedkd.algorithms.anchored import VALIDATION
 from fedkd.app.report.results import read_result
 from fedkd.calibration.validation import SCALES, ValidationSums, held_out_losses
+from fedkd.methods.anchored_rule import check_veto
 from tests.errors import events
 from tests.system.anchored import accuracy, kept_round, round_accuracies, skewed
 from tests.system.small import run
@@ -36,7 +36,7 @@ def test_bounded_rounds_survive_a_false_loss_or_name_the_client(tmp_path, monkey
         return values
 
     monkeypatch.setattr(LocalSite, "values", falsify)
-    folder = run(skewed(tmp_path, clients={"count": 4}, rounds={"count": 3, "bounded": True}))
+    folder = run(skewed(tmp_path, clients={"count": 4}, algorithm={"rounds": 3, "bounded": True}))
     assert kept_round(folder) == 3
     named = [event["clients"] for event in events(folder, code="rounds_vetoed")]
     if lie == "only student 0 is good":

@@ -39,7 +39,7 @@ def classifiers(out: Path) -> Scenario:
         student=BOW,
         method=[{"name": "cross-entropy"}, {"name": "lelp", "num_subclasses": 3}],
         release={"encoding": "float32"},
-        rounds={"protocol": "one-shot"},  # In rounds, a client that only crashes would rejoin.
+        algorithm={"name": "one-shot"},  # In rounds, a client that only crashes would rejoin.
         run=RUN | {"output_dir": str(out)},
     )
 

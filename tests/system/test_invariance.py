@@ -32,7 +32,12 @@ CLIENTS = {"count": NUM_CLIENTS, "partition": {"by": "dirichlet", "alpha": 0.5}}
 
 
 def scenario(kind, root, **tables):
-    settings = {"clients": CLIENTS, "method": [{"name": "knot"}], "rounds": {"count": 2}, **tables}
+    settings = {
+        "clients": CLIENTS,
+        "method": [{"name": "knot"}],
+        "algorithm": {"rounds": 2},
+        **tables,
+    }
     if kind == "table":
         defaults = {"teacher.epochs": None, "student.epochs": None, "data.transfer.from": None}
         if "count" in settings["rounds"]:
@@ -74,7 +79,7 @@ def reference(request, tmp_path_factory):
 @pytest.fixture(scope="module")
 def one_shot(reference, tmp_path_factory):
     root = tmp_path_factory.mktemp("one-shot")
-    folder = run(scenario(reference.kind, root, rounds={"protocol": "one-shot"}))
+    folder = run(scenario(reference.kind, root, algorithm={"name": "one-shot"}))
     return Reference(reference.kind, folder)
 
 
@@ -120,7 +125,7 @@ def test_distill_gives_the_servers_student(one_shot):
 
 
 def test_own_flower_app_gives_the_simulations_student(tmp_path):
-    settings = {"clients.count": NUM_CLIENTS, "rounds.count": 2, "rounds.bounded": False}
+    settings = {"clients.count": NUM_CLIENTS, "algorithm.rounds": 2, "algorithm.bounded": False}
     # Like the app's server, this one has no test set, and holds out some queries instead.
     data = {"source": "generated:moods", "max_samples": 1200, "test_size": 0}
     data["transfer"] = {"max_samples": NUM_SAMPLES}

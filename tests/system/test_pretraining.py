@@ -49,7 +49,7 @@ def test_pretraining_improves_teachers_unless_client_opts_out(pretrained_run, pu
 
 def test_teacher_pretraining_supports_samples_per_round_if_only_clients_are_teachers(tmp_path):
     folder = run(
-        pretraining_scenario(tmp_path / "runs", rounds={"count": 2, "samples_per_round": 70})
+        pretraining_scenario(tmp_path / "runs", algorithm={"rounds": 2, "samples_per_round": 70})
     )
     predictions = folder.at_round(1).transfer_predictions
     assert all(len(np.load(client / "probs.npy")) == 70 for client in predictions.iterdir())
@@ -65,8 +65,8 @@ def test_teacher_pretraining_supports_samples_per_round_if_only_clients_are_teac
         ),
         ({"privacy": {"epsilon": 9, "mechanism": {"name": "pate"}}}, "privacy.mechanism"),
         (
-            {"server": {"max_samples": 99}, "rounds": {"count": 2, "samples_per_round": 70}},
-            "rounds.samples_per_round",
+            {"server": {"max_samples": 99}, "algorithm": {"rounds": 2, "samples_per_round": 70}},
+            "algorithm.samples_per_round",
         ),
     ],
 )

@@ -38,9 +38,9 @@ QUICK = {
 FORCED = QUICK | {
     "privacy.epsilon": 1,
     "privacy.statistics_only": False,
-    "rounds.count": 2,
+    "algorithm.rounds": 2,
     "run.chunk_size": 200,
-    "method": [{"name": "knot"}, {"name": "feddf"}],
+    "method": [{"name": "knot"}, {"name": "logit-average"}],
 }
 
 
@@ -178,7 +178,7 @@ def test_lelp_runs_per_person_in_a_secure_sum_that_loses_a_client(tmp_path):
     rows = patients(750)
     changes = QUICK | {"privacy.epsilon": 8, "privacy.secure_aggregation": True}
     changes |= {"data.group_column": "person", "clients.count": 4, "run.max_retries": 0}
-    changes |= {"rounds.count": 2, "method": [{"name": "lelp", "splitter": "pca"}]}
+    changes |= {"algorithm.rounds": 2, "method": [{"name": "lelp", "splitter": "pca"}]}
     scenario = hospitals(tmp_path, rows.assign(person=rows.index // 2), **changes)
     folder = run(scenario, client_app=DropoutClients({(3, "train.send"): 1}))
     assert [len(charges(folder, f"client-{index}")) for index in (0, 3)] == [3, 2]
@@ -191,7 +191,7 @@ def test_lelp_runs_per_person_in_a_secure_sum_that_loses_a_client(tmp_path):
     [
         ({"privacy.epsilon": 8}, 5),
         ({"privacy.epsilon": 0.1}, 0),
-        ({"privacy.epsilon": 0.1, "rounds.count": 3}, 3),
+        ({"privacy.epsilon": 0.1, "algorithm.rounds": 3}, 3),
         ({"privacy.epsilon": 0.5, "clients.count": 30}, 0),
         ({"privacy.epsilon": 0.5, "clients.count": 30, "privacy.secure_aggregation": True}, 5),
         ({"privacy.epsilon": 8, "privacy.allow": ["defaults", "-votes"]}, 0),
@@ -201,17 +201,17 @@ def test_check_says_whether_the_budget_covers_rounds(tmp_path, changes, num_roun
     plan = make_plan(hospitals(tmp_path, **changes))
     (notice,) = (text for _, text in plan.releases if getattr(text, "code", "") == "dp_rounds")
     assert notice.details["num_rounds"] == num_rounds
-    assert ("noisy_rounds" in codes(plan.warnings)) == ("rounds.count" in changes)
+    assert ("noisy_rounds" in codes(plan.warnings)) == ("algorithm.rounds" in changes)
 
 
 def test_check_refuses_rounds_that_cannot_be_had(tmp_path):
     with raises(PolicyError, key="privacy.allow"):
         make_plan(hospitals(tmp_path, **FORCED, **{"privacy.allow": ["defaults", "-votes"]}))
-    with raises(ScenarioError, key="rounds.bounded"):
+    with raises(ScenarioError, key="algorithm.bounded"):
         masked = {"epsilon": 8, "secure_aggregation": True}
-        make_plan(hospitals(tmp_path, privacy=masked, rounds={"bounded": True}))
-    with raises(ScenarioError, key="rounds.protocol"):
-        make_plan(hospitals(tmp_path, **{"rounds.protocol": "votes"}))
+        make_plan(hospitals(tmp_path, privacy=masked, algorithm={"bounded": True}))
+    with raises(ScenarioError, key="algorithm.name"):
+        make_plan(hospitals(tmp_path, **{"algorithm.name": "votes"}))
     with raises(ModelError, key="student.hidden_size"):
         make_plan(shops(tmp_path, method=[{"name": "lelp"}], **{"privacy.epsilon": 8}))
 
@@ -240,7 +240,7 @@ def test_method_without_a_loss_does_not_inherit_the_student_of_the_rounds(tmp_pa
 def test_bound_limits_a_client_that_inverts_and_inflates_its_votes(tmp_path):
     def attacked(bounded):
         liar = FaultyClient(0, lambda stage, _: stage == VOTES, edit_array(lambda v: -5 * v, VOTES))
-        changes = QUICK | {"privacy.epsilon": 8, "rounds": {"count": 5, "bounded": bounded}}
+        changes = QUICK | {"privacy.epsilon": 8, "algorithm": {"rounds": 5, "bounded": bounded}}
         (folder := tmp_path / str(bounded)).mkdir()
         return accuracy(run(hospitals(folder, interaction(3000), **changes), client_app=liar))
 

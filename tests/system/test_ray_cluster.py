@@ -166,7 +166,7 @@ def rounds(out: Path, run):
         out,
         public=True,
         method=METHOD,
-        rounds={"count": 2},
+        algorithm={"rounds": 2},
         server=server,
         clients=clients,
         run=run,
@@ -174,7 +174,9 @@ def rounds(out: Path, run):
 
 
 def topics(out: Path, run):
-    return small_topics(out, topics={"baselines": ["centralized"]}, rounds={"count": 2}, run=run)
+    return small_topics(
+        out, topics={"baselines": ["centralized"]}, algorithm={"rounds": 2}, run=run
+    )
 
 
 def word_queries(out: Path, run):

@@ -161,7 +161,7 @@ def test_rounds_pretraining_and_federated_evaluation_match_inline(deployment, tm
         tmp_path,
         public=True,
         method=[{"name": "cross-entropy"}],
-        rounds={"count": 3},
+        algorithm={"rounds": 3},
         clients=CLIENTS | {"evaluate_student": True},
         server=server
         | {"source": str(write_server_csv(tmp_path / "public.csv")), "max_samples": 100},
@@ -180,7 +180,7 @@ def test_anchored_rounds_match_inline_and_skip_a_client_without_consent(deployme
     tables = {
         "public": True,
         "method": [{"name": "cross-entropy"}],
-        "rounds": {"count": 2, "protocol": "anchored", "bounded": True},
+        "algorithm": {"rounds": 2, "name": "anchored", "bounded": True},
         "clients": CLIENTS,
         "run": {"output_dir": str(tmp_path)},
     }
@@ -199,7 +199,7 @@ def test_anchored_rounds_match_inline_and_skip_a_client_without_consent(deployme
 
 @pytest.mark.slow
 def test_topic_rounds_match_inline(deployment, tmp_path):
-    remote, _ = run_both(deployment, topic_scenario(tmp_path, rounds={"count": 2}))
+    remote, _ = run_both(deployment, topic_scenario(tmp_path, algorithm={"rounds": 2}))
     assert write_topic_report(remote.root.parent).is_file()
 
 

@@ -20,7 +20,7 @@ from fedkd.errors import DataError, ScenarioError
 from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
 from fedkd.federation.privacy.guarantee import guarantees_by_client
 from fedkd.federation.protocol.messages import parse_request
-from fedkd.federation.rounds import RoundsConfig
+from fedkd.federation.rounds import TeacherRounds
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import classifier
 from fedkd.models.training.trainer import predict_proba
@@ -32,7 +32,7 @@ METHODS = [{"name": "cross-entropy"}]
 
 
 def rounds_scenario(out, rounds: dict[str, Any], **changes: Any):
-    return small(out, public=True, method=METHODS, rounds=rounds, **changes)
+    return small(out, public=True, method=METHODS, algorithm=rounds, **changes)
 
 
 def round_history(folder: RunDirectory) -> list[Any]:
@@ -52,7 +52,7 @@ def three_rounds(tmp_path_factory) -> RunDirectory:
 
 
 def test_single_consensus_round_equals_one_shot_run(public_run, tmp_path):
-    folder = run(small(tmp_path, public=True, rounds={"protocol": "consensus", "count": 1}))
+    folder = run(small(tmp_path, public=True, algorithm={"name": "consensus", "rounds": 1}))
     assert same_result(public_run, folder)
     assert not read_json(folder.result)["rounds"]
 
@@ -111,7 +111,7 @@ def test_run_resumes_identically_after_crash_in_any_round(index, offset, three_r
 
 
 def test_rounds_use_different_samples_and_clients(tmp_path):
-    rounds = {"count": 2, "samples_per_round": 70, "clients_per_round": 3}
+    rounds = {"rounds": 2, "samples_per_round": 70, "clients_per_round": 3}
     folder = run(rounds_scenario(tmp_path, rounds))
     rows = {
         (entry["request"].endswith("/round-1"), *entry["row_range"])
@@ -148,7 +148,7 @@ def test_rounds_match_reference_fedmd_implementation(tmp_path, monkeypatch):
         method=[{"name": "cross-entropy", "weights": "uniform"}],
         aggregation={"prior_correction": "none", "instance_weights": "none"},
         release={"encoding": "float32"},
-        rounds={"count": 3, "digest_epochs": 2, "revisit_epochs": 2},
+        algorithm={"rounds": 3, "digest_epochs": 2, "revisit_epochs": 2},
     )
     folder = run(scenario)
     clients = []
@@ -252,12 +252,12 @@ def test_late_client_joins_next_round(tmp_path):
     [([1], 1, False), ([1, 1], 1, True), ([1, 3, 2], 2, False), ([1, 3, 2, 2.5], 2, True)],
 )
 def test_patience_counts_rounds_since_the_best_score(scores, patience, stops):
-    assert RoundsConfig(patience=patience).should_stop(scores) == stops
+    assert TeacherRounds(patience=patience).should_stop(scores) == stops
 
 
 @pytest.mark.slow
 def test_early_stopping_follows_the_likelihood_of_the_server_validation_set(tmp_path):
-    rounds = {"count": 9, "patience": 1, "clients_per_round": 1}
+    rounds = {"rounds": 9, "patience": 1, "clients_per_round": 1}
     folder = run(rounds_scenario(tmp_path, rounds, server={"max_samples": 100}))
     validation = ServerDataset.read(folder.server).validation
     losses = []
@@ -272,18 +272,22 @@ def test_early_stopping_follows_the_likelihood_of_the_server_validation_set(tmp_
 @pytest.mark.parametrize(
     ("changes", "error", "key"),
     [
-        ({"rounds": {"patience": 1}}, ScenarioError, "rounds.patience"),
-        ({"rounds": {"samples_per_round": 60}}, DataError, "rounds.samples_per_round"),
+        ({"algorithm": {"patience": 1}}, ScenarioError, "algorithm.patience"),
+        ({"algorithm": {"samples_per_round": 60}}, DataError, "algorithm.samples_per_round"),
         (
-            {"rounds": {"client_fraction": 0.5}, "clients": {"count": 4, "quorum": 3}},
+            {"algorithm": {"client_fraction": 0.5}, "clients": {"count": 4, "quorum": 3}},
             ScenarioError,
             "clients.quorum",
         ),
-        ({"rounds": {"count": 2}, "method": [{"name": "lelp"}]}, ScenarioError, "method.0.name"),
         (
-            {"rounds": {"client_fraction": 0.8}, "privacy": {"secure_aggregation": True}},
+            {"algorithm": {"rounds": 2}, "method": [{"name": "lelp"}]},
             ScenarioError,
-            "rounds.client_fraction",
+            "method.0.name",
+        ),
+        (
+            {"algorithm": {"client_fraction": 0.8}, "privacy": {"secure_aggregation": True}},
+            ScenarioError,
+            "algorithm.client_fraction",
         ),
     ],
 )

@@ -24,7 +24,7 @@ def three_rounds(out: Path) -> Scenario:
         out,
         public=True,
         method=[{"name": "cross-entropy"}],
-        rounds={"count": 3},
+        algorithm={"rounds": 3},
         clients={"count": 4, "partition": {"by": "domain"}, "evaluate_student": True},
         server={
             "max_samples": 100,

@@ -16,7 +16,7 @@ from tests.tiny_bert import write_tiny_bert
 
 NUM_SAMPLES = 400  # The clients must hold out enough for anchored rounds.
 CNN = {"model": "cnn", "channels": [2], "hidden_size": 8, "max_steps": 2}
-COMMON = {"clients.count": 2, "rounds.count": 2}
+COMMON = {"clients.count": 2, "algorithm.rounds": 2}
 NO_BOW = {"teacher.num_features": None, "student.num_features": None}
 
 

@@ -68,8 +68,8 @@ def soft_labels(monkeypatch, unlimited_mean_weights):
 
 @pytest.mark.parametrize("settings", [rounds(3), rounds(samples_per_round=30)])
 def test_secure_rounds_match_unmasked_rounds(settings, soft_labels, tmp_path):
-    _, expected = soft_labels(five_clients(tmp_path, rounds=settings))
-    folder, actual = soft_labels(five_clients(tmp_path, rounds=settings, privacy=SECURE))
+    _, expected = soft_labels(five_clients(tmp_path, algorithm=settings))
+    folder, actual = soft_labels(five_clients(tmp_path, algorithm=settings, privacy=SECURE))
     assert len(actual) == settings["count"] and np.abs(expected[1] - expected[0]).max() > 0.01
     np.testing.assert_allclose(actual, expected, atol=1e-4)  # The consensus is rounded to float16.
     assert "teachers-mean" in read_json(folder.result)["baselines"]
@@ -87,7 +87,7 @@ def test_secure_rounds_with_a_server_teacher_need_no_test_set(soft_labels, tmp_p
             "test_size": 0,
         },
         "server": {"max_samples": 60},
-        "rounds": rounds(),
+        "algorithm": rounds(),
     }
     _, expected = soft_labels(five_clients(tmp_path, **changes))
     _, actual = soft_labels(five_clients(tmp_path, privacy=SECURE, **changes))
@@ -121,7 +121,7 @@ def test_server_teacher_is_added_after_the_sum(weights, aggregation, soft_labels
 
 def test_rounds_keep_the_first_survivors_and_wait_for_them(tmp_path):
     aggregation = CAPPED | {"instance_weights": "none"}
-    scenario = five_clients(tmp_path, rounds=rounds(), privacy=SECURE, aggregation=aggregation)
+    scenario = five_clients(tmp_path, algorithm=rounds(), privacy=SECURE, aggregation=aggregation)
     # Client 0 misses the first sum. Client 1 uploads both sets, and then fails in the next round.
     app = DropoutClients({(0, "predict_transfer"): 0, (1, "predict_transfer"): 1})
     with raises(QuorumError, code="too_few_survivors", value=3):
@@ -133,7 +133,7 @@ def test_rounds_keep_the_first_survivors_and_wait_for_them(tmp_path):
 def test_one_exhausted_budget_ends_secure_rounds(tmp_path):
     mechanism = {"name": "dp-sgd", "noise_multiplier": 4.0, "steps": 1}
     privacy = SECURE | {"mechanism": mechanism, "override": [{"clients": [0], "epsilon": 1.2}]}
-    folder = run(five_clients(tmp_path, rounds=rounds(), privacy=privacy))
+    folder = run(five_clients(tmp_path, algorithm=rounds(), privacy=privacy))
     assert "rounds_out_of_budget" in codes(folder.warnings())
 
 
@@ -176,13 +176,13 @@ def test_server_cannot_treat_one_teacher_differently(attack, key, tmp_path, monk
         monkeypatch.setattr(runtime.GridFederation, "sum", skip)
     else:
         monkeypatch.setattr(inputs, "send_value", send_other_labels)
-    scenario = five_clients(tmp_path, rounds=rounds(), privacy=SECURE)
+    scenario = five_clients(tmp_path, algorithm=rounds(), privacy=SECURE)
     assert refusals(scenario, num_opened=1) == {"client-0": key}
 
 
 def test_server_cannot_leave_a_client_out_of_a_later_round(tmp_path, monkeypatch):
     change_terms(monkeypatch, 1, lambda server: {"members": sorted(server.members)[1:]})
-    scenario = five_clients(tmp_path, rounds=rounds(), privacy=SECURE)
+    scenario = five_clients(tmp_path, algorithm=rounds(), privacy=SECURE)
     assert set(refusals(scenario, num_opened=1).values()) == {"members"}
 
 
@@ -198,5 +198,5 @@ def test_server_cannot_leave_a_client_out_of_a_later_round(tmp_path, monkeypatch
 def test_server_cannot_choose_the_weights(round_index, settings, key, tmp_path, monkeypatch):
     change_terms(monkeypatch, round_index, lambda server: {"settings": server.settings | settings})
     aggregation = CAPPED | {"instance_weights": "none"}
-    scenario = five_clients(tmp_path, rounds=rounds(), privacy=SECURE, aggregation=aggregation)
+    scenario = five_clients(tmp_path, algorithm=rounds(), privacy=SECURE, aggregation=aggregation)
     assert list(refusals(scenario, num_opened=round_index).values()) == [key] * 5

@@ -55,7 +55,7 @@ def ten_clients(out: Path, chunk_size: int = 500, **changes):
         "teacher": {"model": "bow", "epochs": 2},
         "student": {"model": "bow", "epochs": 1},
         "method": METHODS,
-        "rounds": {"protocol": "one-shot"},
+        "algorithm": {"name": "one-shot"},
         # Tuning the correction on the aggregate would differ from tuning it without masking.
         "aggregation": {"prior_correction": "none", "instance_weights": "none"},
         "run": {"output_dir": str(out), "chunk_size": chunk_size, "max_retries": 0},
@@ -264,7 +264,7 @@ def test_secure_aggregation_defeats_per_client_inference_attacks(secure, plain):
     [
         ({"method": [{"name": "knot", "objective": "sum"}]}, "privacy.secure_aggregation"),
         ({"method": [{"name": "knot", "objective": "barycenter"}]}, "privacy.secure_aggregation"),
-        ({"method": [{"name": "feddf"}]}, "privacy.secure_aggregation"),
+        ({"method": [{"name": "logit-average"}]}, "privacy.secure_aggregation"),
         ({"method": [{"name": "symmetric-kl"}]}, "privacy.secure_aggregation"),
         (
             {"method": [{"name": "cross-entropy", "normalize_weights": False}]},
@@ -293,7 +293,7 @@ def test_differently_weighted_sums_are_never_in_one_run(tmp_path):
 def test_secure_aggregation_accepts_methods_that_need_only_weighted_mean(tmp_path):
     methods = [
         {"name": "cross-entropy"},
-        {"name": "ds-fl"},
+        {"name": "sharpened-average"},
         {"name": "knot", "objective": "mixture"},
         {"name": "kd", "weights": "size"},
     ]

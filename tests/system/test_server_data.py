@@ -106,7 +106,7 @@ def test_calibrating_the_student_does_not_affect_its_training_in_later_rounds(tm
                 tmp_path / str(calibrate),
                 public=True,
                 server=server,
-                rounds={"count": 2},
+                algorithm={"rounds": 2},
                 method=[{"name": "cross-entropy"}],
             )
         )

@@ -47,7 +47,7 @@ def traffic(tmp_path_factory):
     data |= {"input_type": "table", "label_column": "outcome", "domain_column": "site"}
     clients = {"count": 3, "partition": {"by": "domain"}, "evaluate_student": True}
     values = {"name": "counts", "data": data, "clients": clients}
-    values["rounds"] = {"count": 1}  # for both independent teachers and validation
+    values["algorithm"] = {"rounds": 1}  # for both independent teachers and validation
     values |= {"method": [{"name": "cross-entropy"}], "run": {"output_dir": str(root / "runs")}}
     values["student"] = {"max_steps": 50}
     recorder = Recorder()

@@ -192,7 +192,7 @@ def test_bundled_mixed_teachers_scenario_beats_chance(bert, tmp_path):
         f"run.output_dir={tmp_path}",
         f"teacher.override.0.name={bert}",
         "teacher.epochs=8",
-        "rounds.protocol=one-shot",
+        "algorithm.name=one-shot",
         "data.max_samples=900",
         "data.transfer.max_samples=200",
     ]

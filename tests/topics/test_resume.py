@@ -25,7 +25,8 @@ class Killed(BaseException):
 def test_resumed_run_matches_uninterrupted_run_without_retraining(tmp_path, rounds):
     """The run is killed while it collects the predictions of its last round."""
     uninterrupted, scenario = (
-        small_topics(tmp_path / name, rounds={"count": rounds}) for name in ("whole", "killed")
+        small_topics(tmp_path / name, algorithm={"algorithm": rounds})
+        for name in ("whole", "killed")
     )
     folder = prepare_run(scenario, 0)
 

@@ -29,7 +29,7 @@ from fedkd.federation.protocol.messages import (
     refusal_content,
     release_content,
 )
-from fedkd.federation.rounds import RoundsConfig
+from fedkd.federation.rounds import TeacherRounds
 from fedkd.federation.run_directory import RunDirectory
 from tests.errors import codes, events, raises
 from tests.runtime.requests import request_stage
@@ -42,7 +42,7 @@ NAMES = ("client-0", "client-1", "client-2")
 
 
 def run(out: Path, rounds: dict[str, Any], **kwargs: Any) -> RunDirectory:
-    return run_scenario(small_topics(out, rounds=rounds), **kwargs).seeds[0]
+    return run_scenario(small_topics(out, algorithm=rounds), **kwargs).seeds[0]
 
 
 def outcome(folder: RunDirectory) -> list[Any]:
@@ -80,16 +80,16 @@ def test_run_resumed_in_second_round_matches_uninterrupted_run(
 ) -> None:
     with pytest.raises(PowerCutError):
         run(tmp_path, {"count": 2}, on_message=power_cut(message))
-    folder = RunDirectory(small_topics(tmp_path, rounds={"count": 2}).folder(0))
+    folder = RunDirectory(small_topics(tmp_path, algorithm={"rounds": 2}).folder(0))
     assert folder.topics_checkpoint(0).is_file() and not folder.topics_checkpoint(1).is_file()
     assert outcome(run(tmp_path, {"count": 2})) == outcome(two_rounds)
 
 
 def test_clients_are_sampled_per_round_from_seed(tmp_path: Path) -> None:
-    rounds = {"count": 3, "clients_per_round": 2}
+    rounds = {"rounds": 3, "clients_per_round": 2}
     folder = run(tmp_path, rounds)
     sampled = [
-        RoundsConfig(clients_per_round=2).sample_clients(NAMES, 0, index) for index in range(3)
+        TeacherRounds(clients_per_round=2).sample_clients(NAMES, 0, index) for index in range(3)
     ]
     assert len(set(sampled)) > 1, "the test needs different clients in different rounds"
     history = read_json(folder.result)["rounds"]
@@ -139,7 +139,7 @@ def test_codistillation_is_independent_of_earlier_local_models(
 
 def test_client_refusing_codistillation_keeps_first_round_predictions(tmp_path: Path) -> None:
     override = [{"clients": ["client-1"], "allow": ["defaults", "-codistillation"]}]
-    scenario = small_topics(tmp_path, rounds={"count": 2}, privacy={"override": override})
+    scenario = small_topics(tmp_path, algorithm={"rounds": 2}, privacy={"override": override})
     folder = run_scenario(scenario).seeds[0]
     first, last = read_json(folder.result)["rounds"]
     unchanged = [name for name in NAMES if first["clients"][name] == last["clients"][name]]
@@ -159,7 +159,7 @@ def test_late_client_joins_next_round(tmp_path: Path) -> None:
 
     data = {"source": "generated:topics", "transfer": {"from": "train", "max_samples": 200}}
     clients = {"count": 3, "quorum": 2}
-    scenario = small_topics(tmp_path, rounds={"count": 2}, clients=clients, data=data)
+    scenario = small_topics(tmp_path, algorithm={"rounds": 2}, clients=clients, data=data)
     folder = run_scenario(scenario, client_app=late_app).seeds[0]  # type: ignore[arg-type]
     first, last = read_json(folder.result)["rounds"]
     assert set(last["clients"]) - set(first["clients"]) == {"client-2"}
@@ -199,7 +199,7 @@ def test_client_changing_num_topics_between_rounds_is_excluded(tmp_path: Path) -
         return Message(content, reply_to=message)
 
     clients = {"count": 3, "quorum": 2}
-    scenario = small_topics(tmp_path, rounds={"count": 2}, clients=clients)
+    scenario = small_topics(tmp_path, algorithm={"rounds": 2}, clients=clients)
     folder = run_scenario(scenario, client_app=inconsistent_app).seeds[0]  # type: ignore[arg-type]
     assert [set(r["clients"]) for r in read_json(folder.result)["rounds"]] == [set(NAMES[:2])] * 2
     assert "num_topics_changed" in codes(folder.warnings())
@@ -220,7 +220,7 @@ def test_client_without_vocabulary_budget_stays_excluded_after_resume(tmp_path: 
 
     def run_in(name: str, **kwargs: Any) -> RunDirectory:
         clients = {"count": 3, "quorum": 2}
-        scenario = small_topics(tmp_path / name, rounds={"count": 2}, clients=clients)
+        scenario = small_topics(tmp_path / name, algorithm={"rounds": 2}, clients=clients)
         return run_scenario(scenario, client_app=exhausted_app, **kwargs).seeds[0]  # type: ignore[arg-type]
 
     uninterrupted = run_in("whole")
@@ -244,11 +244,11 @@ def test_rounds_stop_early_when_coherence_plateaus(tmp_path: Path) -> None:
 
 
 def test_planned_upload_scales_with_rounds_per_client(tmp_path: Path) -> None:
-    plan = make_plan(small_topics(tmp_path, rounds={"count": 3, "clients_per_round": 2}))
+    plan = make_plan(small_topics(tmp_path, algorithm={"rounds": 3, "clients_per_round": 2}))
     assert "rounds" in dict(plan.releases)
     single_round = make_plan(small_topics(tmp_path)).clients
     sampled = [
-        RoundsConfig(clients_per_round=2).sample_clients(NAMES, 0, index) for index in range(3)
+        TeacherRounds(clients_per_round=2).sample_clients(NAMES, 0, index) for index in range(3)
     ]
     for client, baseline in zip(plan.clients, single_round, strict=True):
         assert client.sent_bytes == baseline.sent_bytes * sum(
@@ -259,23 +259,23 @@ def test_planned_upload_scales_with_rounds_per_client(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("changes", "key"),
     [
-        ({"rounds": {"samples_per_round": 9}}, "rounds.samples_per_round"),
-        ({"rounds": {"revisit_epochs": 0}}, "rounds.revisit_epochs"),
+        ({"algorithm": {"samples_per_round": 9}}, "algorithm.samples_per_round"),
+        ({"algorithm": {"revisit_epochs": 0}}, "algorithm.revisit_epochs"),
         (
             {
-                "rounds": {"patience": 1},
+                "algorithm": {"patience": 1},
                 "topics": {"centralized": True},
                 "clients": {"count": 1},
             },
-            "rounds.patience",
+            "algorithm.patience",
         ),
         (
-            {"rounds": {"clients_per_round": 1}, "clients": {"count": 3, "quorum": 2}},
+            {"algorithm": {"clients_per_round": 1}, "clients": {"count": 3, "quorum": 2}},
             "clients.quorum",
         ),
-        ({"rounds": {"count": 2}, "privacy": {"max_queries": 799}}, "privacy.max_queries"),
+        ({"algorithm": {"rounds": 2}, "privacy": {"max_queries": 799}}, "privacy.max_queries"),
         (
-            {"rounds": {"count": 2}, "privacy": {"allow": []}},
+            {"algorithm": {"rounds": 2}, "privacy": {"allow": []}},
             "privacy.allow.predictions",
         ),
     ],

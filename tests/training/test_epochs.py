@@ -39,7 +39,7 @@ def run_fedmd(folder, model, **settings):
         "data.source": [(images[:50], LABELS[:50]), (images[50:100], LABELS[50:100])],
         "data.transfer": images[100:],
         "method": "fedmd",
-        "rounds.count": 2,
+        "algorithm.rounds": 2,
         "run": {"output_dir": str(folder), "baselines": False},
     }
     return fedkd.run(scenario, settings, student=model, teachers=model)
@@ -48,7 +48,12 @@ def run_fedmd(folder, model, **settings):
 @pytest.mark.parametrize("model", [linear, "cnn"])
 @pytest.mark.parametrize("epochs", [1, 5, 12, 30])  # The last three are default numbers.
 def test_written_epochs_limit_every_training(tmp_path, schedules, model, epochs):
-    keys = ("teacher.epochs", "student.epochs", "rounds.digest_epochs", "rounds.revisit_epochs")
+    keys = (
+        "teacher.epochs",
+        "student.epochs",
+        "algorithm.digest_epochs",
+        "algorithm.revisit_epochs",
+    )
     run_fedmd(tmp_path, model, **dict.fromkeys(keys, epochs))
     assert {title.split()[0] for title, _, _ in schedules} == {"teacher", "phase", "student"}
     assert {num_epochs for _, num_epochs, _ in schedules} == {epochs}
@@ -56,7 +61,7 @@ def test_written_epochs_limit_every_training(tmp_path, schedules, model, epochs)
 
 @pytest.mark.parametrize(("model", "minimum"), [(linear, 200), ("cnn", 100)])
 def test_default_epochs_keep_the_minimum_of_steps(tmp_path, schedules, model, minimum):
-    run_fedmd(tmp_path, model, **{"rounds.revisit_epochs": 2})
+    run_fedmd(tmp_path, model, **{"algorithm.revisit_epochs": 2})
     assert [steps for title, _, steps in schedules if title == "phase"] == [minimum, 2] * 2
     assert min(steps for title, _, steps in schedules if title != "phase") == minimum
 
@@ -66,7 +71,7 @@ def test_exported_job_keeps_the_minimum_of_steps(tmp_path, schedules):
     (file,) = (tmp_path / "job").glob("*.toml")
     job = load_scenario(file)
     assert parse_model(job.student, "student").required_steps == 100
-    assert job.plan.rounds.digest_epochs is job.plan.rounds.revisit_epochs is None
+    assert job.plan.teacher_rounds.digest_epochs is job.plan.teacher_rounds.revisit_epochs is None
 
 
 @pytest.mark.parametrize("name", ["cnn", "mlp", "transformer"])

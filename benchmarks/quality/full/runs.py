@@ -52,7 +52,7 @@ RUNS = {
 SINGLE_SEED_RUNS = ("cross-entropy", "lelp")  # for their cost
 EPSILONS = {"epsilon-1": 1.0, "epsilon-8": 8.0}
 CHANGES = {
-    "one-round": {"rounds": {"count": 1}},
+    "one-round": {"algorithm": {"rounds": 1}},
     "cross-entropy": {"method": [{"name": "cross-entropy"}]},
     "lelp": {"method": [{"name": "lelp"}]},
 }

@@ -64,7 +64,8 @@ def build_scenario(data: str, setting: str, rounds: int, seed: int, folder: Path
             "teacher": model,
             "student": model,
             "privacy": SETTINGS[setting],
-            "rounds": {"count": rounds} | ({"bounded": False} if setting == "per client" else {}),
+            "algorithm": {"algorithm": rounds}
+            | ({"bounded": False} if setting == "per client" else {}),
             "method": [{"name": "knot"}],
             "run": {"output_dir": str(folder / "runs"), "baselines": False},
         }

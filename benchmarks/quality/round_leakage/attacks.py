@@ -31,7 +31,7 @@ from clients.client import load_client
 from clients.public_sets import accept_generator, public_fingerprint
 from clients.statistics import StatisticRequest
 from fedkd._utils.files import read_arrays, read_json
-from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE
+from fedkd.aggregation.anchored import ANCHOR_TEMPERATURE, query_range
 from fedkd.algorithms.anchored import TEACHING
 from fedkd.calibration.validation import UNITS
 from fedkd.data.samples import Samples
@@ -46,7 +46,6 @@ from fedkd.generators.tables.kind import MAX_BINS
 from fedkd.models import parse_model
 from fedkd.models.classifier import load_classifier
 from fedkd.models.training.trainer import predict_logits
-from fedkd.pipeline.settings import query_range
 
 Array = np.ndarray[Any, Any]
 MAX_KERNEL_QUERIES = 1500

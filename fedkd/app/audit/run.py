@@ -20,7 +20,6 @@ from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import check_writable, read_json, read_jsonl, write_json
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY
 from fedkd._utils.progress import LogFunction
-from fedkd.algorithms.anchored import AnchoredRounds
 from fedkd.app.audit.attacks.canary import CANARY_NOTE, audit_canaries
 from fedkd.app.audit.attacks.embeddings import compare_embeddings
 from fedkd.app.audit.attacks.label_distribution import infer_label_distributions
@@ -140,8 +139,9 @@ def audit_run(
     for folder in folders:
         check_writable(folder.root, is_dir=True)
         folder.require_student()
-        if name := read_result(folder).custom_algorithm:
-            message = "The audit has no attack on the steps of the custom algorithm $value."
+        stored = read_result(folder)
+        if name := stored.plugin or stored.custom_algorithm:
+            message = "The audit has no attack on the steps of the algorithm $value."
             raise DataError(message, value=name, code="custom_algorithm")
         log(str(folder.root))
         result = audit_seed(folder, max_samples, num_seeds=len(folders))
@@ -197,7 +197,7 @@ def audit_seed(
     predictions: dict[str, ReceivedPredictions] = {}
     aggregated = privacy.secure_aggregation
     has_predictions = read_result(folder).has_independent_teachers
-    if isinstance(scenario.plan.algorithm, AnchoredRounds):
+    if scenario.plan.algorithm.validates_student:
         notes.append(Notice(_ANCHORED_NOTE, code="anchored_rounds"))
     if has_predictions:
         predictions, aggregated = read_predictions(folder, clients, len(manifest["class_names"]))
@@ -316,7 +316,7 @@ def read_predictions(
         if chunks:
             indices = np.concatenate([np.arange(*chunk) for chunk in chunks])
             array = np.load(path / "probs.npy", mmap_mode="r")
-            # With `rounds.samples_per_round`, the file contains only this round's samples.
+            # With `algorithm.samples_per_round`, the file contains only this round's samples.
             stored = array[indices - chunks[0][0] // len(array) * len(array)]
             mask = prediction_mask(stored)
             probs = decode(stored[mask], num_classes).astype(np.float64)

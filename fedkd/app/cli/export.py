@@ -24,7 +24,7 @@ def export(
     ] = False,
     bounded: Annotated[
         bool | None,
-        typer.Option("--bounded/--unbounded", help="The job's `rounds.bounded`. Default: ask."),
+        typer.Option("--bounded/--unbounded", help="The job's `algorithm.bounded`. Default: ask."),
     ] = None,
     overrides: Overrides = None,
 ) -> None:

@@ -132,7 +132,7 @@ def run_demo(
     file = file or Path("quickstart")
     scenario = read_scenario(file, [*overrides, output])
     if lacks_bound_choice(scenario):  # All clients are this machine's, as in a simulation.
-        scenario = read_scenario(file, [*overrides, output, "rounds.bounded=false"])
+        scenario = read_scenario(file, [*overrides, output, "algorithm.bounded=false"])
     server = root / "server"
     scenario = scenario.experiments[0].model_copy(update={"seeds": scenario.seeds[:1]})
     if isinstance(scenario, Scenario):

@@ -20,6 +20,7 @@ from fedkd.app.deploy.students.parent import ParentJob
 from fedkd.app.experiment.prepare import write_scenario, write_server_files
 from fedkd.app.scenario.bound import check_bound_choice
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
+from fedkd.app.scenario.experiments import position
 from fedkd.app.scenario.load import dump_scenario
 from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.app.tasks.deployment import ServerSetup
@@ -28,6 +29,7 @@ from fedkd.data.schema import DataSchema
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import DataError, DeployError, ModelError, ReleaseError, rescope_error_key
+from fedkd.federation.multi_round import count_rounds
 from fedkd.federation.protocol.client_config import check_transfer_size
 from fedkd.federation.protocol.job import JOB_FILE, MAX_SAMPLED, MAX_SEEDS, Job
 from fedkd.federation.protocol.roster import Roster, read_roster
@@ -43,7 +45,7 @@ def check_deployable(scenario: AnyScenario, clients: Sequence[str]) -> None:
     sampling = scenario.plan.sampling
     for key, value, limit in (
         ("seeds", len(scenario.seeds), MAX_SEEDS),
-        ("rounds.count", scenario.rounds.count if scenario.rounds else 1, 1000),
+        ("algorithm.rounds", count_rounds(scenario.plan.algorithm), 1000),
         ("data.transfer.max_samples", sampling.num_samples if sampling else 0, MAX_SAMPLED),
         ("data.transfer.num_augmented", scenario.plan.data.transfer.num_augmented, MAX_SAMPLED),
         ("release.num_bias_inputs", num_bias_inputs, 100_000),
@@ -62,10 +64,16 @@ def check_deployable(scenario: AnyScenario, clients: Sequence[str]) -> None:
 def check_one_experiment(scenario: AnyScenario) -> None:
     """Raise :class:`DeployError` unless the schedule that clients approve serves all methods."""
     for other in scenario.experiments[1:]:
+        if len(scenario.algorithm) > 1:
+            key = "algorithm.1.name"
+            value = scenario.algorithm[1].name
+        else:
+            key = f"method.{position(other.method[0], scenario.method)}.name"
+            value = other.method[0].name
         raise DeployError(
             "$key is $value, which needs its own releases, and so its own job.",
-            key=f"method.{scenario.method.index(other.method[0])}.name",
-            value=other.method[0].name,
+            key=key,
+            value=value,
             code="several_experiments",
             hint="Remove it. `fedkd deploy submit` queues one job per experiment.",
         )

@@ -13,7 +13,6 @@ from typing import Any
 import tomli_w
 
 from fedkd._utils.files import can_write, read_json, write_text
-from fedkd.algorithms._rounds import MultiRound
 from fedkd.app.scenario.bound import TRADE_OFF, needs_bound_choice
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.load import apply_override, load_scenario, parse_scenario, set_value
@@ -22,6 +21,7 @@ from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.app.tasks.task_type import get_task
 from fedkd.data.schema import DataSchema
 from fedkd.errors import ArgumentError, Notice, ScenarioError
+from fedkd.federation.multi_round import BoundedRounds, count_rounds
 from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.run_directory import RunDirectory
 
@@ -55,7 +55,7 @@ def export_job(
     Args:
         run: One seed of a finished simulation. The job has only that seed.
         folder: The directory to create. Nothing is left behind on failure.
-        bounded: The job's ``rounds.bounded``, which unmasked anchored rounds require.
+        bounded: The job's ``algorithm.bounded``, which unmasked anchored rounds require.
         overrides: Changes to the job, in the format of ``--set``.
 
     Raises:
@@ -188,8 +188,8 @@ def _choices(scenario: AnyScenario) -> dict[str, Any]:
         "student.model": plan.student.model,
         "data.transfer.generator": plan.data.transfer.generator,
         "privacy.mechanism.name": plan.privacy.mechanism.name,
-        "rounds.protocol": plan.algorithm.name,
-        "rounds.count": (plan.student_rounds or plan.rounds).count,
+        "algorithm.name": plan.algorithm.name,
+        "algorithm.rounds": count_rounds(plan.algorithm),
     }
 
 
@@ -197,7 +197,7 @@ def _choose_bound(values: Table, simulated: AnyScenario, bounded: bool | None) -
     """Enter the user's choice, even if the simulation stated one: its clients were all trusted."""
     is_needed = needs_bound_choice(parse_scenario(deepcopy(values), SETTINGS_FILE))
     algorithms = (experiment.plan.algorithm for experiment in simulated.experiments)
-    was_bounded = any(isinstance(a, MultiRound) and a.rounds.bounded for a in algorithms)
+    was_bounded = any(isinstance(a, BoundedRounds) and a.bounded for a in algorithms)
     before = "bounded" if was_bounded else "unbounded"
     if bounded is None and is_needed:
         raise ArgumentError(
@@ -208,13 +208,13 @@ def _choose_bound(values: Table, simulated: AnyScenario, bounded: bool | None) -
         )
     if bounded is None or (bounded == was_bounded and not is_needed):
         return []
-    set_value(values, "rounds.bounded", bounded)
-    if not is_needed and isinstance(simulated, Scenario):  # A new [rounds] table asks for rounds.
+    set_value(values, "algorithm.bounded", bounded)
+    if not is_needed and isinstance(simulated, Scenario):  # That setting asks for rounds.
         _keep_choices(values, simulated)
-    setting = f"`rounds.bounded = {json.dumps(bounded)}`"
+    setting = f"`algorithm.bounded = {json.dumps(bounded)}`"
     notices = [Notice(f"The job has {setting}. {TRADE_OFF}", code="bound", bounded=bounded)]
     if bounded != was_bounded:
-        notices.append(_differs(f"the simulated rounds were {before}", "rounds.bounded"))
+        notices.append(_differs(f"the simulated rounds were {before}", "algorithm.bounded"))
     return notices
 
 

@@ -17,17 +17,16 @@ from fedkd._utils.columns import release_memory
 from fedkd._utils.files import write_arrays, write_json, write_text
 from fedkd._utils.format_version import write_marker
 from fedkd._utils.runtime import RuntimeConfig, default_device
-from fedkd.algorithms.anchored import AnchoredRounds
-from fedkd.algorithms.one_shot import OneShot
 from fedkd.app.report.seed_warnings import warning_code
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
-from fedkd.app.scenario.experiments import renumber_methods
+from fedkd.app.scenario.experiments import renumber_tables
 from fedkd.app.scenario.load import dump_scenario
 from fedkd.app.scenario.published import describe_deviations
 from fedkd.app.tasks.classification.folds import reason_to_cross_validate
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
 from fedkd.app.tasks.classification.privacy_units import count_people
 from fedkd.app.tasks.task_type import get_task
+from fedkd.calibration.validation import can_validate
 from fedkd.data.config import LabelsConfig
 from fedkd.data.federation import Federation, PublicSets, forget_large_splits
 from fedkd.data.samples import Samples, encode_groups
@@ -50,7 +49,6 @@ from fedkd.methods import parse_methods
 from fedkd.models import is_pretrained
 from fedkd.models.runtime import describe_device, num_threads
 from fedkd.models.spec import ModelSpec, TeacherSpec
-from fedkd.pipeline.rounds import can_validate
 
 _PACKAGES = ("fedkd", "flwr", "torch", "numpy", "scipy", "scikit-learn", "transformers", "pandas")
 _package_version = cache(metadata.version)  # It parses a file on every call.
@@ -67,7 +65,7 @@ def prepare_run(scenario: AnyScenario, seed: int) -> RunDirectory:
             if not directory.scenario.is_file():
                 write_scenario(directory, scenario if directory == folder else experiment)
             if not directory.manifest.is_file():
-                with renumber_methods(scenario, experiment):
+                with renumber_tables(scenario, experiment):
                     _prepare_experiment(experiment, seed, directory)
                 release_memory()
     except FedkdError:
@@ -258,6 +256,7 @@ def build_client_config(
     """
     run = scenario.run
     release = scenario.release if isinstance(scenario, Scenario) else ReleaseConfig()
+    rounds = scenario.plan.teacher_rounds
     sampling = scenario.plan.sampling
     if sampling and deployed:  # A job must not make a client load a model.
         sampling = replace(sampling, encoder=None)
@@ -278,7 +277,7 @@ def build_client_config(
         code_version=scenario.run.code_version,
         deployed=deployed,
         plugins=plugins,
-        rounds=scenario.plan.rounds if scenario.plan.rounds.count > 1 else None,
+        rounds=rounds if rounds.count > 1 else None,
         sampling=sampling,
     )
     facts = scenario.plan.facts(
@@ -305,9 +304,9 @@ def _algorithm_job(
     is_small = total_samples is not None and not can_validate(
         total_samples, scenario.plan.num_folds
     )
-    if is_small and isinstance(algorithm, AnchoredRounds):
-        algorithm = OneShot(teachers=algorithm.teachers)
-    return AlgorithmJob(algorithm.model_dump(mode="json"), facts, scenario.student, index)
+    settings = algorithm.model_dump(mode="json")
+    teachers_only = is_small and algorithm.validates_student
+    return AlgorithmJob(settings, facts, scenario.student, index, teachers_only)
 
 
 def _ground_cost(labels: LabelsConfig, federation: Federation) -> tuple[tuple[float, ...], ...]:

@@ -14,9 +14,10 @@ from pydantic import BaseModel, create_model
 
 from fedkd._utils.alignment import align, find_labels
 from fedkd._utils.files import hash_file
-from fedkd._utils.registry import plugin_hash
+from fedkd._utils.registry import Registry, plugin_hash
 from fedkd._utils.session import Session, open_session
 from fedkd._utils.toml_files import is_overridden
+from fedkd.algorithms import ALGORITHMS, Algorithm
 from fedkd.app.experiment.python_models import (
     bind_layouts,
     bind_modules,
@@ -32,6 +33,8 @@ from fedkd.app.scenario.execution import ExecutionConfig, check_output_dir
 from fedkd.app.scenario.load import parse_scenario, read_values, resolve_plugins, set_value
 from fedkd.app.scenario.paths import resolve_paths, unresolve_paths
 from fedkd.app.scenario.settings import flatten_keys
+from fedkd.app.scenario.tables import as_table_list
+from fedkd.config import BaseConfig
 from fedkd.data.config import DataConfig
 from fedkd.data.datasets.conversion import (
     class_column,
@@ -67,7 +70,7 @@ def open_scenario(
         has_functions = bind_teachers(values, session)
         version = subtable(values, "run").get("code_version")
         bind_modules(values, session, partial(code_fingerprint, version=version))
-        bind_methods(values, session)
+        bind_classes(values, session)
         _bind_partitioner(values, session)
         if has_functions or session.classes or session.partition:
             # No hash covers all that code depends on (globals, files, services), so never reuse.
@@ -113,10 +116,11 @@ def merge_settings(source: ScenarioLike, overrides: Mapping[str, Any] | None) ->
         raise ArgumentTypeError(message, key="overrides", value=type(overrides).__name__)
     has_topics = isinstance(source, Mapping) and "topics" in source
     values: Table = {"name": "run"}
-    has_algorithm = isinstance(source, Mapping) and any(
-        str(key).partition(".")[0] == "algorithm" for key in (*source, *overrides)
-    )
-    if not (has_algorithm or isinstance(source, AnyScenario)):
+    tables = {str(key).partition(".")[0] for key in overrides}
+    if isinstance(source, Mapping):
+        tables |= {str(key).partition(".")[0] for key in source}
+    # An override can address the default method, but some algorithms take none.
+    if (has_topics or "method" in tables) and not isinstance(source, AnyScenario):
         values["method"] = [{"name": "topics" if has_topics else "knot"}]
     folder = Path()
     if isinstance(source, str | Path):
@@ -171,7 +175,10 @@ def _expand_shorthands(values: Table) -> None:
     expand_models(values)
     if "method" in values:
         methods = values["method"] if isinstance(values["method"], list) else [values["method"]]
-        values["method"] = [_method_table(m, f"method.{i}") for i, m in enumerate(methods)]
+        values["method"] = [_named_table(m, f"method.{i}") for i, m in enumerate(methods)]
+    if "algorithm" in values:
+        algorithms = enumerate(as_table_list(values["algorithm"]))
+        values["algorithm"] = [_named_table(a, f"algorithm.{i}") for i, a in algorithms]
     for parent, key in ((values, "data"), (subtable(values, "data"), "transfer")):
         value: Any = parent.get(key)
         # A dict of splits or clients, as opposed to a table with a `source` key.
@@ -181,30 +188,37 @@ def _expand_shorthands(values: Table) -> None:
             parent[key] = {"source": value}
 
 
-def _method_table(method: Any, key: str) -> Table:
-    if not isinstance(method, Method):
-        return method if isinstance(method, dict) else {"name": method}
+def _named_table(value: Any, key: str) -> Table:
+    """Return the table of a method or an algorithm that is given as a name, class or instance."""
+    if not isinstance(value, Method | Algorithm):
+        return value if isinstance(value, dict) else {"name": value}
     with suppress(ValueError):
-        settings = method.model_dump(mode="json", exclude_unset=True, exclude_none=True)
-        if type(method)(**settings) == method:
-            return settings | {"name": type(method)}
+        settings = value.model_dump(mode="json", exclude_unset=True, exclude_none=True)
+        if type(value)(**settings) == value:
+            return settings | {"name": type(value)}
     message = "$key cannot be saved: its state must consist of fields with TOML-compatible values."
     raise ArgumentError(message, key=key, hint="Keep other objects outside the instance.")
 
 
-def bind_methods(values: Table, session: Session) -> None:
-    """Replace method classes with names, and register those that are not built in."""
+def bind_classes(values: Table, session: Session) -> None:
+    """Replace the classes of methods and algorithms with names, and register the new ones."""
+    _register_classes(values, "method", METHODS, session)
+    _register_classes(values, "algorithm", ALGORITHMS, session)
+
+
+def _register_classes(values: Table, key: str, registry: Registry[Any], session: Session) -> None:
     names: dict[type, str] = {}
-    for table in values.get("method", ()):
-        kind = table.get("name")
-        if not (isinstance(kind, type) and issubclass(kind, Method)):
+    for table in as_table_list(values.get(key)):
+        kind: Any = table.get("name") if isinstance(table, dict) else None
+        if not (isinstance(kind, type) and issubclass(kind, registry.base)):
             continue
+        assert issubclass(kind, BaseConfig)
         name = kind.model_fields["name"].default
-        if kind not in names and METHODS.find(str(name)) is not kind:
-            if not isinstance(name, str) or METHODS.find(name):  # undeclared or inherited
+        if kind not in names and registry.find(str(name)) is not kind:
+            if not isinstance(name, str) or registry.find(name):  # undeclared or inherited
                 name = kind.__name__
-            if METHODS.find(name):
-                raise ArgumentError("Two methods are named $value.", key="method", value=name)
+            if registry.find(name) or name in session.classes:
+                raise ArgumentError("Two classes are named $value.", key=key, value=name)
             session.classes[name] = create_model(kind.__name__, __base__=kind, name=(str, name))
         table["name"] = names.setdefault(kind, name)
 
@@ -338,7 +352,8 @@ def _check_backend(run: ExecutionConfig, session: Session) -> None:
     deployed = run.backend == "remote"
     for key, unavailable in (
         ("teacher.function", session.functions and run.backend != "inline"),
-        ("method", session.classes and deployed),
+        ("method", deployed and any(issubclass(k, Method) for k in session.classes.values())),
+        ("algorithm", deployed and any(issubclass(k, Algorithm) for k in session.classes.values())),
         ("clients.partition", session.partition and deployed),
     ):
         if unavailable:
@@ -346,5 +361,5 @@ def _check_backend(run: ExecutionConfig, session: Session) -> None:
                 "$key is a Python object, which other processes cannot access.",
                 key=key,
                 hint="Use `run.backend = 'inline'`. Alternatively, name "
-                "teachers as 'module:function' and define methods in `plugins` files.",
+                "teachers as 'module:function' and define classes in `plugins` files.",
             )

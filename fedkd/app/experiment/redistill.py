@@ -22,11 +22,11 @@ from fedkd.app.experiment.runner import start_workers
 from fedkd.app.report.results import kept_round, read_result
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.load import load_scenario
-from fedkd.app.scenario.rounds import RoundsTable
 from fedkd.app.scenario.settings import flatten_keys
 from fedkd.app.tasks.task_type import check_execution, get_task
 from fedkd.config import unknown_client_error
 from fedkd.errors import Notice, ScenarioError
+from fedkd.federation.algorithm import AlgorithmSpec
 from fedkd.federation.plan import Plan
 from fedkd.federation.run_directory import RunDirectory, completed_seeds, lock_run_directory
 from fedkd.methods import parse_methods
@@ -67,6 +67,10 @@ def redistill_run(
 ) -> RunResults:
     """Write a new run for ``scenario`` from the releases in ``sources``, which are only read."""
     original = load_scenario(sources[0].scenario)
+    if isinstance(original, Scenario) and original.plan.listed_methods != original.method:
+        message = "The students of this run are named after its $key tables, so none can be reused."
+        hint = "Use `fedkd run`, which takes the teachers from the cache."
+        raise ScenarioError(message, key="algorithm", hint=hint)
     excluded = sorted(set(exclude))
     parts = _match_experiments(original, scenario, has_soft_labels=sources[0].soft_labels.is_file())
     for part in parts:
@@ -93,8 +97,8 @@ def redistill_run(
         changes |= {"clients": clients, "baseline": ()}
         if scenario.data.cv:  # The folds' releases are gone, so nothing can test the new students.
             changes["data"] = scenario.data.model_copy(update={"cv": None, "test_size": 0.0})
-        if not (scenario.plan.shares_budget or scenario.plan.is_custom):  # The server skips those.
-            changes["rounds"] = RoundsTable(protocol="one-shot")
+        if scenario.plan.algorithm.uses_teachers:  # Methods can then share the stored replies.
+            changes["algorithm"] = (AlgorithmSpec(name="one-shot"),)
     task = get_task(scenario)
     scenario = scenario.model_copy(update=changes)
     task.check(scenario, deployed=original.run.backend == "remote")
@@ -210,7 +214,7 @@ def _check_rounds(source: RunDirectory, *, needs_teachers: bool) -> None:
         raise ScenarioError(
             "In this run, each round's replies depend on the student and on all other clients. "
             "These changes need independent teachers, as in a run with $key = 1.",
-            key="rounds.count",
+            key="algorithm.rounds",
             value=result.num_rounds,
             hint="Use `fedkd run`, which queries the clients again.",
         )

@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from fedkd.algorithms import ALGORITHMS
+from fedkd.algorithms import ALGORITHMS, Algorithm
 from fedkd.app.api import run
 from fedkd.app.experiment.profile import ColumnRoles
 from fedkd.app.experiment.python_inputs import (
@@ -29,6 +29,7 @@ from fedkd.app.fit.messages import reword_errors, reword_warning, schema_require
 from fedkd.app.fit.sites import Site, count_unused_splits, keep_string_codes, read_sites
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.load import resolve_plugins
+from fedkd.app.scenario.tables import as_table_list
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.callbacks import Callback
 from fedkd.data.bins import Bins
@@ -46,6 +47,7 @@ def fit(
     student: Any = None,
     teachers: Any = None,
     training_step: Callable[..., Any] | None = None,
+    algorithm: str | Algorithm | Mapping[str, Any] | Sequence[Any] | None = None,
     method: str | Mapping[str, Any] | None = None,
     epsilon: float | None = None,
     schema: DataSchema | Mapping[str, Any] | str | Path | None = None,
@@ -71,6 +73,9 @@ def fit(
             ``nn.Module``, as in :func:`run`. The default suits the inputs.
         teachers: One such model for all sites, a list with one per site, or a dict by site name.
         training_step: A function ``(module, inputs, loss_fn) -> loss`` that trains your modules.
+        algorithm: An algorithm's name such as "fedmd", an instance of your own ``Algorithm``, its
+            ``[[algorithm]]`` table such as ``{"rounds": 3}``, or a list of these to compare. By
+            default, fedkd chooses anchored rounds, or private votes with ``epsilon``.
         method: The distillation method's name, or its ``[[method]]`` table, such as
             ``{"name": "knot", "objective": "barycenter"}``. The default is KNOT, to which an
             ordered categorical or a binned label gives an ordinal ground cost.
@@ -108,7 +113,12 @@ def fit(
     if isinstance(teachers, Mapping) and isinstance(sites, Mapping):  # Numbers are names here.
         teachers = {str(name): model for name, model in teachers.items()}
     overrides = with_models(
-        overrides, student=student, teachers=teachers, training_step=training_step, method=method
+        overrides,
+        student=student,
+        teachers=teachers,
+        training_step=training_step,
+        algorithm=algorithm,
+        method=method,
     )
     paths: dict[str, str] = {}  # the argument behind each saved file
     with reword_errors(paths):
@@ -196,24 +206,23 @@ def _infer(
 
 
 def _suit_algorithm(settings: dict[str, Any], changes: dict[str, Any]) -> None:
-    """Adapt the inferred ``settings`` in place, if the user's ``changes`` name an algorithm.
+    """Remove the inferred ``settings`` that the algorithms in the user's ``changes`` cannot use.
 
-    An algorithm refuses the keys that it never reads, so only the user may have written such keys.
+    A key that no algorithm reads is refused, so only the user may have written such a key.
     """
-    name = subtable(changes, "algorithm").get("name")
-    if name is None:
+    tables = as_table_list(changes.get("algorithm"))
+    if not any(table.get("name") for table in tables):
         return
     resolve_plugins(changes, import_plugins=True)
-    algorithm = ALGORITHMS.find(str(name))
-    if algorithm is None:  # Validation reports this, with a suggestion.
-        return
-    settings.pop("teacher", None)  # It can be an estimator, which `site.model` cannot train.
-    if algorithm.has_student:
-        settings.setdefault("method", [{"name": "knot"}])
-        return
-    settings.pop("method", None)
-    settings.pop("student", None)
-    settings["labels"].pop("geometry", None)
+    names = [table.get("name", "anchored") for table in tables]
+    kinds = [name if isinstance(name, type) else ALGORITHMS.find(str(name)) for name in names]
+    # Validation reports any other value, with a suggestion.
+    algorithms = [kind for kind in kinds if kind and issubclass(kind, Algorithm)]
+    if not all(kind.uses_teachers or kind.shares_budget for kind in algorithms):
+        settings.pop("teacher", None)  # It can be an estimator, which `site.model` cannot train.
+    if not any(kind.has_student for kind in algorithms):
+        settings.pop("student", None)
+        settings["labels"].pop("geometry", None)
 
 
 def _other_splits(scenario: AnyScenario) -> list[str]:

@@ -62,7 +62,8 @@ class SeedResult:
         num_augmented: Number of the ``num_transfer`` samples that augmentation derived from others.
         calibration: The temperature of each student, and the sources of it and of the class prior.
         has_teachers: False if students learned from a classifier fitted to the clients' statistics.
-        custom_algorithm: The name in ``[algorithm]``, if any. Students learned its soft labels.
+        custom_algorithm: The algorithm's name, if its own steps did all the learning.
+        plugin: The algorithm's name, if it does not ship with fedkd.
         statistics_share: Under DP, the fraction of the budget that a generator's statistics kept.
             The rest went to private votes.
         positive: Index of the students' positive class, if there are two classes.
@@ -100,6 +101,7 @@ class SeedResult:
     calibration: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     has_teachers: bool = True
     custom_algorithm: str = ""
+    plugin: str = ""
     statistics_share: float = 1.0
     positive: int = 1
     unread_steps: Mapping[str, Sequence[str]] = field(default_factory=dict)
@@ -122,8 +124,8 @@ class SeedResult:
     @property
     def algorithm(self) -> str:
         """The name of the algorithm that ran, which the clients' policies can have changed."""
-        if self.custom_algorithm:
-            return self.custom_algorithm
+        if name := self.plugin or self.custom_algorithm:
+            return name
         if self.has_private_rounds:
             return "votes"
         if not self.has_teachers:

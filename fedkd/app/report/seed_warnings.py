@@ -70,8 +70,8 @@ def revise_choices(choices: Sequence[Choice], warnings: Sequence[str]) -> tuple[
     """Replace the choices about anchored rounds if the clients turn out too small for them."""
     if not any(isinstance(w, Notice) and w.code == "too_little_validation" for w in warnings):
         return tuple(choices)
-    about_rounds = ("rounds.", "anchored teachers", "some teachers")
-    one_shot = Choice("rounds.protocol", "one-shot", "the clients have too few samples to validate")
+    about_rounds = ("algorithm.", "anchored teachers", "some teachers")
+    one_shot = Choice("algorithm.name", "one-shot", "the clients have too few samples to validate")
     return (one_shot, *(choice for choice in choices if not choice.key.startswith(about_rounds)))
 
 

@@ -1,123 +1,141 @@
-"""Find the algorithm that a scenario names, and refuse the settings that it would never read."""
+"""Turn the ``[[algorithm]]`` tables of a scenario into algorithms."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any
 
+import tomli_w
+from pydantic import ValidationError
+
+from fedkd._utils.registry import parse_config
 from fedkd._utils.validation import suggest
 from fedkd.algorithms import ALGORITHMS
-from fedkd.app.scenario.compatibility import features
-from fedkd.app.scenario.compatibility.base import Settings, match_keys
-from fedkd.app.scenario.published import PAPERS
-from fedkd.app.scenario.tables import ClassificationTables
+from fedkd.algorithms.consensus import ConsensusRounds
 from fedkd.errors import ScenarioError
-from fedkd.federation.algorithm import Algorithm
-from fedkd.federation.schedule import Schedule
-from fedkd.methods import parse_methods
-from fedkd.models.base import SCHEDULE_KEYS
+from fedkd.federation.algorithm import Algorithm, AlgorithmSpec
+from fedkd.federation.multi_round import BoundedRounds
+from fedkd.methods.spec import MethodSpec
 
-_STUDENT_KEYS = (
-    *("method", "student", "baseline", "metrics", "run.baselines", "clients.evaluate_student"),
-    *("labels.geometry", "labels.matrix", "labels.encoder", "labels.pos_label"),
-)
-_BUILT_IN_KEYS = (
-    *("rounds", "aggregation", "server", "adversary"),
-    *("method.*.weights", "method.*.normalize_weights", "method.*.aggregation"),
-    *("privacy.statistics", "privacy.statistics_only"),
-    *("release.bias_estimator", "release.num_bias_inputs"),
-)
-_TRAINING_KEYS = tuple(
-    f"{table}.{key}"
-    for table in ("teacher", "teacher.override.*")
-    for key in (*SCHEDULE_KEYS, "loss", "num_subclasses", "solver", "l2_strength")
-)
-_QUERY_KEYS = ("data.transfer", "release")
+DEFAULT_METHOD = {"name": "knot"}
+TOPIC_ALGORITHMS = ("document-queries", "word-queries")  # `topics.queries` selects one of them.
+TOPIC_KEYS = {"rounds", "clients_per_round", "client_fraction", "patience"}
+DEFAULT_TOPIC_ROUNDS = 3  # if there is a table. Without one, there is a single round.
+# These settings are true of an algorithm that lacks the key, so it need not refuse them.
+_ALWAYS_TRUE = (("bounded", False),)
+_TRUE_OF_ONE_SHOT = (*_ALWAYS_TRUE, ("rounds", 1))
 
 
-def parse_algorithm(scenario: ClassificationTables) -> Algorithm | None:
-    """Return the algorithm in ``[algorithm]``, if there is such a table.
+class UnnamedRounds(ConsensusRounds, BoundedRounds):
+    """The keys of a table without a name. The plan passes them to the algorithm that it chooses."""
+
+    name: str = "default"
+
+
+def parse_algorithm(spec: AlgorithmSpec) -> Algorithm:
+    """Return the algorithm that a table names, or else its :class:`UnnamedRounds`.
 
     Raises:
-        ScenarioError: If it is not installed or is built in, or if a setting is invalid or would
-            have no effect.
+        ScenarioError: If it is not installed, or if a setting is invalid or would have no effect.
     """
-    if scenario.algorithm is None:
-        return None
-    name = scenario.algorithm.name
+    if spec.name is None:
+        return parse_config(UnnamedRounds, spec.settings, "algorithm")
+    kind = _find(spec.name)
+    settings = spec.settings
+    foreign = UnnamedRounds.model_fields.keys() - kind.model_fields.keys()
+    accepted = _TRUE_OF_ONE_SHOT if spec.name == "one-shot" else _ALWAYS_TRUE
+    errors = [
+        ScenarioError(
+            f"$key = $value has no effect, since the algorithm is {spec.name!r}.",
+            key=f"algorithm.{key}",
+            value=value,
+            code="unused_key",
+            hint="Remove it, or name an algorithm that has this key.",
+        )
+        for key, value in settings.items()
+        if key in foreign and (key, value) not in accepted
+    ]
+    if errors:
+        raise ScenarioError.from_errors(errors)
+    own = {key: value for key, value in settings.items() if key not in foreign}
+    return parse_config(kind, {"name": spec.name, **own}, "algorithm")
+
+
+def parse_topic_rounds(specs: Sequence[AlgorithmSpec]) -> UnnamedRounds:
+    """Return the rounds of a topic scenario, whose algorithm follows from ``topics.queries``.
+
+    Raises:
+        ScenarioError: If it lists several algorithms, names one, or has a key for classifiers.
+    """
+    settings = specs[0].model_dump(exclude_none=True) if specs else {"rounds": 1}
+    foreign = sorted(settings.keys() & UnnamedRounds.model_fields.keys() - TOPIC_KEYS)
+    if foreign or len(specs) > 1:
+        raise ScenarioError(
+            "$key only applies to classification, but this scenario has a [topics] table.",
+            key=f"algorithm.{foreign[0] if foreign else 1}",
+            value=settings[foreign[0]] if foreign else "[...]",
+            code="classification_only",
+            hint="Remove it. `topics.queries` selects the algorithm.",
+        )
+    return parse_config(UnnamedRounds, {"rounds": DEFAULT_TOPIC_ROUNDS} | settings, "algorithm")
+
+
+def takes_methods(algorithm: Algorithm) -> bool:
+    """Return whether an algorithm trains one student for each ``[[method]]``."""
+    return algorithm.has_student and algorithm.fixed_method is None
+
+
+def own_methods(algorithm: Algorithm) -> tuple[MethodSpec, ...]:
+    """Return the method that an algorithm prescribes, if any, under the algorithm's name."""
+    method = algorithm.fixed_method
+    if method is None or not algorithm.has_student:
+        return ()
+    return (MethodSpec.model_validate(method.model_dump() | {"display_name": algorithm.key}),)
+
+
+def default_methods(tables: Sequence[object]) -> list[dict[str, Any]]:
+    """Return the methods of a scenario that lists none, given its unvalidated algorithms."""
+    with suppress(ScenarioError, ValidationError):  # The plan reports these, with their location.
+        algorithms = [parse_algorithm(AlgorithmSpec.model_validate(table)) for table in tables]
+        if algorithms and not any(map(takes_methods, algorithms)):
+            return [method.model_dump() for own in map(own_methods, algorithms) for method in own]
+    return [dict(DEFAULT_METHOD)]
+
+
+def rounds_table_error(rounds: object) -> ScenarioError:
+    """Return the error for the ``[rounds]`` table of fedkd 0.5, with its translation."""
+    renamed = {"protocol": "name", "count": "rounds"}
+    old = rounds if isinstance(rounds, Mapping) else {"count": rounds}
+    new = {
+        renamed.get(str(k), str(k)): v for k, v in old.items() if isinstance(v, str | float | int)
+    }
+    lines = " and ".join(f"`{line}`" for line in tomli_w.dumps(new or {"rounds": 5}).splitlines())
+    return ScenarioError(
+        "$key was replaced by the list [[algorithm]].",
+        key="rounds",
+        value=rounds,
+        code="replaced_table",
+        hint=f"Write [[algorithm]] with {lines}. In overrides, these keys start with 'algorithm.'.",
+    )
+
+
+def _find(name: str) -> type[Algorithm]:
+    if name in TOPIC_ALGORITHMS:
+        message = "$key is $value, which distills topic models."
+        hint = "Remove the name, and set `topics.queries` instead."
+        raise ScenarioError(message, key="algorithm.name", value=name, code="conflict", hint=hint)
     kind = ALGORITHMS.find(name)
     if kind is None:
+        known = [other for other in ALGORITHMS.names() if other not in TOPIC_ALGORITHMS]
         raise ScenarioError(
             "The algorithm $value in $key is not installed on this machine.",
             key="algorithm.name",
             value=name,
             code="unknown_name",
-            suggestion=suggest(name, ALGORITHMS.names()),
-            hint="Install a package that has it as a `fedkd.algorithms` entry point, or list its "
-            "file in `plugins`: the scenario's in a simulation, or client.toml's on a client.",
+            suggestion=suggest(name, known),
+            hint=f"Choose one of {', '.join(known)}. A loss such as 'knot' goes in [[method]]. For "
+            "your own algorithm, install a package with a `fedkd.algorithms` entry point, or list "
+            "its file in `plugins`: the scenario's in a simulation, or client.toml's on a client.",
         )
-    if not kind.is_custom:
-        message = "$key is $value, but built-in algorithms and their subclasses cannot be named."
-        hint = "Remove [algorithm]. Built-in rounds are configured in [rounds] or [topics]."
-        raise ScenarioError(message, key="algorithm.name", value=name, code="built_in", hint=hint)
-    algorithm = ALGORITHMS.parse(scenario.algorithm.model_dump(), "algorithm")
-    if errors := list(_unusable_settings(scenario, algorithm)):
-        raise ScenarioError.from_errors(errors)
-    if algorithm.has_student:
-        _check_methods(scenario, name)
-    return algorithm
-
-
-def check_sent_student(scenario: ClassificationTables, schedule: Schedule) -> None:
-    """Raise ``ScenarioError`` if a custom algorithm sends a student that clients cannot rebuild."""
-    if scenario.algorithm and schedule.sends_students:
-        for use in Settings(scenario, deployed=False).uses(features.LOCAL_STUDENT):
-            message = "The algorithm sends the student, but clients cannot rebuild $key = $value."
-            hint = "Use a student such as 'mlp' or 'bow'."
-            raise ScenarioError(message, key=use.key, value=use.value, code="conflict", hint=hint)
-
-
-def _check_methods(scenario: ClassificationTables, name: str) -> None:
-    """Require methods that can train a student on soft labels alone."""
-    hint = "Use a [[method]] such as 'cross-entropy', 'kd' or 'knot'."
-    if not scenario.method:
-        message = f"$key is required, since {name!r} trains a student."
-        raise ScenarioError(message, key="method", code="missing_key", hint=hint)
-    for index, method in enumerate(parse_methods(scenario.method)):
-        needs = method.requirements
-        reads_clients = needs.predictions == "individual" or needs.follow_ups or needs.statistics
-        if reads_clients or method.name in PAPERS or not needs.one_output_per_class:
-            message = f"$key is $value, which needs more than the soft labels of {name!r}."
-            key = f"method.{index}.name"
-            raise ScenarioError(message, key=key, value=method.name, code="conflict", hint=hint)
-
-
-def _unusable_settings(
-    scenario: ClassificationTables, algorithm: Algorithm
-) -> Iterator[ScenarioError]:
-    reasons = dict.fromkeys(_BUILT_IN_KEYS, "replaces the built-in teachers and rounds")
-    if not algorithm.has_student:
-        reasons |= dict.fromkeys((*_STUDENT_KEYS, "data.cv"), "has no global student")
-        if scenario.method:  # It implies a [student], which the user may not have written.
-            del reasons["student"]
-    reasons |= dict.fromkeys(_TRAINING_KEYS, "decides how the clients' models are trained")
-    if not algorithm.has_queries:
-        reasons |= dict.fromkeys(_QUERY_KEYS, "has no queries")
-    if not scenario.data.labeled:
-        reasons["data.labeled"] = "needs labeled clients"
-    written = scenario.model_dump(by_alias=True, exclude_unset=True)
-    if scenario.labels.bins and scenario.labels.geometry == "ordinal":
-        reasons.pop("labels.geometry", None)  # The bins imply it, so the user cannot remove it.
-    if written.get("sweep"):
-        message = f"$key does not support custom algorithms, such as {algorithm.name!r}."
-        hint = "Run each setting with `fedkd run --set KEY=VALUE`, or call `fedkd.run` in a loop."
-        yield ScenarioError(message, key="sweep", code="unused_key", hint=hint)
-    for pattern, reason in reasons.items():
-        for use in match_keys(written, pattern.split("."), ()):
-            if use.value not in ((), {}):  # The Python API leaves empty tables.
-                yield ScenarioError(
-                    f"$key = $value does not apply, since {algorithm.name!r} {reason}.",
-                    key=use.key,
-                    value="[...]" if isinstance(use.value, dict | tuple) else use.value,
-                    code="unused_key",
-                    hint="Remove it. The algorithm's own settings go in [algorithm].",
-                )
+    return kind

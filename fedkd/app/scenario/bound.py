@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from fedkd.algorithms.anchored import AnchoredRounds
-from fedkd.app.scenario.config import AnyScenario, Scenario
+from fedkd.app.scenario.config import AnyScenario
 from fedkd.errors import ScenarioError
+from fedkd.federation.multi_round import BoundedRounds
 
 TRADE_OFF = (
     "Without the bound, one dishonest site can plant a backdoor, which worked on over half of the "
@@ -15,23 +15,31 @@ TRADE_OFF = (
 
 def needs_bound_choice(scenario: AnyScenario) -> bool:
     """Return whether a scenario has unmasked anchored rounds. A bound cannot apply inside a sum."""
-    algorithms = (experiment.plan.algorithm for experiment in scenario.experiments)
-    has_rounds = any(isinstance(a, AnchoredRounds) and a.rounds.count > 1 for a in algorithms)
-    return has_rounds and not scenario.plan.privacy.secure_aggregation
+    return any(map(_can_be_bounded, scenario.experiments))
 
 
 def lacks_bound_choice(scenario: AnyScenario) -> bool:
-    """Return whether a scenario has such rounds, and does not state ``rounds.bounded``."""
-    rounds = scenario.rounds if isinstance(scenario, Scenario) else None
-    return needs_bound_choice(scenario) and (rounds is None or rounds.bounded is None)
+    """Return whether a scenario has such rounds, and does not state ``algorithm.bounded``."""
+    return any(
+        not any("bounded" in table.settings for table in experiment.algorithm)
+        for experiment in scenario.experiments
+        if _can_be_bounded(experiment)
+    )
+
+
+def _can_be_bounded(experiment: AnyScenario) -> bool:
+    algorithm = experiment.plan.algorithm
+    if not (isinstance(algorithm, BoundedRounds) and algorithm.validates_student):
+        return False
+    return algorithm.rounds > 1 and not experiment.plan.privacy.secure_aggregation
 
 
 def check_bound_choice(scenario: AnyScenario) -> None:
-    """Raise :class:`ScenarioError` if a job leaves ``rounds.bounded`` to the default."""
+    """Raise :class:`ScenarioError` if a job leaves ``algorithm.bounded`` to the default."""
     if lacks_bound_choice(scenario):
         raise ScenarioError(
             f"A job with anchored rounds and no secure aggregation must state $key. {TRADE_OFF}",
-            key="rounds.bounded",
+            key="algorithm.bounded",
             code="missing_key",
             hint="Set it to true or false. A simulation's default is false.",
         )

@@ -6,14 +6,13 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Any, Self
 
-from fedkd.algorithms import ALGORITHMS
 from fedkd.app.scenario.config_hash import with_defaults
-from fedkd.app.scenario.experiments import split_experiments
+from fedkd.app.scenario.experiments import listed_methods, renumber_tables, split_experiments
 from fedkd.app.scenario.plan import resolve_plan, resolve_topic_plan
 from fedkd.app.scenario.tables import ClassificationTables, TopicTables
 from fedkd.federation.plan import Plan, TopicPlan
 from fedkd.federation.privacy.mechanisms import MECHANISMS
-from fedkd.methods import METHODS
+from fedkd.methods import METHODS, parse_methods
 from fedkd.models import MODELS
 
 
@@ -30,11 +29,13 @@ class Scenario(ClassificationTables):
         Raises:
             ScenarioError: If a choice is impossible.
         """
-        return replace(resolve_plan(self.experiments[0]), listed_methods=self.method)
+        methods = listed_methods(self)
+        with renumber_tables(self, self.experiments[0]):
+            return replace(resolve_plan(self.experiments[0]), listed_methods=methods)
 
     @property
     def experiments(self) -> tuple[Self, ...]:
-        """The scenarios that run in this one's place, each with the methods that share a run."""
+        """The scenarios that run in this one's place, each with one algorithm and one run."""
         return self._split or (self,)
 
     @cached_property
@@ -50,15 +51,14 @@ class Scenario(ClassificationTables):
                 policy["mechanism"] = with_defaults(policy["mechanism"], MECHANISMS)
         config["method"] = [with_defaults(m, METHODS) for m in config["method"]]
         config["student"] = with_defaults(config["student"], MODELS)
-        if config["algorithm"]:
-            config["algorithm"] = with_defaults(config["algorithm"], ALGORITHMS)
         common = config["teacher"]
         overrides = [
             common | override | {"model": override["model"] or common["model"]}
             for override in common["override"]
         ]
         config["teacher"] = [with_defaults(t, MODELS) for t in (common, *overrides)]
-        if len(self.method) > 1:
+        if len(self.method) > 1 or self._split:
+            config["rows"] = [method.key for method in parse_methods(self.plan.listed_methods)]
             config["experiments"] = [other.config_hash for other in self.experiments[1:]]
         return config
 

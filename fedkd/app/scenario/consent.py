@@ -18,6 +18,11 @@ _TYPICAL_FACTS = Facts(num_classes=2, num_queries=1000)
 def check_scenario_entries(privacy: PrivacyConfig, declared: Collection[str] = ()) -> None:
     """Raise ``PolicyError`` for an entry that is neither built in nor ``declared`` by a step."""
     known = {*BUILT_IN_ENTRIES, *declared}
+    # A scenario can list several algorithms, and each experiment checks the entries of its own.
+    others = set(ALGORITHMS.names()) - set(map(_algorithm_of, declared))
+    lists = (privacy.allow, *(override.allow or () for override in privacy.override))
+    names = (entry.removeprefix("-") for entries in lists for entry in entries)
+    known |= {name for name in names if _algorithm_of(name) in others}
     _check_known(privacy.allow, known, "privacy.allow")
     for index, override in enumerate(privacy.override):
         _check_known(override.allow or (), known, f"privacy.override.{index}.allow")
@@ -30,13 +35,23 @@ def check_policy_entries(policy: PrivacyPolicy) -> None:
     if not entries:
         return
     plugins = set(ALGORITHMS.names()) - set(ALGORITHMS.builtin_paths)
-    for name in plugins:
+    for name in ALGORITHMS.names():
         with suppress(Exception):  # It may need settings, or other data.
             algorithm = ALGORITHMS.parse({"name": name}, "algorithm")
             known.update(algorithm.checked_schedule(_TYPICAL_FACTS).allow_entries)
-    if plugins:  # Other settings can give them other steps, so only a near miss counts as a typo.
-        entries = [entry for entry in entries if closest(entry.removeprefix("-"), known)]
-    _check_known(entries, known, "allow")
+
+    def could_be_declared(name: str) -> bool:
+        """Other settings can give an algorithm other steps, so only a near miss is a typo."""
+        has_owner = bool(plugins) or _algorithm_of(name) in ALGORITHMS.names()
+        return has_owner and not closest(name, known)
+
+    doubtful = [entry for entry in entries if not could_be_declared(entry.removeprefix("-"))]
+    _check_known(doubtful, known, "allow")
+
+
+def _algorithm_of(entry: str) -> str:
+    """Return the first part of an entry "ALGORITHM.STEP", or "" for any other."""
+    return entry.rpartition(".")[0]
 
 
 def _check_known(entries: Iterable[str], known: Collection[str], key: str) -> None:

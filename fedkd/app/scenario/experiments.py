@@ -1,7 +1,8 @@
-"""Divide a scenario's methods into experiments, so that no student depends on another method.
+"""Divide a scenario into experiments, so that no result depends on another algorithm or method.
 
-Each method gets the plan of the scenario that lists it alone. Methods share a run only if these
-plans agree, and the clients' replies cannot depend on any method.
+An experiment is a scenario with at most one algorithm, and has its own run. Each method gets the
+plan of the scenario that lists it alone. Methods share a run only if these plans agree, and the
+clients' replies cannot depend on any method.
 """
 
 from __future__ import annotations
@@ -12,7 +13,6 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import TypeVar
 
-from fedkd.algorithms.one_shot import OneShot
 from fedkd.app.scenario.plan import resolve_plan
 from fedkd.app.scenario.tables import BaseScenario, ClassificationTables
 from fedkd.errors import FedkdError
@@ -22,23 +22,93 @@ from fedkd.methods.spec import MethodSpec
 
 TablesT = TypeVar("TablesT", bound=ClassificationTables)
 _METHOD_INDEX = re.compile(r"(?<=\bmethod\.)\d+")
+_ALGORITHM_KEY = re.compile(r"(?:^|(?<=`))algorithm\.(?=[a-z])")
 
 
 def split_experiments(scenario: TablesT) -> tuple[TablesT, ...]:
-    """Return a scenario for each group of methods that can share a run, the first method's first.
+    """Return a scenario for each algorithm and group of methods, those with a student first.
 
-    The result is empty if one run serves all of them.
+    The result is empty if the scenario is a single experiment as it stands.
 
     Raises:
-        ScenarioError: If a method is invalid or has no possible plan.
+        ScenarioError: If an algorithm or a method is invalid, or has no possible plan.
     """
-    if len(scenario.method) < 2:
+    experiments: list[TablesT] = []
+    for alone in _split_algorithms(scenario):
+        with renumber_tables(scenario, alone):
+            experiments += _split_methods(alone)
+            if alone is not scenario:  # An impossible choice is an error of the whole scenario.
+                resolve_plan(experiments[-1])
+    if len(experiments) == 1 and experiments[0] is scenario:
         return ()
+    return tuple(sorted(experiments, key=lambda experiment: not experiment.method))
+
+
+def listed_methods(scenario: ClassificationTables) -> tuple[MethodSpec, ...]:
+    """Return the method of each student in the results, in the order of the scenario."""
+    return tuple(method for alone in _split_algorithms(scenario) for method in alone.method)
+
+
+def _split_algorithms(scenario: TablesT) -> list[TablesT]:
+    """Return one scenario per algorithm, in which each method has the name of its result."""
+    specs = scenario.algorithm
+    if len(specs) < 2 and not any("display_name" in spec.settings for spec in specs):
+        return [scenario]
+    algorithms = []
+    for spec in specs:
+        with renumber_tables(scenario, scenario.model_copy(update={"algorithm": (spec,)})):
+            algorithms.append(parse_algorithm(spec))
+    _check_unique([algorithm.key for algorithm in algorithms])
+    prescribed = tuple(method for own in map(own_methods, algorithms) for method in own)
+    if not any(map(takes_methods, algorithms)) and scenario.method != prescribed:
+        message = "$key does not apply, since each algorithm has its own loss or no student."
+        raise ScenarioError(message, key="method", code="unused_key", hint="Remove it.")
+    scenarios = []
+    for spec, algorithm in zip(specs, algorithms, strict=True):
+        tables: dict[str, object] = {"algorithm": (spec,), "method": own_methods(algorithm)}
+        if takes_methods(algorithm):
+            tables["method"] = _name_students(scenario.method, algorithm.key)
+            tables["algorithm"] = (AlgorithmSpec.model_validate(_unnamed(spec)),)
+        if not algorithm.has_student and scenario.method and scenario.clients.evaluate_student:
+            tables["clients"] = scenario.clients.model_copy(update={"evaluate_student": False})
+        scenarios.append(scenario.model_copy(update=tables))
+    return scenarios
+
+
+def _check_unique(names: Sequence[str]) -> None:
+    folders = [slugify(name).lower() for name in names]  # Some file systems ignore the case.
+    for index, name in enumerate(names):
+        if folders[index] in folders[:index]:
+            raise ScenarioError(
+                "The result name $value of $key is already used by an earlier algorithm.",
+                key=f"algorithm.{index}",
+                value=name,
+                hint=f"Set a unique name, such as `display_name = 'my-{name}'`.",
+            )
+
+
+def _name_students(methods: Sequence[MethodSpec], algorithm: str) -> tuple[MethodSpec, ...]:
+    """Name each student after its algorithm and, if there are several, after its method."""
+    names = [f"{algorithm}/{method.key}" for method in parse_methods(methods)]
+    return tuple(
+        MethodSpec.model_validate(method.model_dump() | {"display_name": name})
+        for method, name in zip(methods, names if len(names) > 1 else [algorithm], strict=True)
+    )
+
+
+def _unnamed(table: ExtensibleConfig) -> dict[str, object]:
+    return table.model_dump(exclude={"display_name"}, exclude_unset=True)
+
+
+def _split_methods(scenario: TablesT) -> tuple[TablesT, ...]:
+    """Return a scenario for each group of methods that can share one algorithm's run."""
+    if len(scenario.method) < 2:
+        return (scenario,)
     parse_methods(scenario.method)  # Names must be unique across the experiments.
     groups: list[tuple[object, list[MethodSpec]]] = []
     for method in scenario.method:
         alone = with_methods(scenario, [method])
-        with renumber_methods(scenario, alone):
+        with renumber_tables(scenario, alone):
             releases = _releases(resolve_plan(alone))
         peers = next((group for other, group in groups if other == releases), None)
         if peers is None:
@@ -46,7 +116,7 @@ def split_experiments(scenario: TablesT) -> tuple[TablesT, ...]:
         else:
             peers.append(method)
     if len(groups) == 1:
-        return ()
+        return (scenario,)
     return tuple(with_methods(scenario, methods) for _, methods in groups)
 
 
@@ -66,20 +136,36 @@ def _releases(plan: Plan) -> object:
     answers_itself = method.requirements.follow_ups and not plan.has_teachers
     if algorithm.depends_on_method or answers_itself:
         return method.key
-    if isinstance(algorithm, OneShot) and algorithm.teachers:
-        # Follow-up queries come last, and only the method that asked reads their replies.
-        teachers = replace(algorithm.teachers, follow_ups=())
-        algorithm = algorithm.model_copy(update={"teachers": teachers})
-    return algorithm, plan.privacy, plan.aggregation, plan.instance_weights, plan.secure_sum
+    # Follow-up queries come last, and only the method that asked reads their replies. The other
+    # two fields only matter to an algorithm that depends on the method.
+    teachers = plan.teacher_requests and replace(
+        plan.teacher_requests, follow_ups=(), weights_by_size=True, must_be_independent=False
+    )
+    weighting = (plan.aggregation, plan.instance_weights, plan.secure_sum)
+    return algorithm, teachers, plan.privacy, weighting
+
+
+def position(table: ExtensibleConfig, tables: Sequence[ExtensibleConfig]) -> int | None:
+    """Return the index at which the user wrote an experiment's algorithm or method, if at all."""
+    if table in tables:
+        return tables.index(table)
+    return next((i for i, other in enumerate(tables) if _unnamed(other) == _unnamed(table)), None)
 
 
 @contextmanager
-def renumber_methods(scenario: BaseScenario, experiment: BaseScenario) -> Iterator[None]:
-    """Make errors about an experiment name each method by its position in the whole scenario."""
-    positions = {str(i): str(scenario.method.index(m)) for i, m in enumerate(experiment.method)}
+def renumber_tables(scenario: BaseScenario, experiment: BaseScenario) -> Iterator[None]:
+    """Make errors about an experiment name its algorithm and methods as the scenario lists them."""
+    positions = {str(i): position(m, scenario.method) for i, m in enumerate(experiment.method)}
+
+    def method_index(match: re.Match[str]) -> str:
+        index = positions.get(match[0])
+        return match[0] if index is None else str(index)
 
     def renumber(text: str) -> str:
-        return _METHOD_INDEX.sub(lambda match: positions.get(match[0], match[0]), text)
+        if len(scenario.algorithm) > 1:
+            index = position(experiment.algorithm[0], scenario.algorithm)
+            text = _ALGORITHM_KEY.sub(f"algorithm.{index}.", text)
+        return _METHOD_INDEX.sub(method_index, text)
 
     try:
         yield

@@ -276,6 +276,8 @@ def _parse_value(text: str) -> Any:
 
 def set_value(values: dict[str, Any], key: str, value: Any) -> None:
     """Set a dotted key. Dicts other than a ``source`` are merged, and None removes a key."""
+    if key == "algorithm" and isinstance(value, dict):  # It is merged into a single table.
+        _shape_algorithms(values, "")
     with rescope_error_key("--set", "overrides"):
         parent, last = _find_parent(values, key, key)
     if isinstance(parent, list):
@@ -294,9 +296,20 @@ def _merge_value(table: dict[str, Any], key: str, value: Any) -> None:
         table[key] = value
 
 
+def _shape_algorithms(values: dict[str, Any], key: str) -> None:
+    """Make a single algorithm a table or a list of one, so that ``key`` may omit its index."""
+    tables = values.get("algorithm") or {}
+    if isinstance(tables, list) and len(tables) == 1:
+        (tables,) = tables
+    has_index = key.partition(".")[0].isdecimal()
+    values["algorithm"] = [tables] if has_index and isinstance(tables, dict) else tables
+
+
 def _find_parent(node: Any, key: str, override: str) -> tuple[Any, Any]:
     """Return the table or list that holds a dotted key, and the name or index in it."""
     part, dot, rest = key.partition(".")
+    if part == "algorithm" and dot and key == override.partition("=")[0].strip():
+        _shape_algorithms(node, rest)
     prefix = f"Cannot apply $key $value because `{part}` is not"
     is_list = isinstance(node, list)
     if is_list and not (part.isdecimal() and int(part) < len(node)):

@@ -6,25 +6,22 @@ A deployed client runs this on the approved job, so the server cannot send it an
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 from fedkd.algorithms import ALGORITHMS
-from fedkd.algorithms.anchored import AnchoredRounds
-from fedkd.algorithms.consensus import ConsensusRounds
-from fedkd.algorithms.one_shot import FollowUp, OneShot, TeacherRequests
-from fedkd.algorithms.votes import PrivateVotes
-from fedkd.app.scenario.algorithm import parse_algorithm
+from fedkd.app.scenario.algorithm import TOPIC_KEYS, parse_topic_rounds
 from fedkd.app.scenario.choices import protocol, releases
 from fedkd.app.scenario.choices.draft import Draft
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.consent import check_scenario_entries
 from fedkd.app.scenario.generators import frozen_encoder, input_type
+from fedkd.app.scenario.requirements import check_algorithm_fits
 from fedkd.app.scenario.tables import ClassificationTables, TopicTables
 from fedkd.data.clients_config import NATURAL_PARTITIONS
 from fedkd.federation.algorithm import Algorithm
 from fedkd.federation.plan import Plan, TopicPlan
 from fedkd.federation.privacy.config import MechanismSpec, sends_only_statistics
-from fedkd.federation.protocol.client_config import Sampling
-from fedkd.federation.rounds import RoundsConfig
+from fedkd.federation.protocol.client_config import FollowUp, Sampling, TeacherRequests
 from fedkd.methods import METHODS, Method, needs_bias, parse_methods
 from fedkd.models import is_deep
 from fedkd.topics.method import distinct_queries, parse_topic_methods
@@ -41,12 +38,14 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
     draft = Draft(scenario)
     if scenario.data.cv:
         draft.set("data.test_size", 0.0)
-    custom = parse_algorithm(scenario)
-    if custom:
-        _choose_for_custom(draft, custom)
-    else:
+    algorithm = draft.algorithm
+    check_algorithm_fits(scenario, algorithm)
+    if algorithm.uses_teachers or algorithm.shares_budget:
         for step in _CLASSIFICATION_STEPS:
             step(draft)
+        algorithm = draft.algorithm  # The steps have chosen one if the scenario names none.
+    else:
+        _choose_for_own_steps(draft, algorithm)
     return Plan(
         **draft.shared_settings(),
         listed_methods=scenario.method,
@@ -57,10 +56,11 @@ def resolve_plan(scenario: ClassificationTables) -> Plan:
         student=scenario.main_model,
         server=scenario.server,
         release=scenario.release,
-        sampling=Sampling(0) if custom and not custom.has_queries else _sampling(draft),
-        algorithm=custom or _built_in_algorithm(draft),
-        student_rounds=draft.tables.rounds if draft.is_anchored or draft.is_private else None,
-        requires_rounds=draft.is_private and bool(protocol.key_asking_for_rounds(scenario)),
+        sampling=_sampling(draft) if algorithm.has_queries else Sampling(0),
+        algorithm=algorithm,
+        teacher_requests=_teacher_requests(draft),
+        queries_are_words=algorithm.shares_budget and _queries_are_words(draft),
+        requires_rounds=algorithm.shares_budget and bool(protocol.key_asking_for_rounds(scenario)),
         compares_sites=draft.compares_sites,
         code_version=scenario.run.code_version,
     )
@@ -73,18 +73,20 @@ def resolve_topic_plan(scenario: TopicTables) -> TopicPlan:
     releases.choose_documents(draft)
     shared = draft.shared_settings()
     topics = scenario.topics
+    rounds = parse_topic_rounds(scenario.algorithm)
     if topics.queries_words:
         settings = {"name": "word-queries", "sums_words": draft.privacy.secure_aggregation}
     else:
         queries = distinct_queries(parse_topic_methods(scenario.method))
-        settings = {"name": "document-queries", "queries": queries, "rounds": shared["rounds"]}
+        settings = {"name": "document-queries", "queries": queries}
+        if rounds.rounds > 1:  # One round uses every client.
+            settings |= rounds.model_dump(include=TOPIC_KEYS)
     algorithm = ALGORITHMS.parse({**settings, "topics": topics}, "topics")
     return TopicPlan(**shared, algorithm=algorithm, topics=topics, sampling=None)
 
 
-def _choose_for_custom(draft: Draft[ClassificationTables], algorithm: Algorithm) -> None:
-    """Plan a custom algorithm, whose clients serve only its steps and any generator's statistic."""
-    draft.set("rounds", None)  # Even an empty table would mean consensus rounds.
+def _choose_for_own_steps(draft: Draft[ClassificationTables], algorithm: Algorithm) -> None:
+    """Plan an algorithm whose clients serve only its own steps and any generator's statistic."""
     draft.set("student", draft.tables.main_model)
     if algorithm.has_queries:
         releases.choose_transfer_set(draft)
@@ -145,33 +147,6 @@ def _num_selecting_folds(draft: Draft[ClassificationTables]) -> int | None:
     return None if draft.privacy.uses_dp else draft.tables.data.cv
 
 
-def _built_in_algorithm(draft: Draft[ClassificationTables]) -> Algorithm:
-    """Return the algorithm of the chosen protocol."""
-    tables = draft.tables
-    rounds = tables.rounds
-    if draft.is_private:
-        return _private_votes(draft)
-    if sends_only_statistics(draft.privacy):
-        return OneShot()
-    teachers = _teacher_requests(draft)
-    if rounds and draft.is_anchored:
-        num_teachers = rounds.num_sampled(tables.clients.count)
-        by_size = parse_methods(tables.method)[0].weights == "size"
-        return AnchoredRounds(
-            teachers=teachers,
-            rounds=RoundsConfig(
-                count=rounds.count, bounded=bool(rounds.bounded), clients_per_round=num_teachers
-            ),
-            starts_independent=bool(protocol.key_for_independent_teachers(tables)),
-            equal_share=None if by_size else 1 / num_teachers,
-            num_folds=_num_selecting_folds(draft),
-        )
-    if rounds and rounds.count > 1:
-        has_test_set = tables.data.has_test_scores
-        return ConsensusRounds(teachers=teachers, rounds=rounds, has_test_set=has_test_set)
-    return OneShot(teachers=teachers)
-
-
 def _distinct_follow_ups(methods: Sequence[Method]) -> tuple[FollowUp, ...]:
     """List a request once for all variants of a built-in method that have the same soft labels."""
     distinct: dict[tuple[str, FollowUp], FollowUp] = {}
@@ -194,28 +169,33 @@ def _unread_steps(methods: Sequence[Method]) -> dict[str, list[str]]:
     }
 
 
-def _teacher_requests(draft: Draft[ClassificationTables]) -> TeacherRequests:
-    """Ask independent teachers for all that the methods and baselines need."""
+def _teacher_requests(draft: Draft[ClassificationTables]) -> TeacherRequests | None:
+    """Ask the runtime's teachers, if there are any, for all that the methods and baselines need."""
+    if not draft.algorithm.uses_teachers or sends_only_statistics(draft.privacy):
+        return None
     tables = draft.tables
-    if draft.privacy.secure_aggregation:  # Clients apply their own weights, and send nothing else.
-        return TeacherRequests(predicts_test=tables.data.has_test_set)
     methods = parse_methods(tables.method)
+    requests = TeacherRequests(
+        weights_by_size=methods[0].weights == "size",
+        must_be_independent=bool(protocol.key_for_independent_teachers(tables)),
+    )
+    if draft.privacy.secure_aggregation:  # Clients apply their own weights, and send nothing else.
+        return replace(requests, predicts_test=tables.data.has_test_set)
     has_baselines = tables.run.has_baselines and tables.data.has_test_set
-    return TeacherRequests(
+    return replace(
+        requests,
         num_bias_inputs=tables.release.num_bias_inputs if needs_bias(methods) else 0,
+        bias_estimator=tables.release.bias_estimator,
         follow_ups=_distinct_follow_ups(methods),
         predicts_test=has_baselines,
         evaluates=has_baselines,
     )
 
 
-def _private_votes(draft: Draft[ClassificationTables]) -> PrivateVotes:
-    tables = draft.tables
-    assert tables.rounds is not None
+def _queries_are_words(draft: Draft[ClassificationTables]) -> bool:
     kind = draft.privacy.generator
     has_embeddings = kind is not None and kind.reads_features
-    on_words = input_type(tables.data, tables.student) == "text" and not has_embeddings
-    return PrivateVotes(rounds=tables.rounds, on_words=on_words)
+    return input_type(draft.tables.data, draft.tables.student) == "text" and not has_embeddings
 
 
 def _sampling(draft: Draft[ClassificationTables]) -> Sampling | None:
@@ -236,7 +216,6 @@ _CLASSIFICATION_STEPS: tuple[Callable[[Draft[ClassificationTables]], None], ...]
     releases.choose_mechanism,
     releases.choose_statistics_cost,
     protocol.choose_private_rounds,
-    protocol.choose_published_protocol,
     protocol.choose_rounds,
     protocol.explain_one_round_teachers,
     protocol.choose_bound,

@@ -15,15 +15,14 @@ from pydantic import Field, model_validator
 from fedkd._utils.registry import plugin_hash
 from fedkd._utils.validation import FolderName, valid_keys_at
 from fedkd.aggregation.config import AggregationConfig, BaseAggregationConfig
+from fedkd.app.scenario.algorithm import default_methods, rounds_table_error
 from fedkd.app.scenario.baselines import BaselineConfig
 from fedkd.app.scenario.config_hash import config_hash
 from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.app.scenario.paths import unresolve_paths
-from fedkd.app.scenario.rounds import RoundsTable
 from fedkd.app.scenario.sweep import SweepConfig
 from fedkd.config import (
     BaseConfig,
-    ExtensibleConfig,
     OverrideConfig,
     unknown_client_error,
 )
@@ -34,17 +33,16 @@ from fedkd.data.types import INPUT_TYPES
 from fedkd.data.vectors import GENERATED_TABLES
 from fedkd.errors import ScenarioError, closest
 from fedkd.federation.adversaries import AdversaryConfig
+from fedkd.federation.algorithm import AlgorithmSpec
 from fedkd.federation.faults import FaultsConfig
 from fedkd.federation.plan import BasePlan
 from fedkd.federation.privacy.config import BasePrivacyConfig, PrivacyConfig
 from fedkd.federation.protocol.config import ReleaseConfig
 from fedkd.federation.releases import TOPIC_STATISTICS, WORD_ANSWERS
-from fedkd.federation.rounds import BaseRoundsConfig
 from fedkd.methods.spec import MethodSpec
 from fedkd.models.spec import ModelSpec, TeacherSpec
 from fedkd.topics.config import TopicsConfig
 
-_ROUNDS = "Multi-round co-distillation. Without this table, distillation is one-shot."
 _TOPIC_DP = "Topic models do not support differential privacy."
 _TOPIC_COUNTERPARTS = {
     "teacher": "Configure the clients' topic models in [topics.teacher].",
@@ -69,10 +67,22 @@ def _given_keys(table: object) -> dict[str, Any] | None:
     return dict(table) if isinstance(table, dict) else None
 
 
-class AlgorithmSpec(ExtensibleConfig):
-    """A custom federated algorithm, in place of [[method]], [student] and [rounds]."""
+def as_table_list(tables: object) -> list[Any]:
+    """Return the tables of ``[[algorithm]]``. A single ``[algorithm]`` table is a list of one."""
+    if tables is None:
+        return []
+    return list(tables) if isinstance(tables, list | tuple) else [tables]
 
-    name: str = Field(description="Name of an algorithm from `plugins` or an installed package.")
+
+def _with_default_methods(values: dict[str, Any]) -> dict[str, Any]:
+    algorithms = as_table_list(values.get("algorithm"))
+    # With `--set method=[]`, a scenario can switch to an algorithm that takes no methods.
+    is_cleared = algorithms and values.get("method") in ([], ())
+    if "method" in values and not is_cleared:
+        return values
+    others = {key: value for key, value in values.items() if key != "method"}
+    methods = default_methods(algorithms)
+    return others | {"method": methods} if methods else others
 
 
 class BaseScenario(BaseConfig):
@@ -92,7 +102,9 @@ class BaseScenario(BaseConfig):
     )
     data: BaseDataConfig
     clients: BaseClientsConfig
-    rounds: BaseRoundsConfig | None = Field(None, description=_ROUNDS)
+    algorithm: tuple[AlgorithmSpec, ...] = Field(
+        (), description="The algorithms to run and compare. Without any, fedkd chooses one."
+    )
     method: Annotated[tuple[MethodSpec, ...], Field(min_length=1)]
     plugins: tuple[str, ...] = Field(
         (), description="Python files with custom algorithms, methods or models (simulation only)."
@@ -102,6 +114,17 @@ class BaseScenario(BaseConfig):
     privacy: BasePrivacyConfig | None = None
     faults: FaultsConfig = FaultsConfig()
     sweep: SweepConfig | None = Field(None, description="Grid search for `fedkd sweep`.")
+
+    @model_validator(mode="before")
+    @classmethod
+    def _list_algorithms(cls, values: Any) -> Any:
+        if not isinstance(values, dict):
+            return values
+        if "rounds" in values:
+            raise rounds_table_error(values["rounds"])
+        if "algorithm" not in values:
+            return values
+        return values | {"algorithm": as_table_list(values["algorithm"])}
 
     @model_validator(mode="before")
     @classmethod
@@ -233,10 +256,6 @@ class ClassificationTables(BaseScenario):
     data: DataConfig
     clients: ClientsConfig
     method: Annotated[tuple[MethodSpec, ...], Field(min_length=1)] = ()
-    algorithm: AlgorithmSpec | None = None
-    rounds: RoundsTable | None = Field(
-        None, description="The rounds. Without DP, the default is up to five."
-    )
     aggregation: AggregationConfig = Field(
         AggregationConfig(), description="Aggregation of teacher predictions into soft labels."
     )
@@ -261,8 +280,8 @@ class ClassificationTables(BaseScenario):
     @model_validator(mode="before")
     @classmethod
     def _default_method_and_models(cls, values: Any) -> Any:
-        if isinstance(values, dict) and not values.get("algorithm"):
-            values = {"method": [{"name": "knot"}], **values}
+        if isinstance(values, dict):
+            values = _with_default_methods(values)
         data = _given_keys(values.get("data")) if isinstance(values, dict) else None
         name = (data or {}).get("input_type")
         if data and name is None and data.get("source") in GENERATED_TABLES:

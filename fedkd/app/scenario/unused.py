@@ -1,81 +1,150 @@
-"""Refuse the settings that none of a scenario's built-in algorithms would read."""
+"""Refuse the settings that none of a scenario's algorithms would read."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from fedkd.app.scenario.compatibility.base import match_keys
 from fedkd.app.scenario.config import AnyScenario, Scenario
+from fedkd.app.scenario.experiments import position, renumber_tables
 from fedkd.errors import ScenarioError
+from fedkd.federation.multi_round import count_rounds
 from fedkd.federation.plan import Plan
 from fedkd.methods import needs_bias, parse_methods
+from fedkd.models.base import SCHEDULE_KEYS
 
 _SEVERAL_ROUNDS_KEYS = (
-    *("rounds.clients_per_round", "rounds.client_fraction", "rounds.samples_per_round"),
-    *("rounds.digest_epochs", "rounds.revisit_epochs", "rounds.patience"),
+    *("algorithm.clients_per_round", "algorithm.client_fraction", "algorithm.samples_per_round"),
+    *("algorithm.digest_epochs", "algorithm.revisit_epochs", "algorithm.patience"),
 )
 # In every protocol, the sites' own models read the other keys of `[teacher]`, such as `epochs`.
 _TEACHER_KEYS = ("teacher.loss", "teacher.num_subclasses", "release.encoding", "release.top_k")
 _WEIGHTING_KEYS = ("weights", "normalize_weights")
 _BIAS_KEYS = ("release.bias_estimator", "release.num_bias_inputs")
+_STUDENT_KEYS = (
+    *("student", "metrics", "run.baselines", "clients.evaluate_student"),
+    *("labels.geometry", "labels.matrix", "labels.encoder", "labels.pos_label"),
+)
+_TRAINING_KEYS = tuple(
+    f"{table}.{key}"
+    for table in ("teacher", "teacher.override.*")
+    for key in (*SCHEDULE_KEYS, "loss", "num_subclasses", "solver", "l2_strength")
+)
 _NO_TEACHERS = "the clients send statistics or votes, and no teacher's predictions"
 
 
 def check_settings_are_used(scenario: AnyScenario) -> None:
     """Raise :class:`ScenarioError` for each setting that is written, but has no effect on any row.
 
-    A key that only restates its default asks for nothing, and is accepted.
+    A key that only restates its default asks for nothing, and is accepted. The exception is a key
+    for a part that no algorithm has at all, such as a student.
     """
-    if not isinstance(scenario, Scenario) or scenario.algorithm:  # See `parse_algorithm`.
+    if not isinstance(scenario, Scenario):
         return
-    first, *others = (_unread_keys(experiment.plan) for experiment in scenario.experiments)
-    reasons = {key: text for key, text in first.items() if all(key in other for other in others)}
+    experiments = scenario.experiments
+    for experiment in experiments:
+        plan = experiment.plan
+        if count_rounds(plan.algorithm) == 1 and not plan.trains_in_steps:
+            with renumber_tables(scenario, experiment):
+                reasons = dict.fromkeys(_SEVERAL_ROUNDS_KEYS, "the clients predict only once")
+                _refuse(experiment, reasons)
+    missing = [_missing_parts(scenario, experiment.plan) for experiment in experiments]
+    _refuse(scenario, _common(missing), with_defaults=True)
+    unread = [_unread_keys(e.plan) | own for e, own in zip(experiments, missing, strict=True)]
+    reasons = _common(unread)
     reasons |= dict.fromkeys(_unread_weights(scenario), _NO_TEACHERS)
     reasons |= _unread_knot_keys(scenario)
-    written = scenario.model_dump(by_alias=True, exclude_unset=True, exclude_defaults=True)
+    _refuse(scenario, reasons)
+
+
+def _common(reasons: list[dict[str, str]]) -> dict[str, str]:
+    """Return the keys that every experiment lists, on their own or with their whole table."""
+
+    def is_listed(key: str, keys: Mapping[str, str]) -> bool:
+        return any(f"{key}.".startswith(f"{other}.") for other in keys)
+
+    merged = {key: text for own in reversed(reasons) for key, text in own.items()}
+    return {k: text for k, text in merged.items() if all(is_listed(k, own) for own in reasons)}
+
+
+def _refuse(scenario: Scenario, reasons: Mapping[str, str], *, with_defaults: bool = False) -> None:
+    written = scenario.model_dump(
+        by_alias=True, exclude_unset=True, exclude_defaults=not with_defaults
+    )
     errors = [
         ScenarioError(
             f"$key = $value has no effect, since {reason}.",
             key=use.key,
-            value=use.value,
+            value="[...]" if isinstance(use.value, dict | tuple) else use.value,
             code="unused_key",
             hint="Remove it.",
         )
         for key, reason in reasons.items()
         for use in match_keys(written, key.split("."), ())
-        if (key, use.value) != ("rounds.bounded", False)  # That is true of any other protocol.
+        if use.value not in ((), {})  # The Python API leaves empty tables.
     ]
     if errors:
         raise ScenarioError.from_errors(errors)
+
+
+def _missing_parts(scenario: Scenario, plan: Plan) -> dict[str, str]:
+    """Return the keys for the teachers, student or queries that an algorithm does not have."""
+    algorithm = plan.algorithm
+    if not plan.trains_in_steps:
+        return {}
+    reasons = dict.fromkeys(_TRAINING_KEYS, "decides how the clients' models are trained")
+    teacher_keys = ["aggregation.instance_weights", "method.*.aggregation.instance_weights"]
+    if not algorithm.aggregates_predictions:
+        method_keys = (f"method.*.{key}" for key in (*_WEIGHTING_KEYS, "aggregation"))
+        teacher_keys = ["aggregation", *method_keys]
+    reasons |= dict.fromkeys([*teacher_keys, *_BIAS_KEYS], "does not use the runtime's teachers")
+    if not algorithm.has_student:
+        reasons |= dict.fromkeys(_STUDENT_KEYS, "has no global student")
+        if any(baseline.name != "local-only" for baseline in scenario.baseline):
+            reasons["baseline"] = "has no global student"
+        if scenario.labels.bins and scenario.labels.geometry == "ordinal":
+            del reasons["labels.geometry"]  # The bins imply it, so the user cannot remove it.
+    if not algorithm.has_queries:
+        # Samples that are made public leave the private data, whether or not anyone uses them.
+        transfer = scenario.data.transfer
+        splits_data = transfer.from_ == "train" and not transfer.source
+        transfer_key = "data.transfer.num_augmented" if splits_data else "data.transfer"
+        reasons |= dict.fromkeys((transfer_key, "release"), "has no queries")
+    return {key: f"{algorithm.name!r} {reason}" for key, reason in reasons.items()}
 
 
 def _unread_keys(plan: Plan) -> dict[str, str]:
     """Return the keys that one experiment never reads, each with the reason."""
     reasons: dict[str, str] = {}
     methods = parse_methods(plan.method)
-    if (plan.student_rounds or plan.rounds).count == 1:
-        reasons |= dict.fromkeys(_SEVERAL_ROUNDS_KEYS, "the clients predict only once")
-    if plan.student_rounds is None:
-        reasons["rounds.bounded"] = f"the protocol is {plan.algorithm.name!r}, not 'anchored'"
     if plan.release.encoding != "top-k":
         reasons["release.top_k"] = f"`release.encoding` is {plan.release.encoding!r}, not 'top-k'"
-    if not plan.has_teachers:
+    if not (plan.has_teachers or plan.trains_in_steps):
         reasons |= dict.fromkeys(_TEACHER_KEYS, _NO_TEACHERS)
     if not needs_bias(methods):
         reasons |= dict.fromkeys(_BIAS_KEYS, "no method has `weights = 'bias'`")
+    if plan.algorithm.fixed_method and methods[0].aggregation:
+        fixed = (f"aggregation.{key}" for key in methods[0].aggregation.model_fields_set)
+        reasons |= dict.fromkeys(fixed, f"{plan.algorithm.name!r} prescribes its own")
     if all(plan.aggregation.for_method(m.aggregation).prior_correction == "none" for m in methods):
         reasons["aggregation.prior_strength"] = "`prior_correction` is 'none'"
     return reasons
 
 
 def _unread_weights(scenario: Scenario) -> Iterator[str]:
-    """Yield the keys with which a method weights teachers that its experiment does not have."""
-    for experiment in scenario.experiments:
-        if experiment.plan.has_teachers or (scenario.server and scenario.server.use_as_teacher):
-            continue
-        for spec, method in zip(experiment.method, parse_methods(experiment.method), strict=True):
+    """Yield the keys with which a method weights teachers that none of its experiments has."""
+    if scenario.server and scenario.server.use_as_teacher:
+        return
+    weighted = {
+        position(spec, scenario.method)
+        for experiment in scenario.experiments
+        if experiment.plan.has_teachers or experiment.plan.algorithm.aggregates_predictions
+        for spec in experiment.method
+    }
+    for index, method in enumerate(parse_methods(scenario.method)):
+        if index not in weighted:
             for key in method.model_dump(include=set(_WEIGHTING_KEYS), exclude_defaults=True):
-                yield f"method.{scenario.method.index(spec)}.{key}"
+                yield f"method.{index}.{key}"
 
 
 def _unread_knot_keys(scenario: Scenario) -> Iterator[tuple[str, str]]:

@@ -166,7 +166,7 @@ def _with_teachers(trial: Trial) -> Trial | None:
     """Return a trial whose methods distill DP-SGD teachers, or None if they cannot."""
     privacy = _common_privacy(trial) | {"mechanism": {"name": "dp-sgd"}}
     params = {**trial.params, "mechanism": "dp-sgd"}
-    return _derive(trial, params, privacy=privacy, rounds=None, baseline=None)
+    return _derive(trial, params, privacy=privacy, algorithm=None, baseline=None)
 
 
 def _statistics_alone(trial: Trial) -> Trial | None:
@@ -176,7 +176,7 @@ def _statistics_alone(trial: Trial) -> Trial | None:
     params = {**trial.params, "statistics_only": True}
     # The first method would train this student if the plan itself chose statistics.
     for method in (written["method"][0], {"name": "cross-entropy"}):
-        tables = {"method": [method], "rounds": None, "baseline": None, "release": None}
+        tables = {"method": [method], "algorithm": None, "baseline": None, "release": None}
         if derived := _derive(trial, params, privacy=privacy, **tables):
             return derived
     return None
@@ -190,11 +190,12 @@ def _without_dp(trial: Trial, *, in_grid: bool) -> Trial | None:
         data["on_bad_cells"] = plan.data.on_bad_cells
     params = {key: value for key, value in trial.params.items() if not key.startswith("privacy")}
     tables = [table for table in _written(trial).get("baseline", ()) if table["name"] != DP_FEDAVG]
-    rounds = _written(trial).get("rounds")
-    if rounds and rounds.get("protocol") == "votes":
-        del rounds["protocol"]
+    algorithms = _written(trial).get("algorithm")
+    for algorithm in algorithms or ():
+        if algorithm.get("name") == "votes":  # They need noise, so the default replaces them.
+            del algorithm["name"]
     params["privacy"] = "none"
-    return _derive(trial, params, privacy=None, baseline=tables, data=data, rounds=rounds)
+    return _derive(trial, params, privacy=None, baseline=tables, data=data, algorithm=algorithms)
 
 
 def _written(trial: Trial) -> dict[str, Any]:

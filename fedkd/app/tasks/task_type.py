@@ -21,7 +21,7 @@ from fedkd.app.report.terminal.dry_run import DryRun
 from fedkd.app.scenario.bound import check_bound_choice
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.execution import check_output_dir
-from fedkd.app.scenario.experiments import renumber_methods
+from fedkd.app.scenario.experiments import renumber_tables
 from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.app.tasks.deployment import ClientSetup, ScenarioT, ServerSetup
 from fedkd.data.federation import Federation
@@ -131,7 +131,7 @@ def make_plan(scenario: AnyScenario) -> DryRun:
     check_resumable(scenario)
     plans = []
     for experiment in scenario.experiments:
-        with use_runtime(scenario.run), renumber_methods(scenario, experiment):
+        with use_runtime(scenario.run), renumber_tables(scenario, experiment):
             plans.append(task.dry_run(experiment))
     warnings = tuple(dict.fromkeys(text for plan in plans for text in plan.warnings))
     plan = replace(plans[0], scenario=scenario, warnings=warnings, others=tuple(plans[1:]))

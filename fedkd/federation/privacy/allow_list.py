@@ -71,7 +71,7 @@ def inherit(shared: AllowList, override: AllowList) -> AllowList:
 def check_syntax(entries: AllowList) -> AllowList:
     """Return a list unchanged, or raise ``ScenarioError`` if it cannot mean what it seems to."""
     for entry in entries:
-        if entry == f"-{DEFAULTS}" or not re.fullmatch(r"-?\w[\w-]*", entry):
+        if entry == f"-{DEFAULTS}" or not re.fullmatch(r"-?\w[\w.-]*", entry):
             message = "$key lists $value, which is not the name of a release."
             suggestion = closest(entry, SHARED_ENTRIES[1:])
             raise ScenarioError(message, key="allow", value=entry, suggestion=suggestion)

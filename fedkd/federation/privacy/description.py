@@ -146,17 +146,17 @@ def describe_collusion(epsilon: float) -> Notice:
 
 
 def disclaimers(
-    privacy: PrivacyConfig | None, *, has_groups: bool = False, is_custom: bool = False
+    privacy: PrivacyConfig | None, *, has_groups: bool = False, trains_in_steps: bool = False
 ) -> tuple[str, ...]:
     """Return the limitations of a privacy configuration, given whether people have IDs.
 
-    A custom algorithm has no teachers, whose predictions and metrics it could release.
+    An algorithm that ``trains_in_steps`` has no teachers, whose outputs it could release.
     """
     lines = ["A client's participation, name, sample count and teacher type are not protected."]
     specs = [privacy.mechanism, *(table.mechanism for table in privacy.override)] if privacy else []
     lines += [describe_trust(privacy)] if privacy and privacy.secure_aggregation else []
     units = {spec.resolve().unit for spec in specs if spec is not None} or {None}
-    if None in units and is_custom:
+    if None in units and trains_in_steps:
         lines.append("Without a privacy guarantee, any release can allow membership inference.")
     elif None in units:
         lines.append(

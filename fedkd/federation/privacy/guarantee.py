@@ -21,11 +21,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from fedkd.federation.privacy.accountant import LAPLACE_THRESHOLD
-from fedkd.federation.releases.replies import CodistillationMetrics
+from fedkd.federation.releases.replies import CodistillationMetrics, TrainingMetrics
 
 UNPROTECTED = "unprotected"
 PRIVACY_UNITS = ("client", "person", "record", "document", UNPROTECTED)  # strongest first
-_TRAINING_KINDS = ("train", "codistill")
+_TRAINING_KINDS = (TrainingMetrics.kind, CodistillationMetrics.kind)  # whatever their step's name
 # Fields of a training reply that reveal nothing new: the sample count is reported anyway.
 # Until fedkd 0.4, such a reply could also decline, and those ledgers keep their guarantee.
 _PUBLIC_FIELDS = CodistillationMetrics.public_fields | {"refused", "refused_key", "refused_code"}

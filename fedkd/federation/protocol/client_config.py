@@ -19,7 +19,9 @@ from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import DataError, DeployError, PolicyError
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.protocol.config import Encoding
-from fedkd.federation.rounds import RoundsConfig
+from fedkd.federation.rounds import TeacherRounds
+from fedkd.losses.subclass.assignment import SubclassConfig
+from fedkd.methods.subclass.query import FollowUpKind
 from fedkd.models.spec import ModelSpec
 
 CLIENT_CONFIG_FILE = "client.json"
@@ -49,6 +51,38 @@ class Sampling:
     encoder: ModelSpec | None = None
 
 
+FollowUp = tuple[FollowUpKind, SubclassConfig]
+
+
+@dataclass(frozen=True)
+class TeacherRequests:
+    """What a job's methods and baselines need of the clients' teachers, besides probabilities.
+
+    Attributes:
+        num_bias_inputs: The number of random inputs behind each teacher's bias vector, or 0.
+        follow_ups: The kind and settings of each method's request for subclasses or embeddings.
+        predicts_test: Whether teachers predict the test set, which only simulated clients have.
+        evaluates: Whether they report their scores on their own test data.
+        bias_estimator: Whether the bias vector averages probabilities or argmax predictions.
+        weights_by_size: Whether the method weights each teacher by its number of samples.
+        must_be_independent: Whether a setting only applies to teachers that have learned from their
+            own data alone, so that an algorithm must not skip them.
+    """
+
+    num_bias_inputs: int = 0
+    follow_ups: tuple[FollowUp, ...] = ()
+    predicts_test: bool = False
+    evaluates: bool = False
+    bias_estimator: Literal["mean", "argmax"] = "mean"
+    weights_by_size: bool = True
+    must_be_independent: bool = False
+
+    @property
+    def follow_up_steps(self) -> dict[str, FollowUp]:
+        """The follow-ups, by the name of their step and of its input."""
+        return {f"{asked[0]}_{number}": asked for number, asked in enumerate(self.follow_ups, 1)}
+
+
 @dataclass(frozen=True)
 class Facts:
     """The public facts about a job, known before it runs. A schedule may depend on nothing else.
@@ -60,6 +94,10 @@ class Facts:
         num_augmented: How many of the queries, at their end, are augmented copies of the others.
         num_test: The size of the test set that the clients have. Deployed ones have none.
         num_clients: The number of clients in the job, present or not.
+        teachers: What ``teacher_steps`` asks for, or None if the clients train no teachers.
+        num_folds: The number of folds, if cross-validation has replaced the run's own validation.
+        has_test_set: If not, the last queries evaluate the students, and no model may learn them.
+        queries_are_words: Whether a record's ``query_weights`` are on the words of a vocabulary.
     """
 
     num_classes: int
@@ -68,6 +106,10 @@ class Facts:
     num_augmented: int = 0
     num_test: int = 0
     num_clients: int = 1
+    teachers: TeacherRequests | None = TeacherRequests()  # It is frozen.
+    num_folds: int | None = None
+    has_test_set: bool = True
+    queries_are_words: bool = False
 
     @classmethod
     def of(cls, class_names: Sequence[str], inputs: object, num_queries: int) -> Self:
@@ -93,12 +135,15 @@ class AlgorithmJob:
         facts: The public sizes and schema.
         student: Model settings of any student that the server sends.
         client_index: This client's position among the clients of the job.
+        teachers_only: Whether it declines all steps on its samples, because the clients together
+            have too few to validate a student.
     """
 
     settings: dict[str, Any]
     facts: Facts
     student: ModelSpec
     client_index: int = 0
+    teachers_only: bool = False
 
 
 @dataclass(frozen=True)
@@ -153,7 +198,7 @@ class ClientConfig:
     plugins: tuple[str, ...] = ()
     ground_cost: tuple[tuple[float, ...], ...] = ()
     instance_weights: bool = False
-    rounds: RoundsConfig | None = None
+    rounds: TeacherRounds | None = None
     algorithm: AlgorithmJob | None = None
     student: ModelSpec | None = None
     pretrain_teacher: bool = False
@@ -193,10 +238,6 @@ def read_client_config(folder: Path) -> ClientConfig:
         message = "This run needs a feature that was removed after fedkd 0.5.0."
         raise DeployError(message, code="outdated_job", hint="See CHANGELOG.md, and run it again.")
     values["plugins"] = load_plugins(values["plugins"])
-    if values.get("rounds"):
-        # A job from an earlier version may have removed keys.
-        known = RoundsConfig.model_fields
-        values["rounds"] = {key: value for key, value in values["rounds"].items() if key in known}
     return _ADAPTER.validate_python(values)
 
 

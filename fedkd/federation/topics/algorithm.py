@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 class LocalTopicModel(Protocol):
     """A client's topic model in a step's round. Later jobs can reuse that of round 0."""
 
+    def count_words(self) -> Arrays:
+        """Return the frequent "words" and their "frequencies", or none for a public vocabulary."""
+
     def train(
         self, vocabulary: Vocabulary, fit: FitTeacher, *arguments: Float64Array
     ) -> dict[str, float]:

@@ -179,8 +179,7 @@ class _ClassifierJob:
             if isinstance(step.release, ClippedSums):
                 products = step.num_query_weights**2 + CLIPPING_PRODUCTS * step.release.num_values
                 seconds += SECONDS_PER_PRODUCT * self.num_private * products
-        key = "algorithm" if self.scenario.algorithm else "rounds"
-        return Demand(f"{len(steps):,} steps", key, OUTPUT_BYTES * num_values, seconds)
+        return Demand(f"{len(steps):,} steps", "algorithm", OUTPUT_BYTES * num_values, seconds)
 
     @property
     def _num_queries(self) -> int:
@@ -220,7 +219,7 @@ class _ClassifierJob:
 
     def _teacher_demands(self, teacher: Network, num_public: int) -> Iterator[Demand]:
         mechanism = get_mechanism(self.policy)
-        rounds = self.scenario.plan.rounds
+        rounds = self.scenario.plan.teacher_rounds
         training = teacher.seconds(TYPICAL_EPOCHS * (self.num_private + num_public))
         yield Demand("training a teacher", "seeds", teacher.num_bytes, training)
 
@@ -234,7 +233,9 @@ class _ClassifierJob:
         yield Demand(cause, "privacy.mechanism.num_teachers", seconds=seconds)
 
         num_passes = sum(self._num_passes(step) for step in self.schedule if step.changes_teacher)
-        yield Demand("the teacher's further epochs", "rounds", seconds=teacher.seconds(num_passes))
+        yield Demand(
+            "the teacher's further epochs", "algorithm", seconds=teacher.seconds(num_passes)
+        )
 
         sizes = [s.release.declared.sizes for s in self.schedule if isinstance(s.release, Outputs)]
         counts = [s["num_classes"] * s["num_subclasses"] for s in sizes if "num_subclasses" in s]
@@ -257,7 +258,7 @@ class _ClassifierJob:
             )
             cause = f"a student with {student.weights:,.0f} weights"
             yield Demand(cause, "student", num_bytes=student.num_bytes)
-            yield Demand(f"the rounds of {cause}", "rounds", seconds=student.seconds(num_passes))
+            yield Demand(f"the rounds of {cause}", "algorithm", seconds=student.seconds(num_passes))
             if tokens := values.get("eval_batch_tokens"):  # Even one text is padded to a batch.
                 num_bytes = OUTPUT_BYTES * TYPICAL_WIDTH * tokens
                 yield Demand("the encoder's batches", "student.eval_batch_tokens", num_bytes)
@@ -298,7 +299,7 @@ def _topic_demands(
 
     model = dense([num_words, num_topics or TYPICAL_HIDDEN_SIZE])
     num_passes = TYPICAL_EPOCHS * num_private + NUM_POSTERIOR_SAMPLES * len(documents)
-    seconds = model.seconds(scenario.plan.rounds.count * num_passes)
+    seconds = model.seconds(scenario.plan.teacher_rounds.count * num_passes)
     yield Demand("the topic model and its rounds", "topics", model.num_bytes, seconds)
 
     # Inputs are decoded one at a time. The vocabulary consists of bytes, and has a fixed limit.

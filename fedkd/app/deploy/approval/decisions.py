@@ -44,6 +44,7 @@ from fedkd.app.deploy.settings import (
 )
 from fedkd.app.scenario.config import Scenario
 from fedkd.errors import DeployError, Notice, PolicyError, closest
+from fedkd.federation.multi_round import DEFAULT_NUM_ROUNDS
 from fedkd.federation.privacy import budget
 from fedkd.federation.privacy.history import JobScope
 from fedkd.federation.privacy.ledger import Decision
@@ -57,7 +58,6 @@ from fedkd.federation.protocol.client_config import (
 )
 from fedkd.federation.protocol.job import JOB_FILE, Job
 from fedkd.federation.protocol.roster import ROSTER_FILE
-from fedkd.federation.rounds import RoundsConfig
 
 logger = logging.getLogger(__name__)
 
@@ -317,13 +317,13 @@ def _check_known_models(folder: Path, models: list[str]) -> None:
 def _check_routine(plan: JobPlan) -> None:
     """Raise :class:`PolicyError` for a job whose risk only the operator can judge."""
     _check_known_models(plan.folder, plan.models)
-    rounds = plan.scenario.plan.rounds
+    rounds = plan.scenario.plan.teacher_rounds
     seeds = len(plan.seeds)
     epochs = seeds * sum(step.epochs for step in plan.schedule)
     # Round 0 has the statistics. Held-out samples judge the last student in a further round.
     indices = {step.round for step in plan.schedule.on_samples} - {0}
     num_rounds = len(indices) - plan.schedule.holds_out
-    if num_rounds > RoundsConfig().count:
+    if num_rounds > DEFAULT_NUM_ROUNDS:
         message = "$value rounds reveal more than the default, so they need approval."
         raise PolicyError(message, value=num_rounds, code="expensive_job")
     steps = seeds * rounds.num_trainings * getattr(plan.mechanism, "steps", 0)

@@ -77,7 +77,7 @@ from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.protocol.signatures import PEERS_DIR
 from fedkd.federation.releases.steps import ClippedSums, Sums
-from fedkd.federation.rounds import RoundsConfig
+from fedkd.federation.rounds import TeacherRounds
 from fedkd.federation.run_directory import run_name
 from fedkd.federation.schedule import Schedule
 from fedkd.federation.splits import EARLIER_SPLIT_FILE, Splits
@@ -203,7 +203,7 @@ class JobPlan:
             open_budget(self.state, "").ledger,
             job_epsilon=min(filter(None, limits), default=None),
             num_queries=sum(seed.setup.num_queries for seed in new),
-            num_trainings=len(new) * scenario.plan.rounds.num_trainings,
+            num_trainings=len(new) * scenario.plan.teacher_rounds.num_trainings,
             num_classes=len(self.seeds[0].config.class_names),
             remaining_fraction=len(new) / len(self.seeds) if was_approved else 1.0,
             num_honest=num_shares,
@@ -347,7 +347,7 @@ class JobPlan:
         job_schedule(config).check_required(client_admission(config, self.policy))
         steps = client_schedule(config, self.policy).kinds
         sums = [
-            n for n, step in steps.items() if isinstance(step.release, Sums) and not step.consent
+            n for n, step in steps.items() if isinstance(step.release, Sums) and step.has_own_entry
         ]
         if sums and "statistics" in self.own_policy.model_fields_set:
             raise PolicyError(
@@ -436,7 +436,7 @@ class JobPlan:
     def _teacher_id(self, config: ClientConfig, setup: ClientSetup[AnyScenario]) -> str:
         """Name a teacher after its public inputs and the data version, never the data itself."""
         mechanism = get_mechanism(self.policy)
-        rounds = config.rounds or RoundsConfig(count=1)
+        rounds = config.rounds or TeacherRounds()
         num_charged = rounds.count if mechanism.spends_per_release else rounds.num_trainings
         inputs = [
             self.version[0],

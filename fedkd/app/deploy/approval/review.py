@@ -252,7 +252,7 @@ def _forecast_utility(plan: JobPlan) -> Iterator[str]:
     config = plan.seeds[0].config
     if not (isinstance(scenario, Scenario) and plan.job_epsilon and config.declared_samples):
         return
-    if scenario.plan.is_custom:
+    if scenario.plan.trains_in_steps:
         return
     noise = mechanism.scale
     if isinstance(mechanism, DPSGD):

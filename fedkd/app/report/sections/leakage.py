@@ -33,8 +33,8 @@ NO_TEACHERS = Notice(
 # The mechanism, and any protocol that another setting has selected in place of the default.
 _SHOWN_CHOICES = (
     "privacy.",
-    "rounds.count",
-    "rounds.protocol = 'consensus'",
+    "algorithm.rounds",
+    "algorithm.name = 'consensus'",
     "teachers predict once",
     "the whole budget",
 )

@@ -14,9 +14,10 @@ from fedkd.app.report.seed_warnings import revise_choices
 from fedkd.app.report.terminal.table import format_table
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.data.federation import ClientDataset
+from fedkd.federation.algorithm import Algorithm
+from fedkd.federation.multi_round import count_sampled
 from fedkd.federation.plan import Choice
 from fedkd.federation.privacy.description import describe_disclosure
-from fedkd.federation.rounds import RoundsConfig
 
 MAX_CLASSES = 20
 _INDENT = 13
@@ -106,9 +107,9 @@ class DryRun:
         return format_plan(self)
 
 
-def describe_client_sampling(rounds: RoundsConfig, num_clients: int) -> str:
+def describe_client_sampling(algorithm: Algorithm, num_clients: int) -> str:
     """Describe the number of clients sampled per round, such as "3 of 10 clients"."""
-    sampled = rounds.num_sampled(num_clients)
+    sampled = count_sampled(algorithm, num_clients)
     return "all clients" if sampled == num_clients else f"{sampled} of {num_clients} clients"
 
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 from typing import Any, Generic, TypeVar
 
 from fedkd.aggregation.config import AggregationConfig
-from fedkd.app.scenario.rounds import RoundsTable
+from fedkd.app.scenario.algorithm import parse_algorithm
 from fedkd.app.scenario.tables import BaseScenario
 from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.config import DataConfig
+from fedkd.federation.algorithm import Algorithm, AlgorithmSpec
+from fedkd.federation.multi_round import count_rounds
 from fedkd.federation.plan import Choice, RequestSettings
 from fedkd.federation.privacy.config import PrivacyConfig
-from fedkd.federation.rounds import RoundsConfig
 
 TablesT = TypeVar("TablesT", bound=BaseScenario)
 
@@ -32,27 +33,27 @@ class Draft(Generic[TablesT]):
         return PrivacyConfig.from_base(self.tables.privacy)
 
     @property
-    def is_anchored(self) -> bool:
-        """Whether the protocol of anchored rounds and validation has been asked for or chosen."""
-        rounds = self.tables.rounds
-        return isinstance(rounds, RoundsTable) and rounds.protocol == "anchored"
+    def algorithm_table(self) -> AlgorithmSpec:
+        """The experiment's ``[[algorithm]]`` table, which has no name until one is chosen."""
+        return self.tables.algorithm[0] if self.tables.algorithm else AlgorithmSpec()
 
     @property
-    def is_private(self) -> bool:
-        """Whether private votes may share the DP budget of the generator's statistics."""
-        rounds = self.tables.rounds
-        return isinstance(rounds, RoundsTable) and rounds.protocol == "votes"
+    def algorithm(self) -> Algorithm:
+        """The algorithm that has been named or chosen, or else the settings for the default."""
+        return parse_algorithm(self.algorithm_table)
 
     @property
     def has_anchored_rounds(self) -> bool:
-        """Whether the anchored protocol has several rounds, so that teachers can be anchored."""
-        rounds = self.tables.rounds
-        return self.is_anchored and rounds is not None and rounds.count > 1
+        """Whether clients validate students over several rounds, so teachers can be anchored."""
+        algorithm = self.algorithm
+        return algorithm.validates_student and count_rounds(algorithm) > 1
 
     def set(self, key: str, value: object) -> None:
         """Set a dotted key, given by the names of its attributes."""
 
         def updated(table: Any, name: str, *rest: str) -> Any:
+            if name == "algorithm":  # An experiment's list has at most one table.
+                return table.model_copy(update={name: (updated(self.algorithm_table, *rest),)})
             inner = updated(getattr(table, name), *rest) if rest else value
             return table.model_copy(update={name: inner})
 
@@ -75,10 +76,6 @@ class Draft(Generic[TablesT]):
         """Return the attributes that the plans of both tasks take from the finished draft."""
         tables = self.tables
         run = tables.run
-        rounds = RoundsConfig(count=1)  # One round uses every client and the whole transfer set.
-        if tables.rounds and tables.rounds.count > 1 and not (self.is_anchored or self.is_private):
-            count = {"count": tables.rounds.count}  # Topics have their own default.
-            rounds = RoundsConfig.from_base(tables.rounds).model_copy(update=count)
         return {
             "name": tables.name,
             "data": DataConfig.from_base(tables.data),
@@ -86,7 +83,6 @@ class Draft(Generic[TablesT]):
             "method": tables.method,
             "aggregation": AggregationConfig.from_base(tables.aggregation),
             "privacy": self.privacy,
-            "rounds": rounds,
             "requests": RequestSettings(
                 run.chunk_size, run.max_retries, run.timeout, run.has_baselines
             ),

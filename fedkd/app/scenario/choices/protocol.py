@@ -1,15 +1,15 @@
-"""Choose the protocol: private votes, anchored rounds, consensus rounds or one round."""
+"""Choose the default algorithm: private votes, anchored rounds, consensus rounds or one round."""
 
 from __future__ import annotations
 
+from fedkd.app.scenario.algorithm import UnnamedRounds
 from fedkd.app.scenario.choices.draft import Draft
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
-from fedkd.app.scenario.published import PAPERS, PLAIN_AVERAGE
-from fedkd.app.scenario.rounds import RoundsTable
 from fedkd.app.scenario.tables import ClassificationTables
+from fedkd.federation.multi_round import BoundedRounds, count_rounds
 from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.methods import parse_methods
-from fedkd.models import can_anchor, is_trainable
+from fedkd.models import can_anchor
 from fedkd.models.spec import ModelSpec, TeacherSpec
 
 _CANNOT_ANCHOR = "pretrained, or an estimator without a regressor that takes sample weights"
@@ -17,15 +17,15 @@ _CANNOT_ANCHOR = "pretrained, or an estimator without a regressor that takes sam
 
 def key_asking_for_rounds(tables: ClassificationTables) -> str:
     """Return the key with which a scenario rules out learning from the statistics alone, or ""."""
-    rounds = tables.rounds
     if tables.privacy is not None and tables.privacy.statistics_only is False:
         return "privacy.statistics_only"
-    if rounds is not None and rounds.protocol == "votes":
-        return "rounds.protocol"
-    if rounds is not None and rounds.bounded:
-        return "rounds.bounded"
-    if rounds is not None and rounds.count > 1 and "count" in rounds.model_fields_set:
-        return "rounds.count"
+    for table in tables.algorithm:
+        if table.name:
+            return "algorithm.name"
+        if table.settings.get("bounded"):
+            return "algorithm.bounded"
+        if table.settings.get("rounds", 1) != 1:
+            return "algorithm.rounds"
     methods = enumerate(parse_methods(tables.method))
     return next((f"method.{i}.name" for i, m in methods if m.requirements.follow_ups), "")
 
@@ -33,88 +33,62 @@ def key_asking_for_rounds(tables: ClassificationTables) -> str:
 def choose_private_rounds(draft: Draft[ClassificationTables]) -> None:
     """Under DP and without public data, let private votes share the budget of the statistics."""
     tables = draft.tables
-    rounds = tables.rounds or RoundsTable()
     if not draft.privacy.has_noisy_generator or draft.privacy.statistics_only:
         return
     cause = key_asking_for_rounds(tables)
-    is_one_round = rounds.count == 1 and not cause
-    if is_one_round or rounds.protocol:
+    is_one_round = count_rounds(draft.algorithm) == 1 and not cause
+    if is_one_round or draft.algorithm_table.name:
         return
     ruling_out = [] if cause else keys_ruling_out(features.PRIVATE_ROUNDS, tables)
     if ruling_out:
         reason = f"`{ruling_out[0]}` rules out private votes"
         draft.explain("the whole budget", "goes to the statistics", reason)
         return
-    draft.set("rounds", rounds)
     reason = "votes can share the budget, if it is large enough for the clients' declared sizes"
     if cause:
         reason = f"`{cause}` asks for rounds under DP"
-    draft.choose("rounds.protocol", "votes", reason, cause)
-
-
-def choose_published_protocol(draft: Draft[ClassificationTables]) -> None:
-    """Give a method that is named after a paper its plain average and, if possible, its rounds."""
-    tables = draft.tables
-    paper = PAPERS.get(tables.method[0].name)
-    if paper is None or sends_only_statistics(draft.privacy):
-        return
-    written = set(tables.aggregation.model_fields_set)
-    if "prior_strength" in written:
-        written.add("prior_correction")
-    for key, value in PLAIN_AVERAGE.items():
-        if key not in written:
-            draft.choose(f"aggregation.{key}", value, f"{paper} take a plain average")
-    if tables.rounds is not None:
-        return
-    can_learn = any(is_trainable(model.model) for model in teacher_tables(tables.teacher).values())
-    # DP teachers can only share their budget with a generator's statistics in one round.
-    shares_budget = draft.privacy.uses_dp and draft.privacy.generator_statistic
-    rounds = RoundsTable(protocol="consensus")
-    proposed = tables.model_copy(update={"rounds": rounds})
-    ruling_out = keys_ruling_out(features.ROUNDS, proposed)
-    if draft.privacy.secure_aggregation:
-        ruling_out += keys_ruling_out(features.SECURE_ROUNDS, proposed)
-    if can_learn and tables.data.labeled and not (shares_budget or ruling_out):
-        draft.set("rounds", rounds)
-        draft.choose("rounds.protocol", "consensus", f"{paper} run several rounds")
+    draft.choose("algorithm.name", "votes", reason, cause)
 
 
 def choose_rounds(draft: Draft[ClassificationTables]) -> None:
     """Run anchored rounds if nothing rules them out, and else one round or those on a consensus."""
-    tables = draft.tables
-    rounds = tables.rounds or RoundsTable()
-    asks_for_several = tables.rounds is not None and rounds.count > 1
-    if rounds.protocol or (sends_only_statistics(draft.privacy) and not asks_for_several):
+    if draft.algorithm_table.name:
         return
-    obstacle = _obstacle_to_anchoring(tables)
+    tables = draft.tables
+    num_rounds = count_rounds(draft.algorithm)
+    # A table without settings only lists the default beside other algorithms.
+    has_settings = bool(draft.algorithm_table.settings)
+    asks_for_several = has_settings and num_rounds > 1
+    if sends_only_statistics(draft.privacy) and not asks_for_several:
+        draft.set("algorithm.name", "one-shot")
+        return
+    obstacle = _obstacle_to_anchoring(draft)
     if asks_for_several and obstacle:
-        draft.choose("rounds.protocol", "consensus", obstacle, "rounds.count")
+        draft.choose("algorithm.name", "consensus", obstacle, "algorithm.rounds")
         return
     if not (obstacle or tables.data.labeled):
         obstacle = "`data.labeled` is false"
     if obstacle and not asks_for_several:
+        draft.set("algorithm.name", "one-shot")
         draft.explain("teachers", "predict once, without validation", obstacle)
         return
-    if tables.rounds is None and not any(_anchoring_by_table(tables.teacher).values()):
-        reason = f"each teacher is {_CANNOT_ANCHOR}"
-        rounds = RoundsTable(count=1)
-        draft.explain("rounds.count", 1, reason)
-    draft.set("rounds", rounds)
-    reason = f"up to {rounds.count} rounds can correct the student's errors"
-    if rounds.count == 1:
+    if not has_settings and not any(_anchoring_by_table(tables.teacher).values()):
+        num_rounds = 1
+        draft.choose("algorithm.rounds", 1, f"each teacher is {_CANNOT_ANCHOR}")
+    reason = f"up to {num_rounds} rounds can correct the student's errors"
+    if num_rounds == 1:
         reason = "the clients' held-out loss can calibrate the student of one round"
-    draft.choose("rounds.protocol", "anchored", reason, "rounds.count")
-    if rounds.count > 1 and (key := key_for_independent_teachers(tables)):
+    draft.choose("algorithm.name", "anchored", reason, "algorithm.rounds")
+    if num_rounds > 1 and (key := key_for_independent_teachers(tables)):
         reason = f"`{key}` needs them"
         draft.explain("independent teachers", "predict in the first round", reason)
 
 
-def _obstacle_to_anchoring(tables: ClassificationTables) -> str:
+def _obstacle_to_anchoring(draft: Draft[ClassificationTables]) -> str:
     """Return the reason that clients cannot or should not receive students, or ""."""
-    method = tables.method[0].name
-    if method in PAPERS:
-        return f"{method!r} is published with independent teachers"
-    ruling_out = keys_ruling_out(features.ANCHORED, tables)
+    ruling_out = keys_ruling_out(features.ANCHORED, draft.tables)
+    consensus_keys = UnnamedRounds.model_fields.keys() - BoundedRounds.model_fields.keys()
+    ruling_out += [f"algorithm.{k}" for k in draft.algorithm_table.settings if k in consensus_keys]
     return f"`{ruling_out[0]}` rules out anchored rounds" if ruling_out else ""
 
 
@@ -162,16 +136,18 @@ def explain_one_round_teachers(draft: Draft[ClassificationTables]) -> None:
 def choose_bound(draft: Draft[ClassificationTables]) -> None:
     """Bound rounds and validation if the user distrusts the clients. Jobs must choose."""
     tables = draft.tables
-    rounds = tables.rounds
-    if rounds is None or not draft.is_anchored:
+    algorithm = draft.algorithm
+    if not (algorithm.validates_student and isinstance(algorithm, BoundedRounds)):
         return
-    if rounds.bounded is not None or draft.privacy.secure_aggregation:
+    if algorithm.bounded is not None or draft.privacy.secure_aggregation:
         return
     if tables.aggregation.robust != "none":
-        draft.choose("rounds.bounded", True, "one client could otherwise undo `aggregation.robust`")
+        draft.choose(
+            "algorithm.bounded", True, "one client could otherwise undo `aggregation.robust`"
+        )
     elif draft.has_anchored_rounds:
         reason = "simulated clients are trusted; without the bound, one can plant a backdoor"
-        draft.choose("rounds.bounded", False, reason)
+        draft.choose("algorithm.bounded", False, reason)
 
 
 def explain_teacher_schedule(draft: Draft[ClassificationTables]) -> None:

@@ -103,8 +103,9 @@ def choose_statistics_cost(draft: Draft[ClassificationTables]) -> None:
     if not isinstance(mechanism, SharesBudget):
         return
     key = "privacy.mechanism.statistics_cost"
-    rounds = draft.tables.rounds
-    is_one_shot = not privacy.statistics_only and (rounds is None or rounds.count == 1)
+    table = draft.algorithm_table
+    has_rounds = (table.name or table.settings) and draft.algorithm.teacher_rounds.count > 1
+    is_one_shot = not (privacy.statistics_only or has_rounds)
     if not (privacy.generator_statistic and is_one_shot):
         if mechanism.statistics_cost:
             message = "$key needs synthetic queries and one round of teachers."
@@ -124,7 +125,8 @@ def choose_teachers(draft: Draft[ClassificationTables]) -> None:
     if (draft.privacy.statistics_only or lacks_statistic) and transfer.from_ not in SAMPLED_ORIGINS:
         draft.release(CLASS_SUMS)
     kind = draft.privacy.generator
-    if kind is not None and sends_only_statistics(draft.privacy) and not draft.is_private:
+    has_votes = draft.algorithm.shares_budget
+    if kind is not None and sends_only_statistics(draft.privacy) and not has_votes:
         reason = f"students learn from the classifier of the {kind.statistic!r} alone"
         draft.explain("teachers", "are not trained", reason)
 

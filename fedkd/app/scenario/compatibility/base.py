@@ -7,8 +7,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from fedkd.aggregation.config import AggregationConfig
+from fedkd.algorithms.one_shot import OneShot
+from fedkd.app.scenario.algorithm import parse_algorithm, parse_topic_rounds
 from fedkd.app.scenario.tables import BaseScenario, ClassificationTables
 from fedkd.errors import FedkdError
+from fedkd.federation.algorithm import Algorithm
 from fedkd.federation.privacy.config import PrivacyConfig
 from fedkd.federation.releases.base import Declaration
 from fedkd.methods import parse_methods
@@ -112,7 +115,7 @@ class Conflict:
         message = f"$key = $value cannot be combined with {rival}{where}: {rule.reason}."
         chosen = (c for c in scenario.plan.choices if (c.key, c.cause) == (self.use.key, use.key))
         for choice in chosen:
-            noun = choice.key.replace(".", " ")
+            noun = choice.key.removesuffix(".name").replace(".", " ")
             message += f" It selects the {noun} {choice.value!r}, because {choice.reason}."
         return kind(message, key=use.key, value=use.value, hint=hint, code="conflict")
 
@@ -137,9 +140,7 @@ class Settings:
         methods: The classification methods; none for topic models.
         aggregation: The ``[aggregation]`` table.
         privacy: The ``[privacy]`` table, or its defaults.
-        rounds: The ``[rounds]`` table if there are several rounds on a consensus, else None.
-        anchored: The same for any number of rounds with the anchored protocol.
-        has_private_rounds: Whether private votes share the DP budget of the statistics.
+        algorithm: The experiment's algorithm, or the settings for one that is yet to be chosen.
     """
 
     def __init__(self, scenario: BaseScenario, deployed: bool) -> None:
@@ -151,11 +152,8 @@ class Settings:
         self.methods = parse_methods(scenario.method) if is_classification else ()
         self.aggregation = AggregationConfig.from_base(scenario.aggregation)
         self.privacy = PrivacyConfig.from_base(scenario.privacy)
-        rounds = scenario.rounds if scenario.rounds and scenario.rounds.count > 1 else None
-        is_anchored = self.get("rounds.protocol") == "anchored"
-        self.has_private_rounds = self.get("rounds.protocol") == "votes"
-        self.rounds = None if is_anchored or self.has_private_rounds else rounds
-        self.anchored = scenario.rounds if is_anchored else None
+        self.algorithm = _algorithm_so_far(scenario)
+        self._values["algorithm"] = self.algorithm.model_dump()
 
     def uses(self, feature: Feature) -> tuple[Use, ...]:
         """Return the settings that turn a feature on, which is off if there are none."""
@@ -172,6 +170,14 @@ class Settings:
         return next((use.value for use in self.match(key)), None)
 
 
+def _algorithm_so_far(scenario: BaseScenario) -> Algorithm:
+    """Return the algorithm of an experiment. Until it asks for anything, that is a single round."""
+    if not isinstance(scenario, ClassificationTables):
+        return parse_topic_rounds(scenario.algorithm)
+    asked = (parse_algorithm(table) for table in scenario.algorithm if table.name or table.settings)
+    return next(asked, OneShot())
+
+
 def match_keys(node: object, parts: list[str], path: tuple[str, ...]) -> Iterator[Use]:
     """Yield the settings at the key ``parts`` below ``node``, which is itself at ``path``."""
     if node is None:
@@ -180,6 +186,8 @@ def match_keys(node: object, parts: list[str], path: tuple[str, ...]) -> Iterato
         yield Use(".".join(path), node)
     elif isinstance(node, Mapping):
         yield from match_keys(node.get(parts[0]), parts[1:], (*path, parts[0]))
+    elif isinstance(node, list | tuple) and path == ("algorithm",) and len(node) == 1:
+        yield from match_keys(node[0], parts, path)  # The keys of a single table need no index.
     elif isinstance(node, list | tuple):
         for index, child in enumerate(node):
             if parts[0] in ("*", str(index)):

@@ -10,6 +10,7 @@ from fedkd.app.scenario.compatibility.base import Feature, Settings, Use
 from fedkd.app.scenario.compatibility.finders import aggregation, keys, mechanisms, methods, tables
 from fedkd.app.scenario.tables import TopicTables
 from fedkd.data.config import DEFAULT_TEST_SIZE, SAMPLED_ORIGINS
+from fedkd.federation.multi_round import count_sampled
 from fedkd.federation.privacy.allow_list import is_allowed
 from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.federation.releases import ARRAY_RELEASES, CLASS_SUMS, TOPIC_STATISTICS
@@ -33,7 +34,7 @@ def _has_one_teacher_model(settings: Settings) -> bool:
 
 
 def _has_rounds(settings: Settings) -> bool:
-    return settings.rounds is not None
+    return settings.algorithm.teacher_rounds.count > 1
 
 
 def _queries_words(settings: Settings) -> bool:
@@ -46,9 +47,7 @@ def _has_synthetic_features(settings: Settings) -> bool:
 
 
 def _num_sampled(settings: Settings) -> int:
-    count = settings.scenario.clients.count
-    rounds = settings.scenario.rounds
-    return rounds.num_sampled(count) if rounds and rounds.count > 1 else count
+    return count_sampled(settings.algorithm, settings.scenario.clients.count)
 
 
 def _is_local_only(model: str) -> bool:
@@ -79,7 +78,7 @@ def _method_needing(kind: str) -> Feature:
     return Feature(
         f"a method that needs each teacher's {kind}",
         # A first student of the votes' soft labels stands in for the teachers.
-        lambda settings: () if settings.has_private_rounds else find(settings),
+        lambda settings: () if settings.algorithm.shares_budget else find(settings),
         release=ARRAY_RELEASES[kind],
         remedy=_OTHER_METHOD,
         is_purpose=True,
@@ -182,7 +181,7 @@ BIAS_WEIGHTS = Feature(
 MASKED_CONFIDENCE_WEIGHTS = Feature(
     "confidence weights in a secure sum",
     finders.masked_confidence_weights,
-    remedy="Use 'size' or 'uniform', or set `rounds.protocol = 'one-shot'`.",
+    remedy="Use 'size' or 'uniform', or set `algorithm.name = 'one-shot'`.",
 )
 ORACLE_SPLITTER = Feature(
     "the 'oracle' splitter", keys("method.*.splitter", where=lambda value: value == "oracle")
@@ -207,12 +206,12 @@ WEIGHT_CAP = Feature(
 # Rounds
 ANCHORED = Feature(
     "anchored rounds",
-    keys("rounds.protocol", given=lambda settings: settings.anchored),
-    remedy="Remove it, or set it to 'one-shot'. Rounds under DP have the protocol 'votes'.",
+    keys("algorithm.name", given=lambda settings: settings.algorithm.validates_student),
+    remedy="Remove it, or set it to 'one-shot'. Rounds under DP have the algorithm 'votes'.",
 )
 PRIVATE_ROUNDS = Feature(
     "private votes",
-    keys("rounds.protocol", given=lambda settings: settings.has_private_rounds),
+    keys("algorithm.name", given=lambda settings: settings.algorithm.shares_budget),
     remedy="Change one of the two. Without votes, students learn from the statistics alone.",
 )
 NO_SHARED_BUDGET = Feature(
@@ -228,28 +227,27 @@ UNMET_TEACHERS = Feature(
     keys(
         "privacy.statistics_only",
         where=lambda value: value is False,
-        given=lambda settings: not settings.has_private_rounds,
+        given=lambda settings: not settings.algorithm.shares_budget,
     ),
-    remedy="Remove it. Under 'gaussian', rounds need a synthetic transfer set and the protocol "
+    remedy="Remove it. Under 'gaussian', rounds need a synthetic transfer set and the algorithm "
     "'votes'. With public data, use 'dp-sgd'.",
 )
 ANY_MECHANISM = Feature("a privacy mechanism", mechanisms(lambda mechanism: mechanism.protection))
-CONSENSUS_OPTIONS = Feature("options of consensus rounds", finders.consensus_options)
-BOUNDED_ROUNDS = Feature("a strict bound on each client", keys("rounds.bounded"))
+BOUNDED_ROUNDS = Feature("a strict bound on each client", keys("algorithm.bounded"))
 ROUNDS = Feature(
     "consensus rounds",
-    keys("rounds.count", given=_has_rounds),
+    keys("algorithm.rounds", given=_has_rounds),
     release=CodistillationMetrics,
     remedy="Set it to 1.",
 )
 SAMPLES_PER_ROUND = Feature(
-    "new samples in each round", keys("rounds.samples_per_round", given=_has_rounds)
+    "new samples in each round", keys("algorithm.samples_per_round", given=_has_rounds)
 )
 CLIENT_SAMPLING = Feature(
     "client sampling",
     keys(
-        "rounds.client_fraction",
-        "rounds.clients_per_round",
+        "algorithm.client_fraction",
+        "algorithm.clients_per_round",
         given=lambda s: _num_sampled(s) < s.scenario.clients.count,
     ),
 )
@@ -265,7 +263,7 @@ DECLINED_CODISTILLATION = Feature(
         where=lambda entries: not is_allowed(entries, "codistillation", deployed=False),
     ),
 )
-EARLY_STOPPING = Feature("early stopping of rounds", keys("rounds.patience", given=_has_rounds))
+EARLY_STOPPING = Feature("early stopping of rounds", keys("algorithm.patience", given=_has_rounds))
 
 # Clients and their teachers. Deployed clients choose their own models.
 TEACHER_OVERRIDES = Feature(
@@ -426,7 +424,7 @@ DOCUMENT_OPTIONS = Feature(
         *keys("topics.upload", where=lambda v: v != TopicUploadConfig().model_dump())(settings),
         *keys("topics.centralized")(settings),
         *keys("aggregation.max_client_weight", where=lambda weight: weight < 1)(settings),
-        *keys("rounds.count", given=_has_rounds)(settings),
+        *keys("algorithm.rounds", given=_has_rounds)(settings),
         *keys(
             "topics.baselines.*", where=lambda name: name in ("centralized", "centralized-teacher")
         )(settings),

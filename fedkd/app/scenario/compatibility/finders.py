@@ -52,7 +52,11 @@ def methods(where: Callable[[Method], object], key: str = "name") -> Finder:
 
     def find(settings: Settings) -> Iterator[Use]:
         for index, method in enumerate(settings.methods):
-            if where(method):
+            if not where(method):
+                continue
+            if settings.algorithm.fixed_method:  # The user has not written the method.
+                yield Use("algorithm.name", settings.algorithm.name, index)
+            else:
                 yield Use(f"method.{index}.{key}", method.model_dump()[key], index)
 
     return find
@@ -150,14 +154,6 @@ def masked_confidence_weights(settings: Settings) -> Iterator[Use]:
     """Find the teacher weights that depend on predictions, if the server only sees their sum."""
     if settings.privacy.secure_aggregation:
         yield from methods(lambda method: method.weights in ("norm", "bias"), "weights")(settings)
-
-
-def consensus_options(settings: Settings) -> Iterator[Use]:
-    """Find the keys in ``[rounds]`` that only apply to a consensus."""
-    rounds = settings.scenario.rounds
-    written = rounds.model_dump(exclude_unset=True, exclude_none=True) if rounds else {}
-    shared = ("count", "protocol", "bounded", "clients_per_round", "client_fraction")
-    yield from (Use(f"rounds.{key}", value) for key, value in written.items() if key not in shared)
 
 
 def deployment(settings: Settings) -> Iterator[Use]:

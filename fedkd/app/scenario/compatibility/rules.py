@@ -117,7 +117,6 @@ _ANCHORED = (
     Rule(f.ANCHORED, f.NO_TEACHERS, "the clients then train no teachers"),
     Rule(f.ANCHORED, f.LOCAL_STUDENT, "clients cannot rebuild it from its weights"),
     Rule(f.ANCHORED, f.SERVER_DATA, "the rounds would unlearn it"),
-    Rule(f.ANCHORED, f.CONSENSUS_OPTIONS, "they have their own schedule and validation"),
     Rule(
         f.MASKED_CONFIDENCE_WEIGHTS,
         f.ANCHORED,
@@ -127,9 +126,7 @@ _ANCHORED = (
     Rule(f.UNMET_TEACHERS, f.NO_TEACHERS, "the clients then train no teachers"),
     Rule(f.PRIVATE_ROUNDS, f.NO_SHARED_BUDGET, "they need 'gaussian' noise and synthetic queries"),
     Rule(f.PRIVATE_ROUNDS, f.SERVER_DATA, "the rounds would unlearn it"),
-    Rule(f.PRIVATE_ROUNDS, f.CONSENSUS_OPTIONS, "they have their own schedule and validation"),
     Rule(f.PRIVATE_ROUNDS, f.CLIENT_SAMPLING, "each client sets its budget aside for all rounds"),
-    Rule(f.BOUNDED_ROUNDS, f.ROUNDS, "only anchored teachers have a change to bound"),
     Rule(f.BOUNDED_ROUNDS, f.SECURE_AGGREGATION, "no bound can be enforced inside a sum"),
 )
 

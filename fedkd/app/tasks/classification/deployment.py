@@ -11,10 +11,10 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.user_code import find_function
-from fedkd.app.scenario.algorithm import check_sent_student
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.consent import check_scenario_entries
 from fedkd.app.scenario.generators import shares_encoder
+from fedkd.app.scenario.requirements import check_sent_student
 from fedkd.app.tasks.classification.communication import Uploads
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
 from fedkd.app.tasks.classification.policies import count_queries
@@ -172,7 +172,7 @@ class ClassifierClientSetup(ClientSetup[Scenario]):
         """
         sampling = self.scenario.plan.sampling
         num_queries = sampling.num_samples if sampling else len(self.public.transfer)
-        check_samples_per_round(self.scenario.plan.rounds, num_queries)
+        check_samples_per_round(self.scenario.plan.teacher_rounds, num_queries)
         encoder = sampling and sampling.encoder
         if encoder and not shares_encoder(self.settings.teacher, encoder):
             raise PolicyError(
@@ -302,7 +302,7 @@ class ClassifierServerSetup(ServerSetup[Scenario]):
         """Refuse an invalid schedule, and steps that the job's own settings rule out."""
         plan = self.scenario.plan
         secure = plan.privacy.secure_aggregation
-        model = plan.teacher.for_client(-1, "") if plan.is_custom else plan.student
+        model = plan.teacher.for_client(-1, "") if plan.trains_in_steps else plan.student
         admission = Admission(plan.privacy, model, deployed=False, secure=secure)
         schedule = plan.schedule(self.public.class_names, self.public.transfer.inputs)
         check_scenario_entries(plan.privacy, schedule.allow_entries)
@@ -342,7 +342,7 @@ def server_setup(scenario: Scenario, seed: int) -> ClassifierServerSetup:
     sampling = scenario.plan.sampling
     if sampling:
         transfer = Samples.of(Template.of(transfer.inputs).placeholders(sampling.num_samples))
-    check_samples_per_round(scenario.plan.rounds, len(transfer))
+    check_samples_per_round(scenario.plan.teacher_rounds, len(transfer))
     check_held_out(scenario, len(transfer))
     public = PublicSets(*classes, transfer, test, (*warnings, *schema_warnings(scenario)))
     public = replace(public, is_sampled=sampling is not None)

@@ -8,7 +8,6 @@ from statistics import fmean
 
 import numpy as np
 
-from fedkd.algorithms.one_shot import PREDICT
 from fedkd.app.engines.placement import plan_placement
 from fedkd.app.report.formatting import format_bytes
 from fedkd.app.report.terminal.dry_run import (
@@ -53,6 +52,8 @@ from fedkd.federation.privacy.secure_aggregation.plan import (
 from fedkd.federation.releases import EVALUATION
 from fedkd.federation.releases.steps import Predictions
 from fedkd.federation.schedule import Schedule
+from fedkd.federation.teacher_steps import PREDICT
+from fedkd.federation.trust import ships_with_fedkd
 from fedkd.methods import Method, parse_methods
 from fedkd.methods.knot import KNOT
 from fedkd.models import parse_teachers
@@ -78,7 +79,7 @@ def dry_run(scenario: Scenario) -> DryRun:
     policies = list(resolved.policies.values()) or [PrivacyPolicy()]
     num_transfer = len(federation.transfer)
     num_original = num_transfer - federation.num_augmented
-    rounds = scenario.plan.rounds
+    rounds = scenario.plan.teacher_rounds
     num_test = sum(len(client.test) for client in federation.clients)
     run = scenario.run
     has_teachers = scenario.plan.has_teachers
@@ -98,7 +99,7 @@ def dry_run(scenario: Scenario) -> DryRun:
     byte_counts = max(uploads, key=Counter.total)
     space_warnings = [warning for space in spaces.values() for warning in space.warnings]
     stand_in = "the generator's classifier" if federation.is_sampled else "class prototypes"
-    if scenario.plan.is_custom:
+    if scenario.plan.trains_in_steps:
         stand_in = f"the soft labels of {scenario.plan.algorithm.name!r}"
     evaluation = f"{num_test} test samples"
     if scenario.data.cv:
@@ -125,7 +126,7 @@ def dry_run(scenario: Scenario) -> DryRun:
         releases=(
             *(
                 [("weights", _describe_instance_weights(len(weighted), len(clients)))]
-                if not scenario.plan.is_custom
+                if not scenario.plan.trains_in_steps
                 else ()
             ),
             *describe_sampling(
@@ -151,7 +152,7 @@ def dry_run(scenario: Scenario) -> DryRun:
                 for sentence in disclaimers(
                     scenario.plan.privacy,
                     has_groups=bool(scenario.data.group_column),
-                    is_custom=scenario.plan.is_custom,
+                    trains_in_steps=scenario.plan.trains_in_steps,
                 )
             ),
             *_describe_adversaries(scenario, [client.name for client in federation.clients]),
@@ -330,7 +331,7 @@ def _describe_uploads(
     parts = ", ".join(f"{format_bytes(count)} for {name}" for name, count in byte_counts.items())
     total = format_bytes(sum(byte_counts.values()))
     is_private = all(policy.protected_unit for policy in policies)
-    extra = "metadata" if scenario.plan.is_custom or is_private else "metrics"
+    extra = "metadata" if scenario.plan.trains_in_steps or is_private else "metrics"
     extra = f"{extra} and the keys of each secure sum" if masked else f"a few bytes of {extra}"
     yield "sends", f"{total} per client ({encoding}): {parts}; plus {extra}"
     for name, text in describe_statistics(scenario.plan.privacy, secure=masked).items():
@@ -342,9 +343,9 @@ def _describe_uploads(
             f"of a single client, unless over {scenario.plan.privacy.max_colluding:.0%} of the "
             "clients collude with it.",
         )
-    rounds = scenario.plan.rounds
+    rounds = scenario.plan.teacher_rounds
     if rounds.count > 1:
-        sampling = describe_client_sampling(rounds, scenario.clients.count)
+        sampling = describe_client_sampling(scenario.plan.algorithm, scenario.clients.count)
         yield (
             "rounds",
             f"{rounds.count} rounds, with {sampling}; between rounds, "
@@ -352,7 +353,8 @@ def _describe_uploads(
         )
     if scenario.plan.clients.evaluate_student:
         yield "student", _describe_client_evaluation(scenario.method[0].name, policies)
-    if not scenario.plan.is_custom:  # Only its own steps say what a custom algorithm sends.
+    # Only an algorithm's own steps say what they send.
+    if ships_with_fedkd(type(scenario.plan.algorithm)) and not scenario.plan.trains_in_steps:
         yield (
             "",
             "Clients send nothing else: no records or model weights. Votes are noisy gradients."

@@ -78,14 +78,14 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
             clients would participate to reach the quorum.
     """
     resolved = ClientPolicies({}, {}, {})
-    if scenario.plan.privacy == PrivacyConfig() and not scenario.algorithm:
+    schedule = scenario.plan.schedule(federation.class_names, federation.transfer.inputs)
+    if scenario.plan.privacy == PrivacyConfig() and not _has_required_own_step(schedule):
         return resolved
     _check_evaluation_share(scenario)
     seeds = seeds_per_budget(scenario)
-    schedule = scenario.plan.schedule(federation.class_names, federation.transfer.inputs)
     queries = count_queries(scenario, schedule)
     num_classes = len(federation.class_names)
-    rounds = scenario.plan.rounds
+    rounds = scenario.plan.teacher_rounds
     sizes = public_sizes(scenario, federation)
     usage = Usage(scenario, federation)
     check_scenario_entries(scenario.plan.privacy, schedule.allow_entries)
@@ -143,13 +143,21 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
     return resolved
 
 
+def _has_required_own_step(schedule: Schedule) -> bool:
+    """Return whether a client's model could rule out the run, even without any privacy settings."""
+    steps = schedule.on_samples
+    return any(step.required for step in steps) or 0 < len(steps) == len(schedule)
+
+
 def _check_masked_range(scenario: Scenario, schedule: Schedule, sizes: Sequence[int]) -> None:
     """Refuse sums that could overflow the integers of secure aggregation, even without noise."""
     privacy = scenario.plan.privacy
-    if not (scenario.plan.is_custom and privacy.secure_aggregation):
+    if not privacy.secure_aggregation:
         return
     num_terms = len(sizes) if privacy.protected_unit == "client" else sum(sizes)
     for step in schedule:
+        if not step.has_own_entry:  # The default algorithms go on without a sum that is too large.
+            continue
         sums = step.release
         if isinstance(sums, Sums) and num_terms * sums.scale * sums.max_norm >= 2**31:
             message = f"With $key, the sums of the step {step.name!r} could overflow 32 bits."
@@ -185,7 +193,7 @@ def check_client_sizes(scenario: Scenario, federation: Federation) -> None:
 def _require_quorum(scenario: Scenario, refusals: Mapping[str, PolicyError]) -> None:
     count = scenario.clients.count
     # A step that one member of a secure sum declines is taken by none.
-    needs_all = scenario.plan.privacy.secure_aggregation and scenario.plan.is_custom
+    needs_all = scenario.plan.privacy.secure_aggregation and scenario.plan.trains_in_steps
     if count - len(refusals) < (count if needs_all else scenario.clients.quorum or count):
         raise PolicyError.from_errors(refusals.values())
 
@@ -218,7 +226,7 @@ def describe_privacy_cost(
     delta = policy.delta
     num_samples = len(federation.transfer)
     num_classes = len(federation.class_names)
-    rounds = scenario.plan.rounds
+    rounds = scenario.plan.teacher_rounds
     num_rounds = rounds.count if mechanism.spends_per_release else rounds.num_trainings
     cap = "" if policy.epsilon is None else f" of a budget of {policy.epsilon:g}"
     per_seed = compute_epsilon([event], delta)
@@ -229,7 +237,7 @@ def describe_privacy_cost(
         text = f"the statistics get {share:.0%} of the budget, and are part of the following cost"
         yield Notice(text, code="statistics_share", share=share)
     if sends_only_statistics(policy):
-        steps = ["steps together"] if scenario.plan.is_custom else []
+        steps = ["steps together"] if scenario.plan.trains_in_steps else []
         releases = " and ".join([*policy.released_statistics, *steps])
         if scenario.plan.shares_budget:
             releases += ", with any votes,"
@@ -291,7 +299,7 @@ def forecast_signal(scenario: Scenario, data: Federation, resolved: ClientPolici
             training = split_event(resolved.policies[name], event)[-1]
             noises.append(training.noise / math.sqrt(training.count))
     sizes = public_sizes(scenario, data)
-    if len(noises) < len(sizes) or not any(sizes) or scenario.plan.is_custom:
+    if len(noises) < len(sizes) or not any(sizes) or scenario.plan.trains_in_steps:
         return []
     share = forecast_split(scenario, data).statistics_share
     noise = share_noise(math.hypot(*noises) / math.sqrt(len(noises)), share)

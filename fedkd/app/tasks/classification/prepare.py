@@ -12,8 +12,8 @@ from fedkd._utils.cache.stages import shared_cache_dir
 from fedkd._utils.files import hash_files, list_files
 from fedkd._utils.registry import plugin_modules
 from fedkd._utils.user_code import short_name
-from fedkd.app.scenario.algorithm import check_sent_student
 from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.requirements import check_sent_student
 from fedkd.app.tasks.classification.coverage import check_federation
 from fedkd.app.tasks.classification.folds import assign_client_folds
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
@@ -149,7 +149,7 @@ def build_federation(scenario: Scenario, seed: int, split: Federation | None = N
     methods = parse_methods(scenario.method)
     federation = _load_federation(scenario, seed, split)
     check_held_out(scenario, len(federation.transfer))
-    check_samples_per_round(scenario.plan.rounds, len(federation.transfer))
+    check_samples_per_round(scenario.plan.teacher_rounds, len(federation.transfer))
     datasets = _all_inputs(federation)
     check_word_splitting(scenario, datasets)
     inputs = concat_inputs(map(longest_samples, datasets))

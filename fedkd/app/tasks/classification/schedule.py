@@ -16,6 +16,7 @@ from fedkd.app.tasks.limits import Limits
 from fedkd.data.federation import Federation
 from fedkd.errors import Notice
 from fedkd.federation.algorithm import Member, common_steps, declined_steps
+from fedkd.federation.multi_round import count_rounds
 from fedkd.federation.schedule import Admission, Schedule
 from fedkd.federation.statistic_steps import full_schedule
 from fedkd.models import parse_model, parse_teacher
@@ -54,12 +55,17 @@ class RoundsForecast:
             members = common_steps(members)
         own = plan.methods[0].aggregation if plan.methods else None
         opening = plan.algorithm.opening(
-            members, plan.aggregation.for_method(own), has_generator=plan.generator is not None
+            plan.facts(federation.class_names, federation.transfer.inputs),
+            members,
+            plan.aggregation.for_method(own),
+            has_generator=plan.generator is not None,
         )
         if not opening.runs:
             return cls(opening.asks_teachers, warnings=opening.notices)
         taken = schedule.named({name for member in members.values() for name in member.steps})
-        notices = declined_steps(schedule, members) if plan.is_custom else opening.notices
+        notices = opening.notices
+        if not plan.algorithm.explains_declined_steps:
+            notices += tuple(declined_steps(schedule, members))
         return cls(opening.asks_teachers, (*notices, *split.warnings()), taken, members)
 
     @property
@@ -73,11 +79,12 @@ class RoundsForecast:
 
     def describe(self, scenario: Scenario) -> Iterator[PlanItem]:
         """Say what these releases reveal."""
-        rounds = scenario.plan.student_rounds
-        if rounds and any(step.trains for step in self.schedule):
-            sampling = describe_client_sampling(rounds, scenario.clients.count)
-            text = f"up to {rounds.count}, with {sampling} that accept"
-            yield "rounds", Notice(text, code="anchored_rounds", count=rounds.count)
+        algorithm = scenario.plan.algorithm
+        if algorithm.validates_student and any(step.trains for step in self.schedule):
+            sampling = describe_client_sampling(algorithm, scenario.clients.count)
+            count = count_rounds(algorithm)
+            text = f"up to {count}, with {sampling} that accept"
+            yield "rounds", Notice(text, code="anchored_rounds", count=count)
         for notice in self.schedule.describe():
             yield "step", notice
 
@@ -106,7 +113,9 @@ def _member(scenario: Scenario, schedule: Schedule, index: int, name: str, size:
     admission = simulated_admission(scenario, index, name)
     student = parse_model(scenario.student, "student")
     is_same = has_same_architecture(parse_teacher(admission.teacher, "teacher"), student)
-    has_data = size or (scenario.plan.is_custom and not scenario.data.has_source)  # if deployed
+    has_data = size or (
+        scenario.plan.trains_in_steps and not scenario.data.has_source
+    )  # if deployed
     return Member(size, list(schedule.admitted(admission).kinds) if has_data else (), is_same)
 
 

@@ -320,7 +320,7 @@ def describe_sampling(
     if sampling.statistic:
         kind, _ = forecast_generator(scenario, data)
         split = forecast_split(scenario, data)
-        if scenario.plan.has_teachers or split.num_rounds or scenario.plan.is_custom:
+        if scenario.plan.has_teachers or split.num_rounds or scenario.plan.trains_in_steps:
             blank = kind.build({name: np.zeros(s) for name, s in kind.parameter_shapes.items()})
             size = sum(len(str(field)) for field in encode_generator(blank.to_bytes()).values())
             text = f"a generator of at most {format_bytes(size)} per client, and no samples"

@@ -27,7 +27,7 @@ from fedkd.app.report.summary import (
 from fedkd.app.report.summary_text import print_results
 from fedkd.app.scenario.compatibility import check_conflicts
 from fedkd.app.scenario.config import Scenario
-from fedkd.app.scenario.experiments import renumber_methods
+from fedkd.app.scenario.experiments import renumber_tables
 from fedkd.app.tasks.classification.baselines import (
     add_baselines,
     check_baselines,
@@ -69,7 +69,7 @@ class ClassificationTask:
         """Validate the methods, the models and their combination without loading any data."""
         check_model_specs(scenario.teacher, scenario.student)
         for experiment in scenario.experiments:
-            with renumber_methods(scenario, experiment):
+            with renumber_tables(scenario, experiment):
                 check_conflicts(experiment, deployed=deployed)
                 _check_plugins(experiment)
         check_baselines(scenario)

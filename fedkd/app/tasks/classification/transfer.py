@@ -13,7 +13,7 @@ from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.transfer import held_out_start
 from fedkd.data.types.base import Inputs
 from fedkd.errors import DataError, Notice, ScenarioError
-from fedkd.federation.rounds import RoundsConfig
+from fedkd.federation.rounds import TeacherRounds
 from fedkd.methods.transfer import StudentSamples, augmented_samples
 
 OFF_DOMAIN_AUC = 0.9
@@ -123,7 +123,7 @@ def _check_domain(scenario: Scenario, transfer: Inputs, test: Inputs) -> Iterato
         yield Notice(text, code="off_domain_transfer_set", shareable=True, auc=auc)
 
 
-def check_samples_per_round(rounds: RoundsConfig, num_transfer: int) -> None:
+def check_samples_per_round(rounds: TeacherRounds, num_transfer: int) -> None:
     """Raise :class:`DataError` if the transfer set is too small to give each round new samples."""
     if rounds.samples_per_round is None:
         return
@@ -131,7 +131,7 @@ def check_samples_per_round(rounds: RoundsConfig, num_transfer: int) -> None:
         limit = num_transfer // rounds.count
         raise DataError(
             f"$key is $value, but {rounds.count} rounds share {num_transfer} transfer samples.",
-            key="rounds.samples_per_round",
+            key="algorithm.samples_per_round",
             value=rounds.samples_per_round,
             hint=f"Set it to at most {limit}." if limit else "Use fewer rounds.",
         )

@@ -27,10 +27,10 @@ def check_held_out(scenario: Scenario, num_transfer: int) -> None:
         return
     held_out_start(num_transfer)
     try:
-        held_out_start(scenario.plan.rounds.num_queries(num_transfer))
+        held_out_start(scenario.plan.teacher_rounds.num_queries(num_transfer))
     except DataError as error:
         message = "$key is $value, too few to hold out a fifth of them in place of a test set."
-        key = "rounds.samples_per_round"
+        key = "algorithm.samples_per_round"
         raise DataError(message, key=key, value=error.value, hint="Increase it.") from error
 
 

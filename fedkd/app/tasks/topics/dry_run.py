@@ -41,8 +41,9 @@ from fedkd.errors import (
     ScenarioError,
     add_seed_to_errors,
 )
+from fedkd.federation.algorithm import Algorithm
+from fedkd.federation.multi_round import count_rounds, count_sampled, sample_names
 from fedkd.federation.releases.topics import TopicOutputs
-from fedkd.federation.rounds import RoundsConfig
 from fedkd.federation.topics.vocabulary import (
     build_shared_vocabulary,
     release_word_counts,
@@ -71,7 +72,7 @@ def dry_run(scenario: TopicScenario) -> DryRun:
     seed, *other_seeds = scenario.seeds
     methods = parse_topic_methods(scenario.method)
     queries = len(distinct_queries(methods))
-    rounds = scenario.plan.rounds
+    algorithm = scenario.plan.algorithm
     run = scenario.run
     engine = plan_placement(scenario)
     check_data_size(scenario)
@@ -93,7 +94,8 @@ def dry_run(scenario: TopicScenario) -> DryRun:
                 with add_seed_to_errors(other_seed):
                     _check_seed(scenario, _load_corpus(scenario, other_seed)[0], other_seed)
         names = [client.name for client in federation.clients]
-        sampled = [rounds.sample_clients(names, seed, index) for index in range(rounds.count)]
+        size = count_sampled(algorithm, len(names))
+        sampled = [sample_names(names, size, seed, i) for i in range(count_rounds(algorithm))]
         query_counts = [queries * sum(name in selected for selected in sampled) for name in names]
         clients = tuple(_plan_clients(scenario, vocab_size, federation, teachers, query_counts))
         details = (
@@ -107,7 +109,7 @@ def dry_run(scenario: TopicScenario) -> DryRun:
         schedule = scenario.plan.schedule(corpus_class_names(corpus), documents.public)
         releases = (
             *(("sends", notice) for notice in schedule.describe()),
-            *_describe_rounds(rounds, count, clients, topics, vocab_size),
+            *_describe_rounds(algorithm, count, clients, topics, vocab_size),
             ("privacy", _describe_privacy(topics.vocabulary)),
         )
         students = tuple((method.key, _describe_targets(method)) for method in methods)
@@ -223,13 +225,14 @@ def _plan_clients(
 
 
 def _describe_rounds(
-    rounds: RoundsConfig,
+    algorithm: Algorithm,
     count: int,
     clients: Sequence[PlannedClient],
     topics: TopicsConfig,
     vocab_size: int,
 ) -> Iterator[PlanItem]:
-    if rounds.count == 1:
+    num_rounds = count_rounds(algorithm)
+    if num_rounds == 1:
         return
     student = resolve_student(topics)
     beta_bytes = math.ceil(_SENT_WEIGHT_BYTES * student.num_topics * vocab_size)
@@ -237,7 +240,7 @@ def _describe_rounds(
     upload = f"; total upload of at most {format_bytes(total)}" if clients else ""
     yield (
         "rounds",
-        f"{rounds.count} rounds with {describe_client_sampling(rounds, count)}{upload}. "
+        f"{num_rounds} rounds with {describe_client_sampling(algorithm, count)}{upload}. "
         "Between rounds, teachers are initialized from the first student's topics (at most "
         f"{format_bytes(beta_bytes)} per client and round). Word counts are sent only once",
     )

@@ -1,4 +1,4 @@
-"""Call the server function of a custom algorithm, and check and store what it produces."""
+"""Call an algorithm's server function, and check and store what it produces."""
 
 from __future__ import annotations
 
@@ -6,19 +6,21 @@ from collections.abc import Mapping
 
 import numpy as np
 
+from fedkd._utils.arrays import Float32Array
 from fedkd._utils.files import write_array, write_arrays
 from fedkd.errors import ReleaseError, ScenarioError
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
+from fedkd.federation.releases.steps import Values
 from fedkd.federation.run_directory import PRIVATE_LOG, RunDirectory
 
 from ..outages import failure_reasons
-from ..runtime import GridFederation
+from ..runtime import GridFederation, known_clients
 from ..task import RunContext
 from .replies import ClientReplies, ProtocolSettings
 from .store import MASK_FILE, store_aggregate
 
 
-def run_custom(context: RunContext, federation: GridFederation) -> None:
+def call_algorithm(context: RunContext, federation: GridFederation) -> None:
     """Call the server function, and save the arrays that it returns.
 
     Raises:
@@ -29,8 +31,12 @@ def run_custom(context: RunContext, federation: GridFederation) -> None:
     folder = context.folder
     num_old_events = sum(1 for _ in folder.records("events"))
     arrays = algorithm.run(federation)
+    # The run can survive a step's exception, but its author must still see it.
+    if federation.has_own_steps:
+        for reason in failure_reasons(folder, num_old_events):
+            folder.log(PRIVATE_LOG, {"warning": reason, "code": "failed_request"})
     if arrays is None and algorithm.has_student:
-        arrays = {}
+        return
     if not isinstance(arrays, Mapping) or any(np.asarray(a).dtype == "O" for a in arrays.values()):
         raise ScenarioError(
             "The `run` method of $value must return a dictionary of arrays.",
@@ -40,21 +46,58 @@ def run_custom(context: RunContext, federation: GridFederation) -> None:
             hint="Return {} if models are the only result.",
         )
     write_arrays(folder.arrays, {str(name): np.asarray(array) for name, array in arrays.items()})
-    # The run can survive a step's exception, but its author must still see it.
-    for reason in failure_reasons(folder, num_old_events):
-        folder.log(PRIVATE_LOG, {"warning": reason, "code": "failed_request"})
 
 
 def store_soft_labels(
     settings: ProtocolSettings, folder: RunDirectory, labels: object
 ) -> ClientReplies:
-    """Normalize soft labels, and store them like a single teacher that abstains on rows of zeros.
+    """Store an algorithm's soft labels as an ensemble of one, which is how methods read targets."""
+    _store(settings, folder, AGGREGATE_NAME, labels)
+    return settings.read(folder, {AGGREGATE_NAME: 1}, {})
+
+
+def store_predictions(
+    settings: ProtocolSettings, federation: GridFederation, predictions: Mapping[str, Values]
+) -> ClientReplies:
+    """Store each client's "probs" as those of its teacher, reading one client at a time.
 
     Raises:
-        ReleaseError: If they are not an array of weights for each query and class.
+        ReleaseError: If a client is unknown, no client predicts, or probabilities are invalid.
     """
+    sizes = {}
+    for client in sorted(known_clients(predictions, list(federation.members))):
+        probs = predictions[client]["probs"]
+        if np.any(probs):  # A client that always abstains must not stop the run.
+            _store(settings, federation.folder, client, probs)
+            sizes[client] = federation.members[client].num_samples
+    if not sizes:
+        raise ReleaseError("No client in $key has predicted any query.", key="predictions")
+    return settings.read(federation.folder, sizes, {})
+
+
+def _store(settings: ProtocolSettings, folder: RunDirectory, name: str, labels: object) -> None:
     transfer, _ = settings.stores(folder)
-    shape = (len(transfer.public), transfer.num_classes)
+    probs = _normalized(labels, (len(transfer.public), transfer.num_classes))
+    store_aggregate(transfer, probs, name)
+    write_array(transfer.folder / name / MASK_FILE, probs.any(axis=1))
+
+
+def complete_soft_labels(settings: ProtocolSettings, labels: object) -> Float32Array:
+    """Normalize soft labels that replace those of teachers, shape (num_queries, num_classes).
+
+    Raises:
+        ReleaseError: If they are invalid, or a query has none.
+    """
+    probs = _normalized(labels, (len(settings.transfer), len(settings.class_names)))
+    if not probs.any(axis=1).all():
+        message = "After `students.aggregate`, $key cannot have rows of zeros."
+        hint = "To leave a query out, let the clients abstain on it."
+        raise ReleaseError(message, key="soft_labels", code="invalid_values", hint=hint)
+    return probs
+
+
+def _normalized(labels: object, shape: tuple[int, int]) -> Float32Array:
+    """Scale each row that is not zero to a sum of 1, or raise ``ReleaseError`` if it is invalid."""
     if not isinstance(labels, np.ndarray) or labels.shape != shape:
         found = labels.shape if isinstance(labels, np.ndarray) else type(labels).__name__
         message = f"$key must be a NumPy array of shape {shape}, not $value."
@@ -65,12 +108,7 @@ def store_soft_labels(
         message = "$key must be finite, not negative, and not all zero."
         hint = "Apply a softmax to logits, and clip noisy sums at zero."
         raise ReleaseError(message, key="soft_labels", code="invalid_values", hint=hint)
-    is_labeled = totals > 0
-    store_aggregate(
-        transfer, (labels / np.where(is_labeled, totals, 1)[:, None]).astype(np.float32)
-    )
-    write_array(transfer.folder / AGGREGATE_NAME / MASK_FILE, is_labeled)
-    return settings.read(folder, {AGGREGATE_NAME: 1}, {})
+    return np.asarray(labels / np.where(totals > 0, totals, 1)[:, None], np.float32)
 
 
 def distill_once_error(context: RunContext) -> ScenarioError:

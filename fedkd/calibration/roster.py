@@ -8,10 +8,9 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from fedkd.aggregation.priors import cap_client_sizes
-from fedkd.calibration.validation import MIN_HELD_OUT_SAMPLES, VALIDATION_FRACTION
+from fedkd.calibration.validation import MIN_HELD_OUT_SAMPLES, VALIDATION_FRACTION, can_validate
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
-from fedkd.pipeline.rounds import can_validate
 
 
 @dataclass(frozen=True)

@@ -1,0 +1,30 @@
+"""DS-FL (Itahara et al., 2021): clients and student learn from a sharpened mean prediction.
+
+The paper calls this entropy reduction aggregation (ERA). It draws other queries in each round, as
+``samples_per_round`` does.
+``fedkd check`` lists all deviations from the paper.
+"""
+
+from __future__ import annotations
+
+from pydantic import Field
+
+from fedkd.algorithms.consensus import ConsensusRounds
+from fedkd.methods.spec import MethodSpec, plain_average
+
+
+class DSFL(ConsensusRounds):
+    """Consensus rounds on the sharpened mean of the teachers' probabilities.
+
+    Example:
+        >>> DSFL(rounds=10).fixed_method.name
+        'sharpened-average'
+    """
+
+    name: str = "ds-fl"
+    temperature: float = Field(0.1, gt=0, description="Temperature of ERA. Lower is sharper.")
+
+    @property
+    def fixed_method(self) -> MethodSpec:
+        """The paper's loss, on an unweighted average of the teachers."""
+        return plain_average("sharpened-average", temperature=self.temperature)

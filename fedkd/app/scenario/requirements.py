@@ -1,0 +1,82 @@
+"""Refuse the methods, models and settings that an algorithm's declarations rule out."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from fedkd.app.scenario.algorithm import own_methods, takes_methods
+from fedkd.app.scenario.compatibility import features
+from fedkd.app.scenario.compatibility.base import Settings, match_keys
+from fedkd.app.scenario.tables import ClassificationTables
+from fedkd.errors import ScenarioError
+from fedkd.federation.algorithm import Algorithm
+from fedkd.federation.schedule import Schedule
+from fedkd.methods import parse_methods
+
+# These change the experiment, so even one of several algorithms may not ignore them.
+_TEACHER_KEYS = ("server", "adversary", "privacy.statistics", "privacy.statistics_only")
+
+
+def check_algorithm_fits(scenario: ClassificationTables, algorithm: Algorithm) -> None:
+    """Raise ``ScenarioError`` if one experiment asks for something that its algorithm cannot do."""
+    if errors := list(_unsupported_settings(scenario, algorithm)):
+        raise ScenarioError.from_errors(errors)
+    if not (algorithm.uses_teachers or algorithm.shares_budget):
+        _check_methods(scenario, algorithm)
+
+
+def check_sent_student(scenario: ClassificationTables, schedule: Schedule) -> None:
+    """Raise ``ScenarioError`` if an algorithm sends a student that clients cannot rebuild."""
+    if schedule.sends_students:
+        for use in Settings(scenario, deployed=False).uses(features.LOCAL_STUDENT):
+            message = "The algorithm sends the student, but clients cannot rebuild $key = $value."
+            hint = "Use a student such as 'mlp' or 'bow'."
+            raise ScenarioError(message, key=use.key, value=use.value, code="conflict", hint=hint)
+
+
+def _check_methods(scenario: ClassificationTables, algorithm: Algorithm) -> None:
+    """Require methods that can do without the runtime's teachers."""
+    has_each_client = algorithm.aggregates_predictions
+    provided = "predictions" if has_each_client else "soft labels"
+    hint = "Use a [[method]] such as 'kd' or 'knot', or an algorithm that sets `uses_teachers`."
+    for index, method in enumerate(parse_methods(scenario.method)):
+        needs = method.requirements
+        if needs.follow_ups or needs.statistics or not needs.one_output_per_class:
+            key = "name"
+        elif has_each_client:
+            key = "weights" if method.weights == "bias" else ""
+        else:
+            key = "name" if needs.predictions == "individual" else ""
+        if key:
+            raise ScenarioError(
+                f"$key is $value, which needs more than the {provided} of {algorithm.name!r}.",
+                key=f"method.{index}.{key}",
+                value=method.model_dump()[key],
+                code="conflict",
+                hint=hint,
+            )
+
+
+def _unsupported_settings(
+    scenario: ClassificationTables, algorithm: Algorithm
+) -> Iterator[ScenarioError]:
+    reasons: dict[str, str] = {}
+    if not (algorithm.uses_teachers or algorithm.shares_budget):
+        reasons |= dict.fromkeys(_TEACHER_KEYS, "does not use the runtime's teachers")
+        if not scenario.data.labeled:
+            reasons["data.labeled"] = "needs labeled clients"
+    if not algorithm.has_student:
+        reasons |= dict.fromkeys(("method", "data.cv"), "has no global student")
+    elif not takes_methods(algorithm) and scenario.method != own_methods(algorithm):
+        reasons["method"] = "has its own loss"
+    written = scenario.model_dump(by_alias=True, exclude_unset=True)
+    for pattern, reason in reasons.items():
+        for use in match_keys(written, pattern.split("."), ()):
+            if use.value not in ((), {}):  # The Python API leaves empty tables.
+                yield ScenarioError(
+                    f"$key = $value does not apply, since {algorithm.name!r} {reason}.",
+                    key=use.key,
+                    value="[...]" if isinstance(use.value, dict | tuple) else use.value,
+                    code="unused_key",
+                    hint="Remove it. The algorithm's own settings go in [[algorithm]].",
+                )

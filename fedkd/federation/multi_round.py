@@ -1,0 +1,161 @@
+"""Base classes with the settings that many algorithms share: rounds, sampling, stopping, bounds.
+
+``check`` knows what these settings mean, so it refuses their conflicts for any algorithm.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Annotated, Self, TypeVar
+
+from pydantic import Field, model_validator
+
+from fedkd._utils.seeds import make_rng
+from fedkd.callbacks import RoundMetrics
+from fedkd.config import PositiveInt
+from fedkd.errors import Notice, QuorumError, ScenarioError
+from fedkd.federation.algorithm import Algorithm, Federation
+from fedkd.federation.rounds import TeacherRounds
+
+DEFAULT_NUM_ROUNDS = 5
+OutcomeT = TypeVar("OutcomeT")
+
+
+class MultiRound(Algorithm):
+    """Base class for an algorithm with several rounds, each of which can sample its clients."""
+
+    rounds: PositiveInt = Field(DEFAULT_NUM_ROUNDS, description="Largest number of rounds.")
+    clients_per_round: Annotated[int, Field(ge=1, strict=True)] | None = Field(
+        None,
+        description="Number of clients sampled per round. An alternative to `client_fraction`.",
+    )
+    client_fraction: Annotated[float, Field(gt=0, le=1)] | None = Field(
+        None, description="Fraction of clients sampled per round. By default, all participate."
+    )
+
+    @model_validator(mode="after")
+    def _check_client_sampling(self) -> Self:
+        if self.clients_per_round is not None and self.client_fraction is not None:
+            message = "$key cannot be combined with `clients_per_round`. Remove one of them."
+            raise ScenarioError(message, key="client_fraction", value=self.client_fraction)
+        return self
+
+    def num_sampled(self, num_clients: int) -> int:
+        """Return how many of ``num_clients`` clients are sampled in each round."""
+        if self.clients_per_round is not None:
+            return min(self.clients_per_round, num_clients)
+        return max(1, round((self.client_fraction or 1.0) * num_clients))
+
+    def sample_clients(
+        self, federation: Federation, index: int, among: Sequence[str] | None = None
+    ) -> list[str]:
+        """Return the clients of a round. A resumed run gets the same ones.
+
+        Args:
+            federation: Provides the clients and the seed.
+            index: The round.
+            among: The clients to sample from. By default, all of them.
+        """
+        names = federation.clients if among is None else among
+        count = self.num_sampled(len(federation.clients))
+        return sample_names(names, count, federation.seed, index)
+
+
+def sample_names(names: Sequence[str], count: int, seed: int, index: int) -> list[str]:
+    """Draw up to ``count`` names without replacement, and keep their order.
+
+    Args:
+        names: The clients.
+        count: How many to draw.
+        seed: The seed of the run.
+        index: The round.
+    """
+    order = make_rng(seed, "", index, "participants").permutation(len(names))
+    return [names[position] for position in sorted(order[:count])]
+
+
+class BoundedRounds(MultiRound):
+    """Base class for an algorithm that can limit the influence of each client.
+
+    The algorithm applies the bound itself. It needs each client's own release, so ``bounded`` is
+    refused under secure aggregation.
+    """
+
+    bounded: bool | None = Field(
+        None,
+        description="Strictly limit each client's influence on each round, which stops "
+        "backdoors but slows learning. It is off in simulations by default, and a job with "
+        "unmasked rounds that start from the student must state it.",
+    )
+
+
+class RepeatedDistillation(MultiRound):
+    """Base class for an algorithm that updates the teachers and distills them in every round."""
+
+    patience: PositiveInt | None = Field(
+        None,
+        description="Stop after this many rounds without improvement in the student's "
+        "log-likelihood on the server's validation set, or in its topic coherence on the public "
+        "documents. By default, all rounds run.",
+    )
+
+    @property
+    def teacher_rounds(self) -> TeacherRounds:
+        """Each round has its own teachers."""
+        return TeacherRounds(self.rounds)
+
+    def should_stop(self, scores: Sequence[float]) -> bool:
+        """Return whether the last ``patience`` of the rounds' ``scores`` all missed the best."""
+        best_round = scores.index(max(scores))
+        return self.patience is not None and len(scores) - 1 - best_round >= self.patience
+
+    def run_rounds(
+        self,
+        federation: Federation,
+        run_round: Callable[[Sequence[OutcomeT]], OutcomeT],
+        score: Callable[[OutcomeT], float],
+    ) -> None:
+        """Run all rounds, unless early stopping or exhausted privacy budgets end the run first.
+
+        Args:
+            federation: The clients. Within a round, only the sampled ones are ``present``.
+            run_round: Takes the outcomes so far, and returns the next.
+            score: Returns an outcome's early-stopping metric. Higher is better.
+
+        Raises:
+            QuorumError: If too few clients reply in the first round, or later despite budget.
+        """
+        history: list[OutcomeT] = []
+        scores: list[float] = []
+        for index in range(self.rounds):
+            if self.rounds > 1:
+                federation.begin_round(index, self.sample_clients(federation, index))
+            try:
+                history.append(run_round(history))
+            except QuorumError as error:
+                if not (history and federation.lacks_budget(error)):
+                    raise
+                text = f"Stopped before round {index + 1}: privacy budgets are exhausted. {error}"
+                federation.report(Notice(text, code="rounds_out_of_budget", num_rounds=index))
+                break
+            federation.report(RoundMetrics(index + 1, self.rounds))
+            if self.patience is None or len(history) == self.rounds:
+                continue
+            scores.append(score(history[-1]))
+            if self.should_stop(scores):
+                text = (
+                    f"Stopped early after {len(history)} of {self.rounds} rounds, because the "
+                    "student's score stopped improving."
+                )
+                federation.report(Notice(text, code="early_stopping", num_rounds=len(history)))
+                break
+
+
+def count_rounds(algorithm: Algorithm) -> int:
+    """Return the ``rounds`` of a :class:`MultiRound` algorithm, or 1 for any other."""
+    return algorithm.rounds if isinstance(algorithm, MultiRound) else 1
+
+
+def count_sampled(algorithm: Algorithm, num_clients: int) -> int:
+    """Return how many clients any algorithm samples per round."""
+    return algorithm.num_sampled(num_clients) if isinstance(algorithm, MultiRound) else num_clients
