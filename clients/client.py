@@ -122,7 +122,7 @@ class Client:
 
     @property
     def cache_dir(self) -> Path:
-        """Directory for embeddings and API responses that are reused across runs."""
+        """Directory for embeddings that are reused across runs."""
         return self.cache.root
 
     @property

@@ -19,3 +19,9 @@ def guess_moods(texts: list[str]) -> list[dict[str, float]]:
 def guess_sentiment(texts: list[str]) -> list[dict[str, float]]:
     """Consider longer texts more positive."""
     return [{"neg": 20 / (20 + len(text)), "pos": len(text) / (20 + len(text))} for text in texts]
+
+
+def guess_some_sentiments(texts: list[str]) -> list[dict[str, float]]:
+    """Like :func:`guess_sentiment`, but abstain on about every fifth text."""
+    pairs = zip(texts, guess_sentiment(texts), strict=True)
+    return [row if sum(text.encode()) % 5 else dict.fromkeys(row, 0.0) for text, row in pairs]

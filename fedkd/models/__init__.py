@@ -36,7 +36,6 @@ MODELS = Registry(
     "fedkd.models",
     ModelConfig,
     {
-        "predictions": "fedkd.models.teachers.predictions_file:PredictionsFileTeacher",
         "backbone": "fedkd.models.vision.backbone:BackboneModel",
         "bow": "fedkd.models.bow.model:BagOfWords",
         "callable": "fedkd.models.teachers.callable:CallableTeacher",

@@ -35,9 +35,9 @@ from fedkd.models.base import (
 )
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.loading import quiet_transformers
+from fedkd.models.onnx_inference import predict_onnx
 from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
 from fedkd.models.subclass_head import MarginalizedClassifier
-from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.models.training import trainer
 
 OPSET = 20
@@ -126,7 +126,7 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
             parsed, _ = texts.apply(to_data_schema(texts.schema))
         with single_thread():
             original = trainer.predict_proba(model, parsed)
-        _, exported = FrozenTeacher(name=str(staged)).predict_raw(texts)
+        exported = predict_onnx(staged, texts)
         difference = check_outputs(exported, original)
         file.parent.mkdir(parents=True, exist_ok=True)
         for source in Path(folder).iterdir():
@@ -140,7 +140,7 @@ def check_export_target(file: Path) -> None:
         name = file.with_suffix(".onnx").name
         message = "The output file $value must have the extension .onnx."
         raise ModelError(message, key="file", value=str(file), suggestion=name)
-    for package in ("onnxscript", "onnx", "onnxruntime"):  # The extra of the first has all three.
+    for package in ("onnxscript", "onnx", "onnxruntime"):
         require(package)
 
 

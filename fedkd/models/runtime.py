@@ -69,7 +69,7 @@ def explain_out_of_memory(key: str) -> Iterator[None]:
     """Convert a failed CPU, CUDA or MPS allocation to a :class:`ModelError` that names ``key``."""
     try:
         yield
-    except Exception as error:  # PyTorch and ONNX Runtime have no common type for it
+    except Exception as error:  # PyTorch's devices have no common type for it
         found = re.search("(of|allocate) memory|bad_alloc|ALLOC_FAILED", repr(error))
         if not (found or isinstance(error, MemoryError)) or isinstance(error, FedkdError):
             raise

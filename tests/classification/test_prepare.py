@@ -102,7 +102,6 @@ def test_feature_distillation_requires_hidden_layers() -> None:
     ("tables", "key"),
     [
         ({"method": [{"name": "embedding-distillation"}]}, "teacher.model"),
-        ({"method": [{"name": "knot", "weights": "bias"}]}, "teacher.model"),
         (
             {
                 "teacher": CALLABLE_TEACHER,
@@ -117,13 +116,13 @@ def test_feature_distillation_requires_hidden_layers() -> None:
             },
             "teacher.num_train_samples",
         ),
-        ({}, "teacher.path"),
+        ({}, "teacher.function"),
     ],
-    ids=["embeddings", "bias vector", "dp-sgd", "secure aggregation", "no file"],
+    ids=["embeddings", "dp-sgd", "secure aggregation", "no module"],
 )
 def test_plan_rejects_unsupported_pretrained_teacher_settings(
     tables: dict[str, Any], key: str
 ) -> None:
-    common = {"clients": {"count": 3}, "teacher": {"model": "predictions", "path": "missing.csv"}}
+    common = {"clients": {"count": 3}, "teacher": {"model": "callable", "function": "missing:f"}}
     with raises(FedkdError, key=key):
         plan(**common | {"student": {"hidden_size": 8}} | tables)

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from contextlib import chdir
 
+import numpy as np
 import pytest
-import skops.io
-from sklearn.feature_extraction.text import CountVectorizer
-from sklearn.naive_bayes import MultinomialNB
-from sklearn.pipeline import make_pipeline
 
 import fedkd
 from clients.classification import client as client_module
 from fedkd.errors import FedkdError
+from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.transformer import Transformer
+from fedkd.models.training import trainer
 from tests.deploy.reviews import reviews, write_csv
 from tests.errors import raises, run_cli
 from tests.system.small import run
@@ -31,20 +30,22 @@ def folder(tmp_path_factory):
     with chdir(folder):
         write_tiny_bert(folder / "bert", texts)
         write_csv(folder / "private.csv", reviews(200, "private"))
-        for name, rename in (("same", str), ("other", lambda x: x[::-1])):
-            model = make_pipeline(CountVectorizer(), MultinomialNB())
-            skops.io.dump(model.fit(texts, list(map(rename, labels))), f"{name}.skops")
+        model = BagOfWords().build(2, seed=0, public_inputs=texts, fit_inputs=texts)
+        targets = np.array([label == "good" for label in labels], np.int64)
+        trainer.fit(model, texts, trainer.hard_label_loss(targets), BagOfWords(epochs=2), seed=0)
+        model.save(folder / "same", ["bad", "good"])
+        model.save(folder / "other", ["dab", "doog"])
         run_cli("init", "private.csv", "--label", "label", "--clients", "3")
         yield folder
 
 
 def test_transfer_set_comes_from_statistics_of_the_private_texts():
-    plan = fedkd.plan("private.toml", frozen("same.skops")).scenario.plan
+    plan = fedkd.plan("private.toml", frozen("same")).scenario.plan
     assert plan.sampling.statistic == "text_statistics"
 
 
 def test_classes_with_other_names_are_left_to_the_user():
-    changes = frozen("other.skops")
+    changes = frozen("other")
     with raises(FedkdError, key="teacher.label_map"):
         fedkd.plan("private.toml", changes)
     changes["teacher.label_map"] = {"dab": "bad", "doog": "good"}
@@ -72,7 +73,7 @@ def test_simulated_clients_share_the_predictions_of_one_teacher(folder, monkeypa
 
     monkeypatch.setattr(client_module, "predict_pretrained", counted)
     changes = [
-        "teacher={ model = 'frozen', name = 'same.skops' }",
+        "teacher={ model = 'frozen', name = 'same' }",
         "data.transfer.max_samples=60",
         "run.baselines=false",
     ]

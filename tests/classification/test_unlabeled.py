@@ -22,9 +22,9 @@ from tests.errors import raises
 TEXTS = [f"{('warm', 'cold', 'fresh')[i % 3]} soup number{i}" for i in range(100)]
 SCENARIO = """
 name = "texts"
-data = { source = "texts.csv", text_column = "review", labeled = false }
+data = { source = "texts.csv", text_column = "review", labeled = false, transfer.num_augmented = 0 }
 clients = { count = 1 }
-teacher = { model = "predictions", path = "probs.csv" }
+teacher = { model = "callable", function = "MODULE:teach" }
 aggregation = { prior_correction = "none" }
 method = [{ name = "knot" }]
 """
@@ -45,8 +45,7 @@ def cli(command: str) -> str:
 def run(tmp_path_factory):
     with chdir(tmp_path_factory.mktemp("unlabeled")):
         pd.DataFrame({"review": TEXTS + TEXTS[:10]}).to_csv("texts.csv", index=False)
-        pd.DataFrame(teach(TEXTS)).assign(text=TEXTS).to_csv("probs.csv", index=False)
-        Path("texts.toml").write_text(SCENARIO)
+        Path("texts.toml").write_text(SCENARIO.replace("MODULE", __name__))
         yield fedkd.run("texts.toml")
 
 
@@ -65,11 +64,14 @@ def test_metrics_match_the_saved_student_on_held_out_texts(run):
 
 
 def test_held_out_teacher_predictions_change_agreement_but_not_student_weights(run):
-    probs = pd.read_csv("probs.csv", index_col="text")
+    probs = pd.DataFrame(teach(TEXTS), index=TEXTS)
     held_out = list(run.seeds[0].public_inputs("transfer"))[80:]
     probs.loc[held_out] = 1 - probs.loc[held_out]
-    probs.drop(held_out[0]).to_csv("flipped.csv")
-    flipped = fedkd.run("texts.toml", {"teacher.path": "flipped.csv"})
+
+    def look_up(texts):
+        return probs.drop(held_out[0]).reindex(texts, fill_value=0)
+
+    flipped = fedkd.run("texts.toml", {"teacher.function": look_up})
     before, after = read_result(run.seeds[0]), read_result(flipped.seeds[0])
     assert before.hashes["student"] == after.hashes["student"]
     assert (before.num_held_out, after.num_held_out) == (20, 19)
@@ -153,7 +155,7 @@ def test_zero_test_size_leaves_all_other_labeled_samples_to_the_clients():
     ("overrides", "key"),
     [
         ({"teacher": None}, "teacher.model"),
-        ({"teacher.model": "sklearn", "teacher.path": None}, "teacher.model"),
+        ({"teacher.model": "sklearn", "teacher.function": None}, "teacher.model"),
         ({"rounds.samples_per_round": 4}, "rounds.samples_per_round"),
         ({"server.max_samples": 9}, "server.source"),
         ({"labels.keep": ["good", "good"]}, "labels.keep"),

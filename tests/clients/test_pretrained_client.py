@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import numpy as np
-import pyarrow as pa
-import pyarrow.parquet as pq
 import pytest
 
 from clients.client import load_client
@@ -37,19 +36,25 @@ def set_teacher(run_dir: RunDirectory) -> SetTeacher:
 
 
 @pytest.fixture
-def file_teacher_texts(run_dir: RunDirectory, set_teacher: SetTeacher) -> list[str]:
-    """Set up a predictions file with class 0 for every second transfer text; return all texts."""
+def teacher_texts(
+    run_dir: RunDirectory, set_teacher: SetTeacher, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[list[str]]:
+    """Set up a function that abstains on every second text of the first chunk; yield all texts."""
     texts = read_rows(run_dir.public / "transfer.jsonl")["text"]
     class_names = load_client(run_dir.client(0)).config.class_names
-    columns = {label: [float(label == class_names[0])] * len(texts[::2]) for label in class_names}
-    file = run_dir.root / "predictions.parquet"
-    pq.write_table(pa.table({"text": texts[::2]} | columns), file)
-    set_teacher(model="predictions", path=str(file))
-    return texts
+    (run_dir.root / "partial_teacher.py").write_text(
+        "import numpy as np\n"
+        f"ROW = np.eye({len(class_names)})[0]\n"
+        f"def predict(texts): return [ROW * (text not in {texts[1:50:2]}) for text in texts]\n"
+    )
+    monkeypatch.syspath_prepend(run_dir.root)
+    set_teacher(model="callable", function="partial_teacher:predict", class_names=class_names)
+    yield texts
+    sys.modules.pop("partial_teacher", None)
 
 
 def test_missing_predictions_are_masked_as_abstentions_on_the_server(
-    run_dir: RunDirectory, file_teacher_texts: list[str], send_request: SendRequest
+    run_dir: RunDirectory, teacher_texts: list[str], send_request: SendRequest
 ) -> None:
     config = load_client(run_dir.client(0)).config
     content = send_request("predict_transfer", "predict")
@@ -57,7 +62,7 @@ def test_missing_predictions_are_masked_as_abstentions_on_the_server(
     assert release.arrays["probs"][:, 0].tolist() == [1.0, 0.0] * 25
     store = PredictionStore(
         run_dir.transfer_predictions,
-        PublicSet("transfer", file_teacher_texts, 50),
+        PublicSet("transfer", teacher_texts, 50),
         release.label_id,
         len(config.class_names),
     )
@@ -79,7 +84,7 @@ def test_dp_mechanism_hides_which_predictions_are_missing(
     mechanism: dict[str, Any],
     absent: int,
     run_dir: RunDirectory,
-    file_teacher_texts: list[str],
+    teacher_texts: list[str],
     send_request: SendRequest,
 ) -> None:
     write_policy(run_dir.client(0), PrivacyPolicy(mechanism=mechanism))
@@ -89,27 +94,27 @@ def test_dp_mechanism_hides_which_predictions_are_missing(
     assert int((~probs.any(axis=1)).sum()) == absent
 
 
-def test_changing_the_predictions_file_invalidates_cached_predictions(
-    run_dir: RunDirectory, file_teacher_texts: list[str], send_request: SendRequest
+def test_changing_the_function_invalidates_cached_predictions(
+    run_dir: RunDirectory, teacher_texts: list[str], send_request: SendRequest
 ) -> None:
     first = parse_release(send_request("predict_transfer", "a"), "a").arrays["probs"]
-    file = run_dir.root / "predictions.parquet"
-    table = pq.read_table(file)
-    pq.write_table(table.rename_columns([table.column_names[0], *table.column_names[:0:-1]]), file)
+    file = run_dir.root / "partial_teacher.py"
+    file.write_text(file.read_text() + "ROW = ROW[::-1]\n")
+    del sys.modules["partial_teacher"]
     assert np.array_equal(
         parse_release(send_request("predict_transfer", "b"), "b").arrays["probs"], first[:, ::-1]
     )
 
 
 def test_dp_sgd_is_refused_for_a_pretrained_teacher(
-    run_dir: RunDirectory, file_teacher_texts: list[str], send_request: SendRequest
+    run_dir: RunDirectory, teacher_texts: list[str], send_request: SendRequest
 ) -> None:
     write_policy(run_dir.client(0), PrivacyPolicy(mechanism={"name": "dp-sgd"}, epsilon=3))
     assert_refused(send_request("train"), PolicyError, key="mechanism")
 
 
 def test_pretrained_client_reports_configured_training_size_or_zero(
-    run_dir: RunDirectory, file_teacher_texts: list[str], set_teacher: SetTeacher
+    run_dir: RunDirectory, teacher_texts: list[str], set_teacher: SetTeacher
 ) -> None:
     client = load_client(run_dir.client(0))
     assert client.describe()["num_samples"] == 0 and client.num_samples > 0
@@ -118,7 +123,7 @@ def test_pretrained_client_reports_configured_training_size_or_zero(
 
 
 def test_pretrained_client_keeps_its_size_private_if_the_schema_gives_the_transfer_set(
-    run_dir: RunDirectory, file_teacher_texts: list[str]
+    run_dir: RunDirectory, teacher_texts: list[str]
 ) -> None:
     file = run_dir.client(0) / "client.json"
     write_json(file, read_json(file) | {"sampling": {"num_samples": 10, "statistic": ""}})

@@ -48,7 +48,7 @@ def init_deployment(root: Path, names: Sequence[str], host: str, port: int, file
     for index, folder in enumerate(enroll_clients(root, sizes, topics=key == "topics")):
         model = teachers.for_client(index, folder.name)
         text = (folder / "client.toml").read_text().partition(f"\n[{key}]")[0]
-        table = tomli_w.dumps({key: model.model_dump(exclude_none=True, exclude={"path"})})
+        table = tomli_w.dumps({key: model.model_dump(exclude_none=True)})
         text = f"min_reply_seconds = 0\n{text}"
         (folder / "client.toml").write_text(f"{text}\n{table}")
         set_policy(folder)

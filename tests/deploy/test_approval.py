@@ -131,7 +131,7 @@ def test_unlabeled_job_with_a_model_only_client_reports_federated_accuracy(root)
     for name in "bc":  # enough for the accuracy to stand out from the noise
         write_csv(root / "clients" / name / "test.csv", reviews(60, f"test {name}"))
     teacher = {"model": "callable", "function": f"{__name__}:keyword_teacher"}
-    configure(client, data={}, teacher={"model": "frozen", "name": "./missing.onnx"})
+    configure(client, data={}, teacher={"model": "frozen", "name": "./private.csv"})
     with raises(ModelError, key="teacher.name"):
         check_client(client)
     configure(client, data={}, teacher=teacher | {"class_names": ["bad", "good"]})

@@ -6,9 +6,11 @@ import csv
 from dataclasses import replace
 from pathlib import Path
 
+import joblib
 import numpy as np
 import pytest
 from flwr.app import Context, RecordDict
+from sklearn.dummy import DummyClassifier
 from typer.testing import CliRunner
 
 from clients.app import client_folder
@@ -38,7 +40,7 @@ from fedkd.federation.privacy.policy import read_policy
 from fedkd.federation.protocol.client_config import read_client_config
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.run_directory import RunDirectory
-from tests.deploy.conftest import CLIENTS, notice_counts
+from tests.deploy.conftest import CLIENTS
 from tests.deploy.federation import init_deployment, set_policy
 from tests.deploy.jobs import approve, server_run, submit
 from tests.deploy.reviews import configure
@@ -63,23 +65,31 @@ def deployment(tmp_path: Path, scenario_file: Path, simulated: RunDirectory) -> 
     return folder
 
 
-def test_pretrained_teacher_path_comes_from_client_settings(
-    tmp_path: Path, simulated: RunDirectory
-) -> None:
-    teacher = {"model": "predictions", "path": "of/the/scenario.csv", "on_unmapped": "drop"}
+SITE_TEACHER = """
+from pathlib import Path
+
+import joblib
+
+model = joblib.load(Path(__file__).with_name("model.joblib"))
+predict = model.predict_proba
+"""
+
+
+def test_site_serves_a_model_that_its_own_module_loads(tmp_path: Path, monkeypatch) -> None:
+    teacher = {"model": "callable", "function": "of.the.scenario:predict"}
     folder, file = tmp_path / "deployment", tmp_path / "pretrained.toml"
     write_scenario(file, small(tmp_path / "runs", public=True, teacher=teacher))
     init_deployment(folder, CLIENTS, "localhost", 8443, file)
     client = folder / "clients" / CLIENTS[0]
-    assert "unmapped" in (client / "client.toml").read_text()
-    with raises(ScenarioError, key="teacher.path", code="missing_key"):
+    configure(client, teacher={"model": "callable"})
+    with raises(ScenarioError, key="teacher.function", code="missing_key"):
         approve(client)
-    with (client / "client.toml").open("a") as settings:
-        settings.write('\npath = "local.csv"\n')
-    covered = read_rows(simulated.public / "transfer.jsonl")["text"][:-10]
-    with (client / "local.csv").open("w", newline="") as table:
-        csv.writer(table).writerows([("text", "calm", "joy"), *((text, 1, 0) for text in covered)])
-    assert notice_counts(approve(client), "missing_predictions") == [10]
+    model = DummyClassifier(strategy="most_frequent").fit(list("abc"), ["calm", "calm", "joy"])
+    joblib.dump(model, client / "model.joblib")
+    (client / "site_teacher.py").write_text(SITE_TEACHER)
+    monkeypatch.syspath_prepend(client)
+    configure(client, teacher={"model": "callable", "function": "site_teacher:predict"})
+    approve(client)
     prepared = load_client(seed_dir(client))
     assert prepared.describe()["num_samples"] == prepared.num_samples == 0
     public = fingerprint(prepared.public_inputs("transfer"))

@@ -18,8 +18,8 @@ from fedkd.app.tasks.classification.prepare import build_federation
 from fedkd.data.schema import DataSchema, draft_schema
 from fedkd.data.types.table import TableRows
 from fedkd.models.onnx_export import export_onnx
+from fedkd.models.onnx_inference import predict_onnx
 from fedkd.models.tabular.preprocessing import TableEncoder
-from fedkd.models.teachers.frozen import FrozenTeacher
 
 WORDS = ["seen", "today", "mild", "pain", "sleeps", "well", "no", "fever", "follow", "up", "rest"]
 
@@ -155,7 +155,7 @@ def test_student_and_its_export_learn_the_gap_between_two_dates():
     probs = run.student.output_probabilities(new)
     assert roc_auc_score(new.label, probs[:, 1]) > 0.95
     export_onnx(find_student_dir(run.folder, None), Path("a.onnx"))
-    np.testing.assert_allclose(FrozenTeacher(name="a.onnx").predict_raw(new)[1], probs, atol=1e-5)
+    np.testing.assert_allclose(predict_onnx(Path("a.onnx"), new), probs, atol=1e-5)
 
 
 @pytest.mark.parametrize("route", ["init", "simulation"])

@@ -21,8 +21,8 @@ from fedkd.data.types.storage import decode_inputs, encode_inputs
 from fedkd.data.types.table import TableRows
 from fedkd.errors import ArgumentError, ArgumentTypeError, DataError, StructuredError
 from fedkd.models.onnx_export import export_onnx
+from fedkd.models.onnx_inference import predict_onnx
 from fedkd.models.tabular.preprocessing import TableEncoder
-from fedkd.models.teachers.frozen import FrozenTeacher
 from tests.errors import raises
 
 FEATURES = ["age", "glucose", "smoker", "ward"]
@@ -142,7 +142,7 @@ def test_schema_is_saved_with_the_student_and_its_export(tmp_path):
     lines = predict_arguments(run.folder, [str(file)])
     assert tuple(line.split()[0] for line in lines) == tuple(run.student.predict(new))
     export_onnx(find_student_dir(run.folder, None), tmp_path / "a.onnx")
-    _, probs = FrozenTeacher(name=str(tmp_path / "a.onnx")).predict_raw(new)
+    probs = predict_onnx(tmp_path / "a.onnx", new)
     np.testing.assert_allclose(probs, run.student.output_probabilities(new), atol=1e-5)
     with raises(DataError, value="glucose"):
         run.student.predict(new.assign(glucose="5 €"))

@@ -27,11 +27,11 @@ from fedkd.data.types.storage import decode_inputs, encode_inputs
 from fedkd.errors import DataError, StructuredError
 from fedkd.models.classifier import load_classifier
 from fedkd.models.onnx_export import export_onnx
+from fedkd.models.onnx_inference import predict_onnx
 from fedkd.models.tabular import estimator as estimator_module
 from fedkd.models.tabular.estimator import ESTIMATORS, SklearnModel
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.tabular.preprocessing import TableEncoder
-from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.models.training.trainer import predict_proba
 from tests.deploy.federation import init_deployment, set_policy
 from tests.deploy.jobs import approve, run_job, submit
@@ -230,7 +230,7 @@ def test_init_run_predict_audit_and_export(tmp_path):
     assert [finding["column"] for finding in lines[-1].details["findings"]] == ["plan"]
     audit_run(run.folder, max_samples=10, log=print)
     export_onnx(find_student_dir(run.folder, None), tmp_path / "a.onnx")
-    _, probs = FrozenTeacher(name=str(tmp_path / "a.onnx")).predict_raw(rows(new))
+    probs = predict_onnx(tmp_path / "a.onnx", rows(new))
     np.testing.assert_allclose(probs, run.student.output_probabilities(new), atol=1e-5)
 
 

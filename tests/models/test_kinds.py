@@ -19,7 +19,6 @@ from fedkd.models.tabular.estimator import SklearnModel
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.teachers.callable import CallableTeacher
 from fedkd.models.teachers.frozen import FrozenTeacher
-from fedkd.models.teachers.predictions_file import PredictionsFileTeacher
 from fedkd.models.vision.backbone import BackboneModel
 from fedkd.models.vision.cnn import CNN
 from tests.errors import raises
@@ -28,7 +27,6 @@ from tests.errors import raises
 def test_registry_lists_built_in_models_and_defaults_to_bow() -> None:
     assert MODELS.built_in() == {
         "module": ModuleModel,
-        "predictions": PredictionsFileTeacher,
         "backbone": BackboneModel,
         "cnn": CNN,
         "bow": BagOfWords,

@@ -16,11 +16,10 @@ from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.onnx_export import TOLERANCE, export_onnx
+from fedkd.models.onnx_inference import predict_onnx
 from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.tabular.mlp import MLP
-from fedkd.models.teachers.base import query_teacher
-from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.models.training import trainer
 from tests.errors import raises
 
@@ -80,7 +79,7 @@ def test_onnx_export_matches_pytorch_predictions(
     assert np.ptp(expected, axis=0).min() > 1e-3, (
         "constant predictions would make this test vacuous"
     )
-    actual, _ = query_teacher(FrozenTeacher(name=str(file)), texts, LABELS)
+    actual = predict_onnx(file, texts)
     np.testing.assert_allclose(actual, expected, atol=TOLERANCE)
     monkeypatch.chdir(file.parent)
     code = Path("model.md").read_text(encoding="utf-8").split("```")[1].removeprefix("python")

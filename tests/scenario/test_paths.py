@@ -54,7 +54,7 @@ def write(changes=None):
         ("labels.encoder", "x.py"),
         ("plugins", ["x.py"]),
         ("student.name", "x.py"),
-        ("teacher.override", [{"clients": [0], "path": "x.py"}]),
+        ("teacher.override", [{"clients": [0], "name": "x.py"}]),
         ("topics.encoder", "x.py"),
         ("topics.teacher.override", [{"clients": [0], "encoder": "x.py"}]),
     ],

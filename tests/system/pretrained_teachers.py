@@ -1,7 +1,7 @@
 """A federation of five clients, four of which have pretrained teachers.
 
-The teachers are a scikit-learn pipeline exported to ONNX, a Transformers model with different class
-names, a Parquet file of predictions, a function, and a bag-of-words model trained during the run.
+The teachers are a saved fedkd model, a Transformers model with different class names, two
+functions, of which one abstains on some texts, and a bag-of-words model trained during the run.
 """
 
 from __future__ import annotations
@@ -14,12 +14,6 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pyarrow.csv as pc
-import pyarrow.parquet as pq
-from skl2onnx import to_onnx
-from skl2onnx.common.data_types import StringTensorType
-from sklearn.feature_extraction.text import TfidfVectorizer
-from sklearn.linear_model import LogisticRegression
-from sklearn.pipeline import make_pipeline
 
 from fedkd._utils.files import read_json
 from fedkd.app.deploy.layout import create_job
@@ -27,6 +21,7 @@ from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.federation.privacy.ledger_comparison import LedgerComparison, compare_ledgers
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.models.bow.model import BagOfWords
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.training import trainer
@@ -74,17 +69,11 @@ class FiveClients:
             table = pa.table({"text": texts[part], "label": names[part]})
             pc.write_csv(table, self.folder / f"{name}.csv")
         pretrain = list(texts[:num_pretrain]), np.array(label[:num_pretrain], np.int64)
-        word_model = make_pipeline(TfidfVectorizer(), LogisticRegression(C=10)).fit(*pretrain)
-        input_types = [("text", StringTensorType([None, 1]))]
-        options = {TfidfVectorizer: {"locale": "C"}}  # en_US is not on every machine
-        export = to_onnx(word_model, initial_types=input_types, options=options)
-        (self.folder / "pipeline.onnx").write_bytes(export.SerializeToString())
-        char_model = TfidfVectorizer(analyzer="char_wb", ngram_range=(2, 5))
-        char_model = make_pipeline(char_model, LogisticRegression(C=10)).fit(*pretrain)
-        # Omit every tenth text to exercise missing predictions.
-        covered = [text for index, text in enumerate(texts[num_pretrain:]) if index % 10]
-        columns = dict(zip(LABELS, char_model.predict_proba(covered).T, strict=True))
-        pq.write_table(pa.table({"text": covered} | columns), self.folder / "predictions.parquet")
+        bow = BagOfWords().build(2, seed=0, public_inputs=pretrain[0], fit_inputs=pretrain[0])
+        trainer.fit(
+            bow, pretrain[0], trainer.hard_label_loss(pretrain[1]), BagOfWords(epochs=2), seed=0
+        )
+        bow.save(self.folder / "bow", ("0", "1"))
         model = Transformer(
             num_layers=1, hidden_size=64, epochs=epochs, max_length=48, learning_rate=1e-3
         )
@@ -97,9 +86,9 @@ class FiveClients:
     def scenario(self, backend: str) -> Scenario:
         """Return the scenario for a backend. Only ``run`` depends on the backend."""
         teachers: list[dict[str, Any]] = [
-            {"name": str(self.folder / "pipeline.onnx"), "label_map": {"0": "neg", "1": "pos"}},
+            {"name": str(self.folder / "bow"), "label_map": {"0": "neg", "1": "pos"}},
             {"name": str(self.folder / "bert"), "label_map": {"BAD": "neg", "GOOD": "pos"}},
-            {"model": "predictions", "path": str(self.folder / "predictions.parquet")},
+            {"model": "callable", "function": "tests.custom_teacher:guess_some_sentiments"},
             {"model": "callable", "function": "tests.custom_teacher:guess_sentiment"},
         ]
         override = [{"clients": [i], "model": "frozen"} | table for i, table in enumerate(teachers)]

@@ -15,6 +15,7 @@ from fedkd.federation.privacy.ledger_comparison import compare_ledgers
 from fedkd.federation.run_directory import RunDirectory
 from tests.errors import codes, events, run_cli
 from tests.system.film_reviews import generate_reviews
+from tests.system.pretrained_teachers import FiveClients
 from tests.system.small import run, small
 
 
@@ -27,9 +28,6 @@ def check_ledger(folder: RunDirectory) -> None:
 
 @pytest.mark.slow
 def test_pretrained_teachers_give_identical_results_on_all_backends(tmp_path: Path) -> None:
-    pytest.importorskip("skl2onnx")
-    pytest.importorskip("onnxruntime")
-    from tests.system.pretrained_teachers import FiveClients
 
     texts, label = generate_reviews(360)
     clients = FiveClients(tmp_path, transfer=60)
@@ -38,7 +36,7 @@ def test_pretrained_teachers_give_identical_results_on_all_backends(tmp_path: Pa
     (inline,) = finished.seeds
     result = read_json(inline.result)
     kinds = [client["teacher"] for client in result["clients"].values()]
-    assert kinds == ["frozen", "frozen", "predictions", "callable", "bow"]
+    assert kinds == ["frozen", "frozen", "callable", "callable", "bow"]
     check_ledger(inline)
 
     audit = CliRunner().invoke(app, ["audit", str(inline.root), "--max-members", "20"])

@@ -32,6 +32,7 @@ from tests.inputs.pictures import scenario as image_scenario
 from tests.inputs.pictures import write_folder
 from tests.runtime.requests import request_stage
 from tests.system.film_reviews import generate_reviews
+from tests.system.pretrained_teachers import FiveClients
 from tests.system.ray_nodes import HAS_JOB_SERVER, ROOT, RUN, SUBMIT, Cluster, wait_until
 from tests.system.small import MIXED_TEACHERS, run, same_result, small, write_scenario
 from tests.tiny_bert import write_tiny_bert
@@ -221,8 +222,6 @@ def test_cluster_matches_inline_backend(make, out):
 
 
 def test_mixed_teachers_encoder_student_and_fedavg_match_inline_backend(out):
-    pytest.importorskip("skl2onnx")
-    from tests.system.pretrained_teachers import FiveClients
 
     texts, label = generate_reviews(260)
     clients = FiveClients(out, transfer=40)

@@ -1,4 +1,4 @@
-"""Tests of frozen teachers in the fedkd, Transformers, ONNX and skops formats."""
+"""Tests of frozen teachers in the fedkd and Transformers formats."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import pickle
 from pathlib import Path
 
 import numpy as np
-import pytest
 from transformers import AutoConfig, AutoModelForSequenceClassification
 
 from fedkd.errors import ModelError
@@ -58,7 +57,7 @@ def test_model_larger_than_memory_is_rejected(tiny_bert: str, monkeypatch) -> No
         loading.load_model("AutoModel", folder, tiny_bert, AutoConfig.from_pretrained(folder))
 
 
-def test_frozen_teacher_rejects_headless_model_pickle_and_missing_file(
+def test_frozen_teacher_rejects_headless_model_pickle_and_missing_directory(
     tiny_bert: str, tmp_path: Path
 ) -> None:
     with raises(ModelError, key="teacher.name", code="not_a_classifier"):
@@ -66,55 +65,5 @@ def test_frozen_teacher_rejects_headless_model_pickle_and_missing_file(
     (tmp_path / "model.pkl").write_bytes(pickle.dumps("anything"))
     with raises(ModelError, key="teacher.name", code="unsupported_format"):
         FrozenTeacher(name=str(tmp_path / "model.pkl")).check(TEXTS, LABELS)
-    for name in ("model.onnx", "model.skops"):
-        with raises(ModelError, key="teacher.name", code="missing_file"):
-            FrozenTeacher(name=str(tmp_path / name)).check(TEXTS, LABELS)
-
-
-@pytest.mark.slow
-def test_onnx_and_skops_teachers_match_sklearn_pipeline(tmp_path: Path) -> None:
-    for package in ("skl2onnx", "onnxruntime", "skops"):
-        pytest.importorskip(package)
-    from skl2onnx import to_onnx
-    from skl2onnx.common.data_types import StringTensorType
-    from sklearn.feature_extraction.text import CountVectorizer
-    from sklearn.linear_model import LogisticRegression
-    from sklearn.pipeline import make_pipeline
-    from skops import io
-
-    pipeline = make_pipeline(CountVectorizer(), LogisticRegression())
-    pipeline.fit(TEXTS, [LABELS[label].upper() for label in Y_TRUE])
-    input_types = [("text", StringTensorType([None, 1]))]
-    for name, options in (("named", {}), ("plain", {id(pipeline): {"zipmap": False}})):
-        options |= {CountVectorizer: {"locale": "C"}}  # en_US is not on every machine
-        export = to_onnx(pipeline, initial_types=input_types, options=options).SerializeToString()
-        (tmp_path / f"{name}.onnx").write_bytes(export)
-    io.dump(pipeline, tmp_path / "model.skops")
-    expected = pipeline.predict_proba(TEXTS)[:, [0, 1, 2]]
-    for file, settings in (
-        ("named.onnx", {}),
-        ("plain.onnx", {"class_names": ("BAD", "FINE", "GOOD")}),
-        ("model.skops", {}),
-    ):
-        teacher = FrozenTeacher(name=str(tmp_path / file), label_map=LABEL_MAP, **settings)
-        teacher.check(TEXTS, LABELS)
-        np.testing.assert_allclose(query_teacher(teacher, TEXTS, LABELS)[0], expected, atol=1e-5)
-    with raises(ModelError, key="teacher.class_names"):
-        FrozenTeacher(name=str(tmp_path / "plain.onnx"), label_map=LABEL_MAP).check(TEXTS, LABELS)
-    (tmp_path / "broken.onnx").write_bytes(b"no model")
-    with raises(ModelError, key="teacher.name", value="broken.onnx"):
-        FrozenTeacher(name=str(tmp_path / "broken.onnx")).check(TEXTS, LABELS)
-
-
-def test_onnx_out_of_memory_names_the_setting(tmp_path: Path) -> None:
-    pytest.importorskip("onnxruntime")
-    model = pytest.importorskip("onnx.parser").parse_model(
-        """<ir_version: 8, opset_import: ["" : 17]>
-        huge (string[N, 1] text) => (float[N, M] out) <int64[2] shape = {1, 1000000000000000}> {
-            vectors = Cast <to = 1> (text)
-            out = Expand(vectors, shape)
-        }"""
-    )
-    (file := tmp_path / "huge.onnx").write_bytes(model.SerializeToString())
-    with raises(ModelError, code="out_of_memory", key="teacher.batch_size"):
-        FrozenTeacher(name=str(file)).predict_raw(["1"])
+    with raises(ModelError, code="missing_directory"):
+        FrozenTeacher(name=str(tmp_path / "missing")).check(TEXTS, LABELS)

@@ -27,7 +27,7 @@ from fedkd._utils.remote_files import fetch
 from fedkd._utils.runtime import current_runtime
 from fedkd._utils.user_code import find_function, is_fingerprinted
 
-_LIBRARIES = ("torch", "numpy", "scipy", "scikit_learn", "numba", "opacus", "onnxruntime")
+_LIBRARIES = ("torch", "numpy", "scipy", "scikit_learn", "numba", "opacus")
 _HF_LIBRARIES = ("transformers", "tokenizers", "sentence_transformers", "peft")
 _IMAGE_LIBRARIES = ("pillow", "timm", "torchvision")
 _PACKAGE = BUNDLED_DIR.parent

@@ -36,7 +36,7 @@ class StageCache:
     """A cache directory, which concurrent processes can share.
 
     Attributes:
-        root: The directory. Models also store embeddings and API responses in it.
+        root: The directory. Models also store embeddings in it.
         shares_stages: If false, stages are only resumed in place, and are not archived.
     """
 

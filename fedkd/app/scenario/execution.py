@@ -26,7 +26,7 @@ class ModelResources(BaseConfig):
     num_gpus: Annotated[float, Field(ge=0)] | None = Field(
         None,
         description="GPUs per model: 0.25 puts four on one GPU. If the cluster has GPUs, the "
-        "default is 1, except for bow, mlp, endpoint and predictions models. Frozen encoders "
+        "default is 1, except for bow, mlp and sklearn models. Frozen encoders "
         "only hold theirs while they embed.",
     )
     memory_gb: PositiveFloat | None = Field(None, description="Memory per model, in GB.")

@@ -18,8 +18,7 @@ Table = dict[str, Any]
 PathKind = Literal["file", "dataset", "schema", "model"]  # all but files can be given by name
 _MODELS = ("student", "teacher", "teacher.override.*")
 _PATH_KEYS: dict[PathKind, list[str]] = {
-    "file": ["plugins.*", "labels.matrix", "server.model_path"]
-    + [f"{model}.path" for model in _MODELS],
+    "file": ["plugins.*", "labels.matrix", "server.model_path"],
     "dataset": [
         "data.source",
         "data.source.*",

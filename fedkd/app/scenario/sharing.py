@@ -14,7 +14,6 @@ from fedkd.app.scenario.settings import read_scenario_values
 # For keys that are not known to be paths, such as a plugin's: a path, a URL or a Python file.
 _LOCATION = re.compile(r"^([/~]|\.\.?/|[A-Za-z]:\\|\\\\|\w+://)|^\S+\.py(:|$)")
 _HUB_ID = re.compile(r"[\w-][\w.-]*(/[\w.-]+)?(@\S+)?|[\w-]+:\d+")
-_MODEL_FILE = re.compile(r"\.(onnx|skops)$")
 _DIRECTORY_KEYS = ("input_dir", "output_dir")
 
 
@@ -58,6 +57,5 @@ class PathMask:
         if _LOCATION.search(value) or (location and location[-1] in _DIRECTORY_KEYS):
             return True
         if kind == "model":
-            is_hub_id = _HUB_ID.fullmatch(value) and not _MODEL_FILE.search(value)
-            return not is_hub_id or os.path.lexists(self.input_dir / value)
+            return not _HUB_ID.fullmatch(value) or os.path.lexists(self.input_dir / value)
         return kind is not None and not is_dataset_name(kind, value)

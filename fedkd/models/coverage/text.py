@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from statistics import fmean
 from typing import Any
 
@@ -16,7 +15,6 @@ from fedkd.models.classifier import find_tokenizer, load_classifier
 from fedkd.models.hf.loading import load_config, load_tokenizer, token_limit
 from fedkd.models.hf.sentence_encoder import open_sentence_encoder
 from fedkd.models.serialization import METADATA_FILE
-from fedkd.models.teachers.onnx import OnnxClassifier
 
 MAX_TEXTS = 500
 MAX_LOSS = 0.05
@@ -94,7 +92,7 @@ def _find_unknown_tokens(model: Any, texts: list[str]) -> tuple[list[list[bool]]
     return rows, max_tokens - tokenizer.num_special_tokens_to_add()
 
 
-def _load_tokenizer(model: Any, texts: Sequence[str]) -> tuple[Any, int] | None:  # noqa: PLR0911  # one return per format
+def _load_tokenizer(model: Any, texts: Sequence[str]) -> tuple[Any, int] | None:
     """Return a built-in model's Transformers tokenizer and length limit, if it has them."""
     if model.model == "encoder":
         own = open_sentence_encoder(model.name, model.max_length)
@@ -107,16 +105,6 @@ def _load_tokenizer(model: Any, texts: Sequence[str]) -> tuple[Any, int] | None:
         return (built.tokenizer, built.max_tokens) if hasattr(built, "tokenizer") else None
     if (path / METADATA_FILE).is_file() and model.model == "frozen":
         return find_tokenizer(load_classifier(path))
-    if path.suffix == ".onnx":
-        return _onnx_tokenizer(path, model.max_length)
-    if path.suffix == ".skops":
-        return None
     tokenizer = load_tokenizer(path, model.name)
     config = load_config(path, model.name)
     return tokenizer, token_limit(tokenizer, config.get_text_config(), model.max_length)
-
-
-def _onnx_tokenizer(file: Path, max_length: int | None) -> tuple[Any, int] | None:
-    """Return the tokenizer and length limit of an ONNX model, if it takes token IDs."""
-    classifier = OnnxClassifier(file, max_length, 1)
-    return (classifier.tokenizer, classifier.limit) if hasattr(classifier, "limit") else None

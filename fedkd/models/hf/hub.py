@@ -8,7 +8,6 @@ from functools import lru_cache
 from pathlib import Path
 
 from fedkd._utils.files import list_files, read_json_or_none
-from fedkd._utils.imports import import_optional
 from fedkd._utils.remote_files import fetch_input
 from fedkd.errors import ModelError
 
@@ -16,11 +15,6 @@ CONFIG_FILES = ("config.json", "modules.json")
 TOKENIZER_FILES = ("tokenizer.json", "vocab.txt", "vocab.json", "*.model")
 SAFETENSORS_FILES = ("model.safetensors", "model.safetensors.index.json")
 WEIGHTS = (*SAFETENSORS_FILES, "pytorch_model.bin", "pytorch_model.bin.index.json")
-_ONNX_AUXILIARY_FILES = (
-    *("config.json", "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json"),
-    *("added_tokens.json", "vocab.txt", "vocab.json", "merges.txt", "spiece.model", "spm.model"),
-    *("tokenizer.model", "sentencepiece.bpe.model"),
-)
 _SMALL_FILES = ["*.json", "*.txt", "*.model", "*.jinja", "*.codes"]
 
 
@@ -45,25 +39,9 @@ def model_files(name: str) -> tuple[Path, ...]:
 
 
 def auxiliary_files(path: Path) -> list[Path]:
-    """List what a model reads outside its path: a base model, tokenizer or external ONNX data."""
-    if path.suffix != ".onnx" or not path.is_file():
-        base = find_base_model(path)
-        return [base] if base else []
-    homes = path.parents[: 2 if path.parent.name == "onnx" else 1]  # as in Hub repositories
-    files = [home / name for home in homes for name in _ONNX_AUXILIARY_FILES]
-    files += _external_data(path, path.stat().st_mtime_ns)
-    return [file for file in (fetch_input(str(file)) for file in files) if file.is_file()]
-
-
-@lru_cache(maxsize=16)
-def _external_data(file: Path, mtime: int) -> list[Path]:
-    onnx = import_optional("onnx")
-    tensors = []
-    with suppress(Exception):  # ONNX Runtime reports a corrupt file
-        graph = onnx.load(file, load_external_data=False).graph
-        tensors = [*graph.initializer, *(a.t for node in graph.node for a in node.attribute)]
-    entries = (entry for tensor in tensors for entry in tensor.external_data)
-    return sorted({file.parent / entry.value for entry in entries if entry.key == "location"})
+    """List what a model reads outside its path: an adapter's base model."""
+    base = find_base_model(path)
+    return [base] if base else []
 
 
 def local_model_files(names: Iterable[str | None]) -> dict[str, Path]:

@@ -1,1 +1,1 @@
-"""Pretrained teachers: models, functions and prediction files."""
+"""Pretrained teachers: saved classifiers and Python functions."""

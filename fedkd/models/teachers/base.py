@@ -9,14 +9,12 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any, ClassVar, Literal
 
 import numpy as np
 from pydantic import Field
 
-from fedkd._utils.arrays import AnyArray, Float64Array
-from fedkd._utils.remote_files import fetch_input
+from fedkd._utils.arrays import Float64Array
 from fedkd.config import PositiveInt
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
@@ -35,12 +33,10 @@ class PretrainedTeacher(ModelConfig):
     """Base class for inference-only teachers, whose classes are matched to the scenario's by name.
 
     Attributes:
-        accepts_any_text: Whether it can predict on arbitrary texts, unlike a predictions file.
         is_self_contained: Whether its settings and ``files`` determine its predictions. If not,
             other runs only reuse them under the same ``run.code_version``.
     """
 
-    accepts_any_text: ClassVar[bool] = True
     is_self_contained: ClassVar[bool] = False
 
     num_train_samples: PositiveInt | None = Field(
@@ -77,14 +73,20 @@ class PretrainedTeacher(ModelConfig):
             mass[:, target] += probs[:, source]
         return mass
 
-    def check(self, inputs: Sequence[Any], class_names: Sequence[str]) -> Sequence[str]:
-        """Smoke-test the teacher on public texts and return any warnings.
+    def check(self, inputs: Sequence[Any], class_names: Sequence[str]) -> None:
+        """Smoke-test the teacher on public texts.
 
         Raises:
             FedkdError: If the teacher cannot predict on these texts.
         """
-        require_predictions(self, query_teacher(self, longest_samples(inputs), class_names)[0])
-        return ()
+        probs, _ = query_teacher(self, longest_samples(inputs), class_names)
+        if not probs.any():
+            raise ModelError(
+                "The $value teacher has no prediction for the transfer samples that fedkd tried.",
+                value=self.model,
+                code="no_predictions",
+                hint="Check that it gives the scenario's classes a nonzero probability.",
+            )
 
     def map_outputs(
         self, names: Sequence[str] | None, num_outputs: int, class_names: Sequence[str]
@@ -133,15 +135,6 @@ def _suggest_mapping(unknown: Sequence[str], class_names: Sequence[str]) -> str:
     return f"Set `teacher.label_map = {{ {', '.join(entries)} }}` or `on_unmapped = 'drop'`."
 
 
-def require_file(name: str, key: str) -> Path:
-    """Return the local path of the file in the setting ``key``, or raise :class:`ModelError`."""
-    path = fetch_input(name)
-    if not path.is_file():
-        message = "The file $value in $key does not exist."
-        raise ModelError(message, key=key, value=name, code="missing_file")
-    return path
-
-
 def longest_samples(samples: Sequence[Any]) -> Inputs:
     """Return the two longest samples, on which a model is most likely to fail."""
     inputs = to_inputs(samples)
@@ -175,22 +168,6 @@ def query_teacher(
     mask = total >= MIN_MASS
     probs = np.where(mask[:, None], mass, 0.0) / np.where(mask, total, 1.0)[:, None]
     return probs, np.where(mask, total, 0.0)
-
-
-def require_predictions(teacher: PretrainedTeacher, probs: AnyArray) -> None:
-    """Raise :class:`ModelError` if all of a teacher's predictions are missing.
-
-    Args:
-        teacher: The teacher, for the error message.
-        probs: Its predictions, shape (num_samples, num_classes), with zeros where one is missing.
-    """
-    if not probs.any():
-        raise ModelError(
-            "The $value teacher has no prediction for any text in the transfer set.",
-            value=teacher.model,
-            code="no_predictions",
-            hint="Check that its predictions were made for exactly these texts.",
-        )
 
 
 def parse_predictions(predictions: Any) -> tuple[tuple[str, ...] | None, Float64Array]:

@@ -1,10 +1,9 @@
-"""Teachers that load a trained Transformers, ONNX, scikit-learn or fedkd classifier."""
+"""Teachers that load a trained Transformers or fedkd classifier."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
-from importlib import import_module
 from pathlib import Path
 from typing import Any, Literal
 
@@ -18,7 +17,6 @@ from fedkd._utils.imports import require
 from fedkd._utils.remote_files import fetch_input
 from fedkd._utils.runtime import default_device
 from fedkd.config import PositiveInt
-from fedkd.data.types import to_inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import ModelError, rescope_error_key
 from fedkd.models import classifier
@@ -35,8 +33,7 @@ from fedkd.models.hf.tokenization import unpadded_batches
 from fedkd.models.hf.transformer import AUTO_CLASS
 from fedkd.models.runtime import num_threads, use_hardware
 from fedkd.models.serialization import METADATA_FILE
-from fedkd.models.teachers.base import PretrainedTeacher, require_file
-from fedkd.models.teachers.onnx import OnnxClassifier
+from fedkd.models.teachers.base import PretrainedTeacher
 from fedkd.models.training import trainer
 
 NamedProbs = tuple[tuple[str, ...] | None, Float64Array]
@@ -44,7 +41,7 @@ PredictFunction = Callable[[Sequence[str]], NamedProbs]
 
 
 class FrozenTeacher(PretrainedTeacher):
-    """A trained classifier from a Transformers or fedkd directory, or an ONNX or skops file."""
+    """A trained classifier from a Transformers or fedkd directory."""
 
     input_types = None
     relative_cost = 1
@@ -53,10 +50,7 @@ class FrozenTeacher(PretrainedTeacher):
     model: Literal["frozen"] = "frozen"
     name: str = Field(
         description="Hugging Face Hub ID or directory of a Transformers classifier or PEFT "
-        "adapter, directory of a fedkd student, or path of an .onnx or .skops file."
-    )
-    trusted_types: tuple[str, ...] = Field(
-        (), description="Additional Python types to trust when loading a skops file."
+        "adapter, or directory of a fedkd student."
     )
     batch_size: PositiveInt = Field(16, description="Number of texts per forward pass.")
     max_length: MaxLength = None
@@ -69,7 +63,7 @@ class FrozenTeacher(PretrainedTeacher):
     )
 
     def files(self) -> Iterable[Path]:
-        """Return the model's files, with any base model, tokenizer and external weights."""
+        """Return the model's directory, and that of an adapter's base model."""
         path = _locate(self.name)
         return (path, *auxiliary_files(path))
 
@@ -83,14 +77,12 @@ class FrozenTeacher(PretrainedTeacher):
 
 def _locate(name: str) -> Path:
     path = fetch_input(name)
-    if path.suffix in (".onnx", ".skops"):
-        return require_file(name, "teacher.name")
     if path.is_file():
         raise ModelError(
-            "$key is $value, but only .onnx and .skops files are loaded: pickles can run any code.",
+            "$key must be a model directory or a Hub ID, but $value is a file.",
             key="teacher.name",
             value=name,
-            hint="Save the model with `skops.io.dump(model, 'model.skops')` or export it to ONNX.",
+            hint="Load it in a function of your own, and set `model = 'callable'`.",
             code="unsupported_format",
         )
     return path if (path / METADATA_FILE).is_file() else resolve_model_dir(name)
@@ -100,10 +92,6 @@ def _locate(name: str) -> Path:
 def _open(path: Path, version: object, settings: str) -> PredictFunction:
     """Load a classifier as a prediction function. ``version`` only invalidates the cache."""
     teacher = FrozenTeacher.model_validate_json(settings)
-    if path.suffix == ".onnx":
-        return OnnxClassifier(path, teacher.max_length, teacher.batch_size).predict
-    if path.suffix == ".skops":
-        return _open_skops(path, teacher.trusted_types)
     if (path / METADATA_FILE).is_file():
         student = classifier.load_classifier(path)
         names = classifier.load_class_names(path)
@@ -161,18 +149,3 @@ def _load_on_device(folder: Path, teacher: FrozenTeacher, config: Any) -> Any:
         bits = {f"load_in_{teacher.quantization}": True, "bnb_4bit_compute_dtype": dtype}
         options["quantization_config"] = import_transformers().BitsAndBytesConfig(**bits)
     return load_model(AUTO_CLASS, folder, teacher.name, config, dtype, **options)
-
-
-def _open_skops(file: Path, trusted: tuple[str, ...]) -> PredictFunction:
-    """Load a scikit-learn pipeline from a skops file, refusing untrusted types."""
-    skops = import_module("skops.io")  # slow import
-    unknown = sorted(set(skops.get_untrusted_types(file=file)) - set(trusted))
-    if unknown:
-        message = "The skops file has untrusted types $value. If you trust it, add them to $key."
-        raise ModelError(message, key="teacher.trusted_types", value=unknown)
-    pipeline = skops.load(file, trusted=list(trusted))
-    if not hasattr(pipeline, "predict_proba"):
-        message = "The model $value has no `predict_proba`. Wrap it in `CalibratedClassifierCV`."
-        raise ModelError(message, key="teacher.name", value=str(file))
-    names = tuple(str(name) for name in pipeline.classes_)
-    return lambda x: (names, np.asarray(pipeline.predict_proba(to_inputs(x).to_python()), float))

@@ -46,10 +46,9 @@ def load_settings(folder: Path) -> ClientSettings:
         settings = settings.model_copy(update={"data": data})
     plugins = load_plugins(folder / file for file in settings.plugins)
     teacher = settings.teacher.settings
-    for key in ("name", "path"):
-        if isinstance(teacher.get(key), str) and (folder / teacher[key]).exists():
-            teacher[key] = str(folder.resolve() / teacher[key])
-            settings = settings.model_copy(update={"teacher": ModelSpec(**teacher)})
+    if isinstance(teacher.get("name"), str) and (folder / teacher["name"]).exists():
+        teacher["name"] = str(folder.resolve() / teacher["name"])
+        settings = settings.model_copy(update={"teacher": ModelSpec(**teacher)})
     return settings.model_copy(update={"plugins": plugins})
 
 

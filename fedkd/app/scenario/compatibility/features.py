@@ -286,10 +286,6 @@ ESTIMATOR_TEACHERS = Feature(
     "scikit-learn teachers",
     keys("teacher.model", where=_is_estimator, given=_has_one_teacher_model),
 )
-PREDICTIONS_FILE = Feature(
-    "a predictions file as a teacher",
-    keys(*_TEACHER_MODELS, where=lambda model: model == "predictions"),
-)
 SUBCLASS_TEACHER = Feature(
     "a teacher with subclasses", keys("teacher.num_subclasses", "teacher.override.*.num_subclasses")
 )
@@ -352,10 +348,6 @@ LABELED_DATA_OPTIONS = Feature(
         *keys("data.transfer.from", where=lambda split: split != "train")(settings),
         *keys("clients.partition.by", where=lambda by: by != "iid")(settings),
     ),
-)
-TRANSFER_HASH = Feature(
-    "predictions by transfer set index",
-    keys("teacher.transfer_hash", "teacher.override.*.transfer_hash"),
 )
 
 # Transfer sets from a generator

@@ -135,7 +135,6 @@ _ANCHORED = (
 
 _DATA = (
     Rule(f.AUGMENTATION, f.SAMPLES_PER_ROUND, "the rounds only divide the original samples"),
-    Rule(f.AUGMENTATION, f.PREDICTIONS_FILE, "the file has no predictions for new samples"),
     Rule(f.AUGMENTATION, f.ORACLE_SPLITTER, "augmented samples have no true subclass"),
     Rule(f.BASELINES, f.NO_TEST_SET, "there is nothing to evaluate them on"),
     Rule(f.CLIENT_EVALUATION, f.NO_TEST_SET, "the clients have no test data either"),
@@ -145,7 +144,6 @@ _DATA = (
     Rule(f.CROSS_VALIDATION, f.CLIENT_EVALUATION, "the clients then hold out no test data"),
     Rule(f.LABELED_DATA_OPTIONS, f.UNLABELED, "all of the data is the transfer set"),
     Rule(f.LABEL_SHIFTS, f.UNLABELED, "there are no labels to shift"),
-    Rule(f.TRANSFER_HASH, f.UNLABELED, "the indices would be mistaken for rows of the file"),
     Rule(f.SERVER_SPLIT, f.UNLABELED, "the server needs labels", "Set it to a labeled file."),
 )
 
@@ -160,7 +158,6 @@ _SAMPLED = (
     ),
     Rule(f.TRANSFER_SOURCE, f.SAMPLED, "there is only one transfer set"),
     Rule(f.AUGMENTATION, f.SAMPLED, "clients download no samples", "Raise `max_samples` instead."),
-    Rule(f.SAMPLED, f.PREDICTIONS_FILE, _NEEDS_REAL_SAMPLES),
     Rule(f.SAMPLED, f.ORACLE_SPLITTER, _NEEDS_REAL_SAMPLES),
     Rule(f.CLASS_SUM_STATISTIC, f.SAMPLED, _NEEDS_REAL_SAMPLES),
     Rule(

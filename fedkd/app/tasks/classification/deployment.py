@@ -230,17 +230,12 @@ class ClassifierClientSetup(ClientSetup[Scenario]):
         teacher = _parse_own_teacher(config.teacher)
         teacher.check_inputs(self.transfer, "teacher.model")
         teacher.check_files()
-        notes: Sequence[str] = ()
         if isinstance(teacher, PretrainedTeacher):
-            notes = check_pretrained_teacher(
-                teacher,
-                self.transfer,
-                self.public.class_names,
-            )
+            check_pretrained_teacher(teacher, self.transfer, self.public.class_names)
         if self.public.labeled:
             file = folder / config.public_dir / LABELED_FILE
             write_dataset(file, self.public.labeled, label=self.public.labels)
-        return notes
+        return ()
 
 
 @dataclass(frozen=True)

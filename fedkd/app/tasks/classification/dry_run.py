@@ -243,9 +243,7 @@ def _frozen_student_advice(scenario: Scenario, federation: Federation) -> Iterat
     if scenario.student.model != "encoder":
         return
     teachers = parse_teachers(scenario.teacher, [client.name for client in federation.clients])
-    names = [teacher.name for teacher in teachers if isinstance(teacher, FrozenTeacher)]
-    has_transformers = any(not name.endswith((".onnx", ".skops")) for name in names)
-    if has_transformers:
+    if any(isinstance(teacher, FrozenTeacher) for teacher in teachers):
         yield Notice(
             "The student's encoder is frozen, so it can inherit little of what pretrained teachers "
             "know. Set `student.model = 'transformer'` to fine-tune it.",

@@ -47,7 +47,7 @@ from fedkd.federation.privacy.policy import write_policy
 from fedkd.federation.protocol.client_config import LABELED_FILE
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.losses.subclass.assignment import SubclassConfig
-from fedkd.methods import Method, needs_bias, parse_methods
+from fedkd.methods import Method, parse_methods
 from fedkd.methods.feature_distillation import FeatureMethod
 from fedkd.models import MODELS, ModelConfig, TrainableModel, parse_model, parse_teachers
 from fedkd.models.base import EstimatorModel
@@ -116,7 +116,7 @@ def input_hashes(scenario: Scenario) -> dict[str, str]:
             files |= source.input_files(("train",))
             commits |= source.commit()
     models = (scenario.student, scenario.teacher, *scenario.teacher.override)
-    locations = [model.settings.get(key) for model in models for key in ("name", "path")]
+    locations = [model.settings.get("name") for model in models]
     names = [labels.matrix, labels.encoder, *locations, saved]
     if schema := bundled_schema(data.schema_ or ""):
         files[f"schemas/{schema.name}"] = schema
@@ -197,17 +197,7 @@ def build_federation(scenario: Scenario, seed: int, split: Federation | None = N
         from .own_estimators import check_own_estimators  # noqa: PLC0415  # imports scikit-learn
 
         notes += dict.fromkeys(check_own_estimators(scenario, federation, teachers))
-    _check_pretrained_support([t for t in teachers if isinstance(t, PretrainedTeacher)], scenario)
-    notes += check_pretrained_clients(scenario, federation, teachers) + [
-        _name_client(client.name, note)
-        for client, teacher in zip(federation.clients, teachers, strict=True)
-        if isinstance(teacher, PretrainedTeacher)
-        for note in check_pretrained_teacher(
-            teacher,
-            federation.transfer.inputs,
-            federation.class_names,
-        )
-    ]
+    notes += _check_pretrained(scenario, federation, teachers)
     has_server_teacher = scenario.server is not None and scenario.server.use_as_teacher
     num_teachers = (len(names) if scenario.plan.has_teachers else 1) + has_server_teacher
     for method in methods:
@@ -248,14 +238,6 @@ def _load_federation(scenario: Scenario, seed: int, split: Federation | None = N
     notes = (*schema_warnings(scenario), *check_columns(federation, scenario))
     federation = replace(federation, warnings=(*federation.warnings, *notes))
     return add_placeholders(federation, scenario) if scenario.plan.sampling else federation
-
-
-def _name_client(name: str, note: str) -> Notice:
-    """Prefix a warning with a client's name, keeping any code and details."""
-    if isinstance(note, Notice):
-        shareable = f"{name}: {note.shareable}"
-        return Notice(f"{name}: {note}", code=note.code, shareable=shareable, **note.details)
-    return Notice(f"{name}: {note}")
 
 
 def _check_models(
@@ -397,18 +379,11 @@ def _smoke_test(
     return _smoke_tests[key]
 
 
-def _check_pretrained_support(pretrained: Sequence[PretrainedTeacher], scenario: Scenario) -> None:
-    """Check that pretrained teachers support class-bias estimation and size weights, if used."""
-    methods = parse_methods(scenario.method)
-    count = scenario.clients.count
-    num_capable = count - sum(not teacher.accepts_any_text for teacher in pretrained)
-    if needs_bias(methods) and num_capable < (scenario.clients.quorum or count):
-        raise ModelError(
-            "Estimating class bias needs predictions on random texts, which $key = $value lacks.",
-            key="teacher.model",
-            value="predictions",
-            hint="Use `weights = 'norm'` instead.",
-        )
+def _check_pretrained(
+    scenario: Scenario, federation: Federation, teachers: Sequence[ModelConfig]
+) -> list[Notice]:
+    """Check the sizes and predictions of the pretrained teachers, and return any warnings."""
+    pretrained = [teacher for teacher in teachers if isinstance(teacher, PretrainedTeacher)]
     secagg = scenario.plan.secure_sum
     by_size = secagg is not None and secagg.weighting.weights == "size"
     if by_size and any(t.num_train_samples is None for t in pretrained):
@@ -416,14 +391,16 @@ def _check_pretrained_support(pretrained: Sequence[PretrainedTeacher], scenario:
             "Size-weighted secure aggregation requires $key for every pretrained teacher.",
             key="teacher.num_train_samples",
         )
+    notes = check_pretrained_clients(scenario, federation, teachers)
+    for teacher in pretrained:
+        check_pretrained_teacher(teacher, federation.transfer.inputs, federation.class_names)
+    return notes
 
 
 def check_pretrained_teacher(
-    teacher: PretrainedTeacher,
-    transfer: Inputs,
-    class_names: tuple[str, ...],
-) -> Sequence[str]:
-    """Check that a pretrained teacher can predict the transfer set; return any warnings.
+    teacher: PretrainedTeacher, transfer: Inputs, class_names: tuple[str, ...]
+) -> None:
+    """Check that a pretrained teacher can predict the transfer set.
 
     Args:
         teacher: The teacher's configuration.
@@ -435,4 +412,4 @@ def check_pretrained_teacher(
     """
     teacher.check_inputs(transfer, "teacher.model")
     with rescope_error_key("model", "teacher"), model_errors(teacher):
-        return teacher.check(transfer, class_names)
+        teacher.check(transfer, class_names)
