@@ -6,7 +6,7 @@ A resumed run calls the server function again, and so asks for nothing twice.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import copy
 from dataclasses import asdict
 from functools import cached_property, partial, reduce

@@ -9,9 +9,9 @@ import pytest
 from clients.simulation.faults import FAULT_STAGES
 from fedkd.algorithms import Facts
 from fedkd.algorithms.anchored import AnchoredRounds
-from fedkd.algorithms.one_shot import TeacherRequests
 from fedkd.federation.faults import FaultsConfig, FaultStage
 from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.protocol.client_config import TeacherRequests
 from fedkd.federation.requests import REQUESTS, RequestKind
 from fedkd.federation.schedule import Admission
 from fedkd.federation.statistic_steps import full_schedule
@@ -42,8 +42,8 @@ def test_no_entry_allows_what_the_mechanism_does_not_protect(mechanism, refused)
     teachers = TeacherRequests(
         20, lelp.requirements.follow_ups[:1], predicts_test=True, evaluates=True
     )
-    algorithm = AnchoredRounds(algorithm={"rounds": 1}, teachers=teachers)
-    steps = algorithm.checked_schedule(Facts(3, 50, num_test=5))
+    algorithm = AnchoredRounds(rounds=1)
+    steps = algorithm.checked_schedule(Facts(3, 50, num_test=5, teachers=teachers))
     entries = [*steps.allow_entries, "exact_statistics", "noisy_statistics"]
     policy = PrivacyPolicy(
         allow=entries, mechanism={"name": mechanism}, statistics=[{"name": "class_sums"}]

@@ -77,7 +77,7 @@ def evaluate_agreement(
     targets = ensemble[held_out]
     classes = targets.argmax(axis=1)
     rounds = context.plan.teacher_rounds
-        offset = rounds.queries(len(history) - 1, len(context.transfer.inputs)).start
+    offset = rounds.queries(len(history) - 1, len(context.transfer.inputs)).start
     counts = np.bincount(ensemble[train].argmax(axis=1), minlength=ensemble.shape[1])
     students = {key: probs[held_out - start] for key, probs in outcome.students.items()}
     baselines = {key: probs[offset + held_out] for key, probs in server_predictions.items()}

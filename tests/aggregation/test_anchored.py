@@ -75,8 +75,8 @@ def test_client_cannot_escape_the_bound_by_answering_only_once(bounded):
     members = {"0": SimpleNamespace(num_samples=9), "1": SimpleNamespace(num_samples=1)}
     federation = SimpleNamespace(distiller=distiller, members=members)
     history = [Round(start, None, "independent")]
-    settings = AnchoredRounds(algorithm={"bounded": bounded, "rounds": 3})
-    rounds = _Rounds(settings, federation, Roster({"0": 9}, ["1"]), history)
+    settings = AnchoredRounds(bounded=bounded, rounds=3)
+    rounds = _Rounds(settings, federation, start, Roster({"0": 9}, ["1"]), history)
     (pull,) = rounds._pulls(["1"], range(300))
     for change in (pull.probs, rounds._with_unheard_clients(student) - student):
         assert (np.abs(change).sum(axis=1).max() <= 0.05 + 1e-9) == bounded
@@ -101,14 +101,14 @@ def test_liar_cannot_overrule_a_unanimous_validation(bounded, gain, before, afte
     sizes = dict.fromkeys([*honest, "liar"], 1000)
     view = ArrayEnsemble(300, 5, np.ones(1), probs=distributions(0)[:, None])
     federation = Mock(members={name: Mock(num_samples=size) for name, size in sizes.items()})
-    federation.distiller = Mock(starts={"generator": view}, method=KNOT(objective="barycenter"))
+    start = Mock(starts={"generator": view}, method=KNOT(objective="barycenter"))
     first = [validation(name, loss) for name, loss in honest.items()]
     second = [validation(name, loss, gain) for name, loss in honest.items()]
     federation.sum.side_effect = [
         Mock(parts=[*first, validation("liar", before)]),
         Mock(parts=[*second, validation("liar", after, count=count)]),
     ]
-    rounds = _Rounds(AnchoredRounds(algorithm={"bounded": bounded}), federation, Roster(sizes))
+    rounds = _Rounds(AnchoredRounds(bounded=bounded), federation, start, Roster(sizes))
     rounds.begin()
     assert rounds.judge(Mock(), "anchored", asked=sizes) == (gain > 0)
 
@@ -134,12 +134,12 @@ def test_small_gain_ends_the_rounds_unless_it_could_matter_to_a_few(
     sizes = {"a": 1000, "b": smallest_client}
     view = ArrayEnsemble(300, 5, np.ones(1), probs=distributions(0)[:, None])
     federation = Mock(members={name: Mock(num_samples=size) for name, size in sizes.items()})
-    federation.distiller = Mock(starts={"generator": view}, method=KNOT())
+    start = Mock(starts={"generator": view}, method=KNOT())
     replies = [validation("a", loss, count=num_held_out) for loss in (1.0, 1.0 - gain)]
     for reply in replies:
         reply.arrays["observed"] = 200 * np.array([rarest_class, 1, 1, 1, 1])
     federation.sum.side_effect = [Mock(parts=[reply]) for reply in replies]
-    rounds = _Rounds(AnchoredRounds(), federation, Roster(sizes))
+    rounds = _Rounds(AnchoredRounds(), federation, start, Roster(sizes))
     rounds.begin()
     assert rounds.judge(Mock(), "anchored", asked=list(asked)) == goes_on
     assert rounds.best == 1

@@ -60,7 +60,7 @@ def test_canary_audit_passes_but_catches_a_third_of_the_noise(tmp_path, monkeypa
 @pytest.mark.parametrize(
     ("key", "value"),
     [
-        ("rounds", {"count": 2}),
+        ("algorithm", {"rounds": 2}),
         ("aggregation.robust", "median"),
         ("method.0", {"name": "lelp"}),
         ("teacher.override", [{"clients": [0], "num_features": 64}]),
@@ -69,7 +69,7 @@ def test_canary_audit_passes_but_catches_a_third_of_the_noise(tmp_path, monkeypa
 )
 def test_settings_that_need_teachers_are_refused(tmp_path, key, value):
     scenario = tiny(tmp_path, PRIVATE, {key: value}, public=True)
-    blamed = {"rounds": "algorithm.rounds", "method.0": "privacy.mechanism"}.get(key, key)
+    blamed = {"algorithm": "algorithm.rounds", "method.0": "privacy.mechanism"}.get(key, key)
     with raises(ScenarioError, key=blamed):
         get_task(scenario).check(scenario)
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import shutil
+from dataclasses import asdict
 from pathlib import Path
 
 from fedkd._utils.files import read_json, write_json
 from fedkd.algorithms.consensus import ConsensusRounds
-from fedkd.algorithms.one_shot import OneShot, TeacherRequests
-from fedkd.federation.protocol.client_config import ClientConfig
+from fedkd.algorithms.one_shot import OneShot
+from fedkd.federation.protocol.client_config import ClientConfig, TeacherRequests
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.models.spec import ModelSpec
 
@@ -28,10 +29,8 @@ def set_algorithm(client_dir: Path, **rounds: object) -> None:
     teachers = TeacherRequests(
         values["num_bias_inputs"], follow_ups, predicts_test=True, evaluates=True
     )
-    algorithm = (
-        ConsensusRounds(teachers=teachers, algorithm=rounds)
-        if rounds
-        else OneShot(teachers=teachers)
-    )
+    algorithm = ConsensusRounds(**rounds) if rounds else OneShot()
     values["algorithm"]["settings"] = algorithm.model_dump(mode="json")
-    write_json(client_dir / "client.json", values | {"algorithm": rounds or None})
+    values["algorithm"]["facts"]["teachers"] = asdict(teachers)
+    values["rounds"] = asdict(algorithm.teacher_rounds) if rounds else None
+    write_json(client_dir / "client.json", values)

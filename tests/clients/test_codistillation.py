@@ -28,7 +28,7 @@ LABELS = 0.1 * UNIFORM + 0.9 * np.eye(7)[1]
 @pytest.fixture
 def send_consensus(run_dir, send_request):
     """A function that has a client with three rounds learn soft labels, up to any refusal."""
-    set_algorithm(run_dir.client(0), count=3)
+    set_algorithm(run_dir.client(0), rounds=3)
     assert read_refusal(send_request("train")) is None
 
     def send(probs=LABELS, index=1):
@@ -111,7 +111,7 @@ def test_privacy_policy_can_forbid_codistillation(send_consensus, send_request, 
 
 def test_deployed_client_requires_opt_in_for_codistillation(deployed):
     run = "aaaaaaaaaaaa/0"
-    set_algorithm(deployed.directory(run), count=2)
+    set_algorithm(deployed.directory(run), rounds=2)
     (labels,) = label_chunks("consensus", 1, UNIFORM)
     assert_refused(deployed.request(run, SEND, **labels), PolicyError, key="input")
     reply = deployed.request(run, "codistill", round_number=1)

@@ -24,7 +24,7 @@ def codistill(deployed):
     """A function that co-distills a run's teacher from soft labels that favor one class."""
 
     def send(run, top_class, **rounds):
-        set_algorithm(deployed.directory(run), count=2, **rounds)
+        set_algorithm(deployed.directory(run), rounds=2, **rounds)
         probs = np.full((NUM_SAMPLES, NUM_CLASSES), 0.1 / (NUM_CLASSES - 1), np.float16)
         probs[:, top_class] = 0.9
         deployed.request(run, SEND, **label_chunks("consensus", 1, probs)[0])
@@ -38,7 +38,7 @@ def codistill(deployed):
 def test_codistillation_request_for_round_zero_is_refused(deployed):
     """A reply would reveal the initial training's epoch count, which depends on private data."""
     deployed.set_policy(RUNS[0], epsilon=9, mechanism={"name": "noisy-label", "noise_scale": 20.0})
-    set_algorithm(deployed.directory(RUNS[0]), count=2)
+    set_algorithm(deployed.directory(RUNS[0]), rounds=2)
     reply = deployed.request(RUNS[0], "codistill")
     assert read_refusal(reply).key == "round"
 

@@ -54,7 +54,7 @@ def test_topic_deployment_matches_simulation_and_resumes_without_retraining(
     ]
     topics = {"baselines": ["lda"]}
     scenario = topic_scenario(
-        tmp_path / "runs", data=data, method=methods, topics=topics, algorithm={"algorithm": rounds}
+        tmp_path / "runs", data=data, method=methods, topics=topics, algorithm={"rounds": rounds}
     )
     inline = simulate(scenario)
     folder = make_topic_deployment(tmp_path, scenario, inline)

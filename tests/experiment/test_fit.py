@@ -72,7 +72,7 @@ def test_fit_and_init_infer_the_same_scenario():
     assert scenario.data.input_columns == expected.data.input_columns
     assert scenario.data.input_columns == ("age", "bp", "sex", "flag")
     assert DataSchema.read(scenario.data.schema_) == DataSchema.read(expected.data.schema_)
-    for table in ("labels", "clients", "teacher", "student", "rounds", "privacy"):
+    for table in ("labels", "clients", "teacher", "student", "algorithm", "privacy"):
         assert getattr(scenario.plan, table) == getattr(expected.plan, table)
 
 

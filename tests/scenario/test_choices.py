@@ -66,8 +66,8 @@ def test_writing_out_the_choices_changes_nothing(tmp_path):
         ({"method": [{"name": "knot"}, {"name": "kd", "weights": "uniform"}]}, 5, 1),
         ({"algorithm.name": "one-shot"}, None, 1),
         ({"privacy.epsilon": 3}, None, 1),
-        ({"method": [{"name": "fedmd"}]}, None, 5),
-        ({"method": [{"name": "fedmd"}], "algorithm.rounds": 3}, None, 3),
+        ({"method": [], "algorithm.name": "fedmd"}, None, 5),
+        ({"method": [], "algorithm.name": "fedmd", "algorithm.rounds": 3}, None, 3),
     ],
 )
 def test_plan_chooses_the_rounds(tmp_path, changes, validated, on_consensus):
@@ -126,7 +126,6 @@ def test_unsuitable_generator_is_refused(tmp_path, name, changes):
 @pytest.mark.parametrize(
     ("tables", "written"),
     [
-        ({"teacher": {"model": "predictions", "path": "a.csv"}}, {"teacher.model"}),
         ({"method": [{"name": "lelp", "splitter": "oracle"}]}, {"method.0.splitter"}),
         (
             {"privacy": {"epsilon": 3}, "algorithm": {"rounds": 2, "name": "consensus"}},

@@ -38,7 +38,7 @@ def knot(**settings):
 
 
 def rounds(**settings):
-    return {f"algorithm.{key}": value for key, value in {"count": 2, **settings}.items()}
+    return {f"algorithm.{key}": value for key, value in {"rounds": 2, **settings}.items()}
 
 
 def first_client(**settings):
@@ -49,7 +49,7 @@ MAIN = {
     **{name: {"privacy.mechanism.name": name} for name in ("dp-sgd", "pate", "hard-labels")},
     "prototypes": {"privacy.mechanism.name": "gaussian"},
     "secure": {"privacy.secure_aggregation": True},
-    "algorithm": rounds(),
+    "rounds": rounds(),
     "median": {"aggregation.robust": "median"},
     "cap": {"aggregation.max_client_weight": 0.3},
     "server": {"server.source": "labeled.csv"},
@@ -99,8 +99,7 @@ OPTIONS = {
     "one-prototypes": {"privacy.override": first_client(mechanism={"name": "gaussian"})},
     "indices": {"privacy.override": [{"clients": [0], "max_queries": 9}]},
     "own-teacher": {"teacher.override": first_client(hidden_size=4)},
-    "file-teacher": {"teacher.model": "predictions", "teacher.path": "probs.csv"},
-    "hash": {"teacher.transfer_hash": "0" * 12},
+    "pretrained": {"teacher.model": "callable", "teacher.function": "a:b"},
     "subclasses": {"teacher.num_subclasses": 2},
     "transport": {"teacher.loss": "transport"},
     "shifts": {"clients.label_shifts": [0, 0, 0, 0, 0, 1]},
@@ -196,7 +195,7 @@ EXPECTED = {
     "secure one-sampled": ["algorithm.clients_per_round"],
     "secure patience server": [],
     "secure consensus declines": ["privacy.override.0.allow"],
-    "secure consensus file-teacher": ["teacher.model"],
+    "secure consensus pretrained": ["teacher.model"],
     # Mechanisms
     "person-level dp-sgd": ["privacy.unit"],
     "person-level dp-sgd groups": [],
@@ -210,7 +209,7 @@ EXPECTED = {
     "pate pretraining": [MECHANISM],
     "pate bias-weights": [MECHANISM],
     "dp-sgd bias-weights": [],
-    "dp-sgd file-teacher": [MECHANISM],
+    "dp-sgd pretrained": [MECHANISM],
     "prototypes rounds": ["algorithm.rounds"],
     "prototypes median": ["aggregation.robust"],
     "prototypes cap": ["aggregation.max_client_weight"],
@@ -254,20 +253,16 @@ EXPECTED = {
     "sklearn server": ["server.warm_start"],
     "sklearn baseline": ["baseline.0.name"],
     # Data
-    **{
-        f"augmented {name}": ["data.transfer.num_augmented"]
-        for name in ("slices", "file-teacher", "oracle")
-    },
+    **{f"augmented {name}": ["data.transfer.num_augmented"] for name in ("slices", "oracle")},
     "no-test baseline": ["baseline"],
     "cv unlabeled": ["data.cv"],
     "cv shifts": ["data.cv"],
-    "cv file-teacher": ["data.cv"],
+    "cv pretrained": ["data.cv"],
     "cv evaluate": ["data.cv"],
     "cv deployed": ["data.cv"],
     "no-test evaluate": ["clients.evaluate_student"],
     "no-test evaluate deployed": [],
     "unlabeled dirichlet": ["clients.partition.by"],
-    "unlabeled file-teacher hash": ["teacher.transfer_hash"],
     "unlabeled relabel": ["labels.rename"],
     "unlabeled own-transfer": ["data.transfer.source"],
     "unlabeled transfer-split": ["data.transfer.from"],
@@ -334,7 +329,6 @@ EXPECTED = {
     "synthetic table client-level": ["privacy.unit"],
     "synthetic own-transfer": ["data.transfer.source"],
     "synthetic augmented": ["data.transfer.num_augmented"],
-    "synthetic file-teacher": ["data.transfer.from"],
     "synthetic oracle": ["data.transfer.from"],
     "synthetic exact-sums": ["privacy.statistics.2.name"],
     "synthetic encoder server": ["server"],

@@ -8,8 +8,9 @@ from pathlib import Path
 from flwr.app import Context, Message, RecordDict
 
 from fedkd.algorithms import Facts
-from fedkd.algorithms.one_shot import OneShot, TeacherRequests
+from fedkd.algorithms.one_shot import OneShot
 from fedkd.app.engines.inline import InlineGrid
+from fedkd.federation.protocol.client_config import TeacherRequests
 from fedkd.federation.protocol.messages import parse_request
 from fedkd.federation.run_directory import RunDirectory
 from server.requests import Request, RequestDispatcher
@@ -38,5 +39,5 @@ def failures(server: RequestDispatcher, field: str = "key") -> list[str | None]:
 
 def step_request(client: str, name: str, request_id: str, **options: int) -> Request:
     """Return a request for one of the steps of independent teachers."""
-    schedule = OneShot(teachers=TeacherRequests(5, evaluates=True)).checked_schedule(Facts(2, 2))
+    schedule = OneShot().checked_schedule(Facts(2, 2, teachers=TeacherRequests(5, evaluates=True)))
     return Request(client, "train.step", request_id, step=schedule.kinds[name], **options)

@@ -66,10 +66,10 @@ def small(out: Path, *, public: bool = False, chunk_size: int = 500, **changes: 
         "run": {"output_dir": str(out), "chunk_size": chunk_size},
     }
     if public:
-        rounds = changes.get("rounds", {})
-        protocol = "consensus" if rounds and rounds.get("count") != 1 else "one-shot"
+        rounds = changes.get("algorithm", {})
+        protocol = "consensus" if rounds and rounds.get("rounds") != 1 else "one-shot"
         changes["algorithm"] = {"name": protocol} | rounds
-        if "one-shot" in (protocol, rounds.get("protocol")):  # Then one run serves both methods.
+        if "one-shot" in (protocol, rounds.get("name")):  # Then one run serves both methods.
             values["method"].append({"name": "cross-entropy"})
     return parse_scenario(values | changes)
 

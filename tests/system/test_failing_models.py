@@ -58,7 +58,7 @@ def test_simulated_faults_of_all_clients_only_end_the_rounds(tmp_path, kind):
 
 @pytest.mark.parametrize(
     ("teacher", "rounds"),
-    [(FAST, {"count": 2}), (FAST, ONE_SHOT), ({"model": "mlp", "epochs": 3}, ONE_SHOT)],
+    [(FAST, {"rounds": 2}), (FAST, ONE_SHOT), ({"model": "mlp", "epochs": 3}, ONE_SHOT)],
     ids=["anchored", "fixed steps", "early stopping"],
 )
 def test_one_diverged_teacher_stops_a_simulation_despite_a_quorum(tmp_path, teacher, rounds):
@@ -70,7 +70,7 @@ def test_one_diverged_teacher_stops_a_simulation_despite_a_quorum(tmp_path, teac
         run(scenario)
 
 
-@pytest.mark.parametrize("rounds", [{"count": 2}, ONE_SHOT], ids=str)
+@pytest.mark.parametrize("rounds", [{"rounds": 2}, ONE_SHOT], ids=str)
 def test_diverged_student_stops_a_run(tmp_path, rounds):
     with raises(ModelError, code="diverged", key="student.learning_rate"):
         run(skewed(tmp_path, student=FAST | EXPLODING, algorithm=rounds))

@@ -40,7 +40,7 @@ def scenario(kind, root, **tables):
     }
     if kind == "table":
         defaults = {"teacher.epochs": None, "student.epochs": None, "data.transfer.from": None}
-        if "count" in settings["rounds"]:
+        if "rounds" in settings["algorithm"]:
             defaults |= {"teacher.max_steps": 30, "student.max_steps": 100}
         return hospitals(root, **settings, **defaults, **{"data.transfer.max_samples": NUM_SAMPLES})
     transfer = {"max_samples": NUM_SAMPLES}

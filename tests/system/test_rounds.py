@@ -12,6 +12,7 @@ from flwr.app import Context, Message
 from clients.app import app
 from clients.classification.retraining import train_on_soft_labels
 from fedkd._utils.files import read_json
+from fedkd.algorithms.consensus import ConsensusRounds
 from fedkd.app.report.page import write_report
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.data.server_data import ServerDataset
@@ -20,7 +21,6 @@ from fedkd.errors import DataError, ScenarioError
 from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
 from fedkd.federation.privacy.guarantee import guarantees_by_client
 from fedkd.federation.protocol.messages import parse_request
-from fedkd.federation.rounds import TeacherRounds
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import classifier
 from fedkd.models.training.trainer import predict_proba
@@ -48,7 +48,7 @@ def same_history(one: RunDirectory, two: RunDirectory) -> bool:
 
 @pytest.fixture(scope="module")
 def three_rounds(tmp_path_factory) -> RunDirectory:
-    return run(rounds_scenario(tmp_path_factory.mktemp("three"), {"count": 3}))
+    return run(rounds_scenario(tmp_path_factory.mktemp("three"), {"rounds": 3}))
 
 
 def test_single_consensus_round_equals_one_shot_run(public_run, tmp_path):
@@ -103,7 +103,7 @@ def test_codistillation_replies_contain_only_sample_count(three_rounds):
 @pytest.mark.slow
 def test_run_resumes_identically_after_crash_in_any_round(index, offset, three_rounds, tmp_path):
     messages_per_round = sum("direction" in entry for entry in three_rounds.records("wire")) // 3
-    scenario = rounds_scenario(tmp_path, {"count": 3})
+    scenario = rounds_scenario(tmp_path, {"rounds": 3})
     with pytest.raises(PowerCutError):
         run(scenario, tap=power_cut(index * messages_per_round + offset))
     assert not RunDirectory(scenario.folder(0)).done
@@ -181,9 +181,9 @@ def epsilon_spent(folder: RunDirectory) -> dict[str, float]:
 def test_dp_sgd_epsilon_composes_over_rounds_with_private_training(tmp_path):
     costs = {}
     for name, rounds in {
-        "one": {"count": 1},
-        "first-round": {"count": 3, "revisit_epochs": 0},
-        "every-round": {"count": 3},
+        "one": {"rounds": 1},
+        "first-round": {"rounds": 3, "revisit_epochs": 0},
+        "every-round": {"rounds": 3},
     }.items():
         privacy = {"mechanism": DP_SGD}
         costs[name] = epsilon_spent(
@@ -198,7 +198,7 @@ def test_dp_sgd_epsilon_composes_over_rounds_with_private_training(tmp_path):
 def test_prediction_noise_epsilon_composes_over_rounds(tmp_path):
     privacy = {"mechanism": {"name": "noisy-label", "noise_scale": 2.0}}
     override = [{"clients": ["work"], "allow": ["defaults", "-codistillation"]}]
-    scenario = rounds_scenario(tmp_path, {"count": 2}, privacy=privacy | {"override": override})
+    scenario = rounds_scenario(tmp_path, {"rounds": 2}, privacy=privacy | {"override": override})
     folder = run(scenario)
     both, once = (
         compute_epsilon([PrivacyEvent("gaussian", 2.0 / 2**0.5, rows)], 1e-5) for rows in (300, 150)
@@ -214,10 +214,10 @@ def test_prediction_noise_epsilon_composes_over_rounds(tmp_path):
 def test_rounds_stop_when_privacy_budget_is_exhausted(tmp_path):
     privacy = {"mechanism": DP_SGD}
     twice = epsilon_spent(
-        run(rounds_scenario(tmp_path / "two", {"count": 2}, privacy=privacy, teacher=SMALL))
+        run(rounds_scenario(tmp_path / "two", {"rounds": 2}, privacy=privacy, teacher=SMALL))
     )
     capped = privacy | {"epsilon": max(twice.values()) + 1e-6}
-    scenario = rounds_scenario(tmp_path / "four", {"count": 4}, privacy=capped, teacher=SMALL)
+    scenario = rounds_scenario(tmp_path / "four", {"rounds": 4}, privacy=capped, teacher=SMALL)
     folder = run(scenario)
     assert epsilon_spent(folder) == twice
     assert len(read_json(folder.result)["rounds"]) == 2
@@ -232,7 +232,7 @@ def test_late_client_joins_next_round(tmp_path):
         return app(message, context)
 
     clients = {"count": 4, "partition": {"by": "domain"}, "quorum": 3}
-    scenario = rounds_scenario(tmp_path, {"count": 2}, clients=clients)
+    scenario = rounds_scenario(tmp_path, {"rounds": 2}, clients=clients)
     folder = run(scenario, client_app=late)  # type: ignore[arg-type]
     present = [
         {path.name for path in folder.at_round(n).transfer_predictions.iterdir()} for n in (0, 1)
@@ -252,7 +252,7 @@ def test_late_client_joins_next_round(tmp_path):
     [([1], 1, False), ([1, 1], 1, True), ([1, 3, 2], 2, False), ([1, 3, 2, 2.5], 2, True)],
 )
 def test_patience_counts_rounds_since_the_best_score(scores, patience, stops):
-    assert TeacherRounds(patience=patience).should_stop(scores) == stops
+    assert ConsensusRounds(patience=patience).should_stop(scores) == stops
 
 
 @pytest.mark.slow

@@ -43,7 +43,7 @@ def five_clients(out, **changes):
 
 
 def rounds(count=2, **settings):
-    return {"count": count, "digest_epochs": 1, "revisit_epochs": 1, **settings}
+    return {"rounds": count, "digest_epochs": 1, "revisit_epochs": 1, **settings}
 
 
 @pytest.fixture
@@ -70,7 +70,7 @@ def soft_labels(monkeypatch, unlimited_mean_weights):
 def test_secure_rounds_match_unmasked_rounds(settings, soft_labels, tmp_path):
     _, expected = soft_labels(five_clients(tmp_path, algorithm=settings))
     folder, actual = soft_labels(five_clients(tmp_path, algorithm=settings, privacy=SECURE))
-    assert len(actual) == settings["count"] and np.abs(expected[1] - expected[0]).max() > 0.01
+    assert len(actual) == settings["rounds"] and np.abs(expected[1] - expected[0]).max() > 0.01
     np.testing.assert_allclose(actual, expected, atol=1e-4)  # The consensus is rounded to float16.
     assert "teachers-mean" in read_json(folder.result)["baselines"]
     assert {path.name for path in folder.root.glob("rounds/*/*_predictions/*")} == {"sum"}

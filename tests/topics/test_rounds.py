@@ -16,6 +16,7 @@ from fedkd._utils.files import hash_directory, read_json
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import FedkdError, PolicyError, ReleaseError, ScenarioError
+from fedkd.federation.multi_round import sample_names
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import write_policy
 from fedkd.federation.protocol.messages import (
@@ -29,7 +30,6 @@ from fedkd.federation.protocol.messages import (
     refusal_content,
     release_content,
 )
-from fedkd.federation.rounds import TeacherRounds
 from fedkd.federation.run_directory import RunDirectory
 from tests.errors import codes, events, raises
 from tests.runtime.requests import request_stage
@@ -54,7 +54,7 @@ def outcome(folder: RunDirectory) -> list[Any]:
 
 @pytest.fixture(scope="module")
 def two_rounds(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
-    return run(tmp_path_factory.mktemp("two"), {"count": 2})
+    return run(tmp_path_factory.mktemp("two"), {"rounds": 2})
 
 
 def test_result_and_report_include_per_round_metrics(two_rounds: RunDirectory) -> None:
@@ -79,18 +79,16 @@ def test_run_resumed_in_second_round_matches_uninterrupted_run(
     message: int, two_rounds: RunDirectory, tmp_path: Path
 ) -> None:
     with pytest.raises(PowerCutError):
-        run(tmp_path, {"count": 2}, on_message=power_cut(message))
+        run(tmp_path, {"rounds": 2}, on_message=power_cut(message))
     folder = RunDirectory(small_topics(tmp_path, algorithm={"rounds": 2}).folder(0))
     assert folder.topics_checkpoint(0).is_file() and not folder.topics_checkpoint(1).is_file()
-    assert outcome(run(tmp_path, {"count": 2})) == outcome(two_rounds)
+    assert outcome(run(tmp_path, {"rounds": 2})) == outcome(two_rounds)
 
 
 def test_clients_are_sampled_per_round_from_seed(tmp_path: Path) -> None:
     rounds = {"rounds": 3, "clients_per_round": 2}
     folder = run(tmp_path, rounds)
-    sampled = [
-        TeacherRounds(clients_per_round=2).sample_clients(NAMES, 0, index) for index in range(3)
-    ]
+    sampled = [set(sample_names(NAMES, 2, 0, index)) for index in range(3)]
     assert len(set(sampled)) > 1, "the test needs different clients in different rounds"
     history = read_json(folder.result)["rounds"]
     for index, metrics in enumerate(history):
@@ -235,7 +233,7 @@ def test_client_without_vocabulary_budget_stays_excluded_after_resume(tmp_path: 
 
 @pytest.mark.slow
 def test_rounds_stop_early_when_coherence_plateaus(tmp_path: Path) -> None:
-    folder = run(tmp_path, {"count": 9, "patience": 1})
+    folder = run(tmp_path, {"rounds": 9, "patience": 1})
     rounds = read_json(folder.result)["rounds"]
     assert 1 < len(rounds) < 9
     assert events(folder, code="early_stopping", num_rounds=len(rounds))
@@ -247,9 +245,7 @@ def test_planned_upload_scales_with_rounds_per_client(tmp_path: Path) -> None:
     plan = make_plan(small_topics(tmp_path, algorithm={"rounds": 3, "clients_per_round": 2}))
     assert "rounds" in dict(plan.releases)
     single_round = make_plan(small_topics(tmp_path)).clients
-    sampled = [
-        TeacherRounds(clients_per_round=2).sample_clients(NAMES, 0, index) for index in range(3)
-    ]
+    sampled = [set(sample_names(NAMES, 2, 0, index)) for index in range(3)]
     for client, baseline in zip(plan.clients, single_round, strict=True):
         assert client.sent_bytes == baseline.sent_bytes * sum(
             client.name in names for names in sampled

@@ -38,7 +38,7 @@ def run_fedmd(folder, model, **settings):
     scenario = {
         "data.source": [(images[:50], LABELS[:50]), (images[50:100], LABELS[50:100])],
         "data.transfer": images[100:],
-        "method": "fedmd",
+        "algorithm": "fedmd",
         "algorithm.rounds": 2,
         "run": {"output_dir": str(folder), "baselines": False},
     }

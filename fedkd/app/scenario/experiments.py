@@ -13,9 +13,13 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import TypeVar
 
+from fedkd._utils.files import slugify
+from fedkd.app.scenario.algorithm import own_methods, parse_algorithm, takes_methods
 from fedkd.app.scenario.plan import resolve_plan
 from fedkd.app.scenario.tables import BaseScenario, ClassificationTables
-from fedkd.errors import FedkdError
+from fedkd.config import ExtensibleConfig
+from fedkd.errors import FedkdError, ScenarioError
+from fedkd.federation.algorithm import AlgorithmSpec
 from fedkd.federation.plan import Plan
 from fedkd.methods import parse_methods
 from fedkd.methods.spec import MethodSpec
