@@ -309,7 +309,7 @@ class Client:
         steps = client_schedule(self.config, self.policy)
         if (self.folder / "private.jsonl").is_file():
             return steps
-        return Schedule(tuple(step for step in steps if step.on_teacher))
+        return steps.named([name for name, step in steps.kinds.items() if step.on_teacher])
 
     def describe(self) -> dict[str, Scalar]:
         """Return the client's metadata for the server. An unknown sample count is sent as 0."""
@@ -333,7 +333,7 @@ class Client:
         if not schedule:
             return {}
         reply: dict[str, Scalar] = {"steps": " ".join(schedule.kinds)}
-        if any(step.trains and step.uses_student for step in schedule):
+        if schedule.trains_on_student:
             assert self.config.algorithm is not None
             student = parse_model(self.config.algorithm.student, "student")
             teacher = parse_teacher(self.config.teacher, "teacher")

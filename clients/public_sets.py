@@ -30,7 +30,7 @@ def public_fingerprint(folder: Path, config: ClientConfig, name: str) -> str:
 
 def read_template(folder: Path, config: ClientConfig) -> Template:
     """Return the input type and schema of a sampled transfer set."""
-    return Template.read((folder / config.public_dir).resolve())
+    return _load_template(*_cache_key(folder, config, TEMPLATE_FILE))
 
 
 def accept_generator(folder: Path, config: ClientConfig, fields: Fields) -> None:
@@ -93,3 +93,8 @@ def _regenerate(
 def _load(path: Path, mtime: int) -> tuple[Inputs, str]:
     inputs = load_dataset(path)["inputs"]
     return inputs, fingerprint(inputs)
+
+
+@lru_cache(maxsize=8)
+def _load_template(path: Path, mtime: int) -> Template:
+    return Template.read(path.parent)

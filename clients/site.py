@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -22,6 +21,7 @@ from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DataError, FedkdError, PolicyError, ReleaseError
 from fedkd.federation.algorithm import Record
 from fedkd.federation.privacy.public_features import frozen_features
+from fedkd.federation.privacy.secure_aggregation.terms import NO_HISTORY
 from fedkd.federation.protocol.client_config import Facts
 from fedkd.federation.protocol.inputs import flatten_arrays
 from fedkd.federation.protocol.messages import DISCLOSED_ERRORS
@@ -44,15 +44,13 @@ from .client import Client
 from .inputs import input_hash, load_input
 from .public_sets import public_fingerprint, read_template
 from .refusals import ERROR_LOG_FILE, log_error
+from .state import STATE_DIR, STEPS_DIR, VALUES_FILE, StepState, publish_model, step_dir
 
 if TYPE_CHECKING:
     from .topics.client import TopicClient
 
-STEPS_DIR = "steps"
 _REQUEST_FILE = "request.json"
-_VALUES_FILE = "values.npy"  # It is written last, and so marks a finished step.
 _OUTPUTS_FILE = "outputs.npz"
-_STATE_DIR = "state"
 _NORM_SLACK = 2  # as on the server, for noise that a step adds itself
 
 
@@ -105,6 +103,7 @@ class LocalSite:
     @cached_property
     def model(self) -> ClientModel:
         """The client's own model, which is saved when the step ends."""
+        self._require("keeps_state", self.step.keeps_state)
         settings = self.teacher
         if not isinstance(settings, TrainableModel):
             message = "$key is $value, but `site.model` must learn by gradient descent."
@@ -113,7 +112,7 @@ class LocalSite:
             settings,
             self.data,
             self.client.config.class_names,
-            self.state_dir / MODEL_DIR,
+            self.client.folder / MODEL_DIR,
             self.seed(f"model in {self.step.name}"),
             self.client.public_inputs("transfer") if self.facts.num_queries else (),
             self.cache_dir,
@@ -136,7 +135,7 @@ class LocalSite:
     def state_dir(self) -> Path:
         """The directory of the files that the step inherits and leaves."""
         self._require("keeps_state", self.step.keeps_state)
-        return self._folder(self.step) / _STATE_DIR
+        return self._folder / STATE_DIR
 
     @property
     def cache_dir(self) -> Path:
@@ -161,7 +160,7 @@ class LocalSite:
         """Record an error for the operator."""
         log_error(self.client, error)
 
-    @property
+    @cached_property
     def queries_id(self) -> str:
         """The fingerprint of the queries, or of their type and schema if there are none."""
         client = self.client
@@ -178,12 +177,12 @@ class LocalSite:
     @property
     def history(self) -> str:
         """The hash of all that the server chose for the steps whose state this one inherits."""
-        return fingerprint([read_json(folder / _REQUEST_FILE) for folder in self._ancestors])
+        return StepState(self.client, self.step).history if self.step.keeps_state else NO_HISTORY
 
     def check_ready(self) -> None:
         """Raise ``ReleaseError`` if the step comes too early, or its inputs do not fit together."""
         step = self.step
-        if step.after and not (self._folder(step).with_name(step.after) / _VALUES_FILE).is_file():
+        if step.after and not (self._folder.with_name(step.after) / VALUES_FILE).is_file():
             message = "This client must first take the step $value."
             raise ReleaseError(message, key="step", value=step.after, code="out_of_order")
         if step.check:
@@ -192,11 +191,11 @@ class LocalSite:
     def outputs(self) -> Arrays:
         """Like :meth:`values` for a step that ``has_outputs``, but return its arrays by name."""
         self.values()
-        return read_arrays(self._folder(self.step) / _OUTPUTS_FILE)
+        return read_arrays(self._folder / _OUTPUTS_FILE)
 
     def pin(self) -> None:
         """Fix the step's inputs, or raise ``PolicyError`` if it was asked with others."""
-        file = self._folder(self.step) / _REQUEST_FILE
+        file = self._folder / _REQUEST_FILE
         if not file.is_file():
             write_json(file, self.digest)
         if read_json(file) != self.digest:
@@ -211,23 +210,23 @@ class LocalSite:
             DataError: If its function returns other arrays than it declares.
         """
         step = self.step
-        file = self._folder(step) / _VALUES_FILE
+        file = self._folder / VALUES_FILE
 
         def compute() -> None:
             values = self._compute()
             if "model" in vars(self):  # The step has used it, perhaps in its own training loop.
                 check_divergence(self.model.classifier.module)
-                self.model.save(self.model.folder)
-                self.model.save(self.client.folder / MODEL_DIR)
+                self.model.save(self._folder / MODEL_DIR)
             write_array(file, values)
 
         if not file.is_file():
             if step.keeps_state:
-                self._continue_state(compute)
+                StepState(self.client, step).advance(self.digest, compute)
             elif step.trains and not step.has_outputs:
                 cached_step(self.client, file, compute, self.digest)
             else:
                 compute()
+        publish_model(self.client, self._folder)
         return np.asarray(np.load(file, allow_pickle=False), np.float64)
 
     @single_thread()
@@ -283,7 +282,7 @@ class LocalSite:
             if isinstance(release, Sums):
                 return self._bounded(flatten_arrays(arrays, release.shapes), release)
             if self.step.has_outputs:  # The gate checks them against their declaration.
-                write_arrays(self._folder(self.step) / _OUTPUTS_FILE, arrays)
+                write_arrays(self._folder / _OUTPUTS_FILE, arrays)
             if not isinstance(release, Predictions):
                 return np.empty(0)
             shape = (len(release.rows), self.facts.num_classes)
@@ -299,7 +298,7 @@ class LocalSite:
 
     def _bounded(self, values: Float64Array, release: Sums) -> Float64Array:
         """Keep sums within the range that the client's public size allows."""
-        size = max(len(self.data.labels), 1)
+        size = max(self.client.num_samples, 1)
         norm = float(np.linalg.norm(values)) / size
         if not norm <= _NORM_SLACK * release.max_norm:  # They could overflow a masked sum.
             message = f"The sums have a norm of {norm:.3g} per sample, but $key is $value."
@@ -323,34 +322,6 @@ class LocalSite:
             message = "The step $value reads what its algorithm must declare by setting $key."
             raise DataError(message, key=option, value=self.step.name, code="step_failed")
 
-    def _folder(self, step: Step) -> Path:
-        return self.client.folder / STEPS_DIR / str(step.round) / step.name
-
     @cached_property
-    def _chain(self) -> tuple[list[Path], list[Path]]:
-        """The directories of the steps before and after this one that share its state."""
-        if not self.step.keeps_state:
-            return [], []
-        folders = [self._folder(step) for step in self.client.schedule if step.keeps_state]
-        position = folders.index(self._folder(self.step))
-        return folders[:position], folders[position + 1 :]
-
-    @property
-    def _ancestors(self) -> list[Path]:
-        earlier, _ = self._chain
-        return [folder for folder in earlier if (folder / _VALUES_FILE).is_file()]
-
-    def _continue_state(self, compute: Callable[[], None]) -> None:
-        """Compute on a copy of the last state, so that an interrupted step can start again."""
-        _, later = self._chain
-        if any(folder.is_dir() for folder in later):
-            message = "This client has gone on to a later step than $value."
-            raise PolicyError(message, key="step", value=self.step.name, code="out_of_order")
-        ancestors = self._ancestors
-        shutil.rmtree(self.state_dir, ignore_errors=True)
-        if ancestors and (ancestors[-1] / _STATE_DIR).is_dir():  # Ray copies no empty directory.
-            shutil.copytree(ancestors[-1] / _STATE_DIR, self.state_dir)
-        self.state_dir.mkdir(exist_ok=True)
-        compute()
-        if ancestors:
-            shutil.rmtree(ancestors[-1] / _STATE_DIR, ignore_errors=True)
+    def _folder(self) -> Path:
+        return step_dir(self.client, self.step)

@@ -26,7 +26,7 @@ from fedkd.errors import Notice, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.algorithm import Algorithm, Member, Part, Total, common_steps, declined_steps
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.privacy.secure_aggregation.sizes import size_settings
-from fedkd.federation.privacy.secure_aggregation.terms import extend_history
+from fedkd.federation.privacy.secure_aggregation.terms import NO_HISTORY, extend_history
 from fedkd.federation.protocol.client_config import Facts
 from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.releases.base import ArrayRelease, Arrays
@@ -106,7 +106,8 @@ class GridFederation:
         self._distiller: Distiller | None = None
         self._is_secure = context.plan.privacy.secure_aggregation
         self._journal = context.folder.root / ROUNDS_DIR
-        self._history: list[str] = []  # the digests of the steps that changed the sites' state
+        # For the digest of each step that changed the sites' state, the hash of all up to it
+        self._history: dict[str, str] = {}
         self._asked: dict[tuple[str, int], list[str]] = {}  # the clients, by step and round
 
     def run_rounds(self, rounds: Callable[[], RoundsResult], distiller: Distiller) -> RoundsResult:
@@ -166,7 +167,7 @@ class GridFederation:
         """Ask who is there now."""
         context = self._context
         sizes = discover_clients(context.dispatcher, self.clients, self.quorum, context.label_id)
-        if self._is_secure and any(step.on_teacher for step in self._schedule):
+        if self._is_secure and any(step.on_teacher for step in self._schedule.kinds.values()):
             sizes = eligible_teachers(context, sizes)
         among = self._sampled if sampled_only else sizes
         return {c: self._member(c, size) for c, size in sizes.items() if c in among}
@@ -216,7 +217,7 @@ class GridFederation:
         take = partial(self._take, step, sizes, fields)
         clients = tuple(checkpoint(self._folder(step), "clients", take))
         if clients and step.keeps_state and digest not in self._history:
-            self._history.append(digest)
+            self._history[digest] = extend_history(self._last_history, digest)
         return self._additive(self._context, step).read(clients)
 
     def gather(
@@ -310,7 +311,7 @@ class GridFederation:
         if not 0 < len(idle) < len(members):
             self._report_lost_steps(members)
             return common_steps(members)
-        sums = unmasked_sums(self._context.folder).values()
+        sums = dict(unmasked_sums(self._context.folder)).values()
         summed = {client for s in sums if not s.get("noisy") for client in s["clients"]}
         # Built-in algorithms learn from those that decline, and exact sums cannot lose a member.
         must_stay = not (self.algorithm.is_custom and summed.isdisjoint(idle))
@@ -347,7 +348,8 @@ class GridFederation:
             context, step, {c: known[c] for c in clients if c in known}, self.quorum
         )
         if isinstance(step.release, TeacherProbabilities):
-            lessons = (s for s in self._schedule if s.changes_teacher and s.round <= step.round)
+            signed = self._schedule.teacher_changes if self._is_secure else ()
+            lessons = (lesson for lesson in signed if lesson.round <= step.round)
             digests = map(self._outbox.digest, lessons)
             return asked.probabilities(step.release, reduce(extend_history, digests, ""))
         self._outbox.digest(step)  # It raises if an input is missing.
@@ -372,8 +374,9 @@ class GridFederation:
         exhausted = context.dispatcher.out_of_budget
         record = self._folder(step) / _EXHAUSTED_FILE
         # A resumed run may skip the step in which a client's budget ran out.
-        for file in set(self._journal.glob(f"*/steps/*/{_EXHAUSTED_FILE}")) - {record}:
+        for file in self._unread_exhausted - {record}:
             exhausted.update(read_json(file))
+            self._unread_exhausted.remove(file)
         clients = [c for c in (self.present() if among is None else among) if c not in exhausted]
         quorum = self.quorum if step.required and step.round == (self.folder.round or 0) else 0
         digest = self._outbox.digest(step)
@@ -395,6 +398,15 @@ class GridFederation:
         write_json(record, sorted(exhausted.intersection(clients)))
         return total
 
+    @cached_property
+    def _unread_exhausted(self) -> set[Path]:
+        """The records of exhausted budgets from before a restart, until a step has read them."""
+        return set(self._journal.glob(f"*/steps/*/{_EXHAUSTED_FILE}"))
+
+    @property
+    def _last_history(self) -> str:
+        return next(reversed(self._history.values()), NO_HISTORY)
+
     def _additive(self, context: RunContext, step: Step) -> AdditiveStep:
         share = self._schedule.budget_share
         return AdditiveStep(
@@ -406,7 +418,7 @@ class GridFederation:
         context = copy(self._context)
         required = context.plan.clients.required_replies(len(sizes), deployed=context.is_deployed)
         context.quorum = max(1, required) if step.required else 1
-        history = fingerprint(self._history if step.keeps_state else [])
+        history = self._last_history if step.keeps_state else NO_HISTORY
         terms = {"inputs": fields["inputs"], "history": history}
         if step.weighted:
             terms |= size_settings(SumWeighting(), sizes)

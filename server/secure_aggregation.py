@@ -8,7 +8,7 @@ This module decides who takes part and when it is safe to upload. The cryptograp
 from __future__ import annotations
 
 import shutil
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -129,12 +129,12 @@ class SecureAggregationServer:
     def _requires_all(self) -> bool:
         """Whether every member must survive, because the job has already unmasked another sum."""
         may_differ = self.is_noisy or self.allows_absentees
-        return not may_differ and bool(unmasked_sums(self.dispatcher.folder))
+        return not may_differ and any(unmasked_sums(self.dispatcher.folder))
 
     @cached_property
     def _num_spare(self) -> int:
         """A job that has spent budget goes on without spare clients, rather than waste it."""
-        return 0 if unmasked_sums(self.dispatcher.folder) else self.num_spare
+        return 0 if any(unmasked_sums(self.dispatcher.folder)) else self.num_spare
 
     def _invite(self) -> dict[str, Any]:
         terms = self._propose(self.members)
@@ -264,11 +264,16 @@ class _NoSpareError(Exception):
         )
 
 
-def unmasked_sums(folder: RunDirectory) -> dict[Path, dict[str, Any]]:
-    """Return the directory and summary of each sum that a run, or its deployed job, has opened."""
+def unmasked_sums(folder: RunDirectory) -> Iterator[tuple[Path, dict[str, Any]]]:
+    """Yield the directory and summary of each sum that a run, or its deployed job, has opened.
+
+    They are sorted by directory and read on demand, since a step usually needs only the first.
+    """
     runs = folder.root.parent.glob("*") if folder.deployment.is_file() else [folder.root]
-    files = (file for run in runs for file in run.glob("secure/*/opened.json"))
-    return {file.parent: read_json(file) for file in sorted(files)}
+    for run in sorted(runs):
+        for session in sorted(run.glob("secure/*"), key=lambda path: path.name):
+            if (session / "opened.json").is_file():
+                yield session, read_json(session / "opened.json")
 
 
 def pin_clients(dispatcher: RequestDispatcher, sizes: Mapping[str, int]) -> dict[str, int]:

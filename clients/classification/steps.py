@@ -60,7 +60,7 @@ def serve_teacher_step(
 def _check_teachers_round(client: Client, step: Step, fields: Fields) -> None:
     """Refuse a later round's new queries, which the server could ask again of each new teacher."""
     own = client.schedule.by_name[step.name].get(client.round)
-    if own and own.release and any(other.changes_teacher for other in client.schedule):
+    if own and own.release and client.schedule.teacher_changes:
         requested_rows(fields, own.release.rows)
 
 

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from copy import copy
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Literal, NoReturn, Self
 
 import numpy as np
@@ -317,9 +317,16 @@ class Admission:
 
 @dataclass(frozen=True)
 class Schedule:
-    """The steps of an algorithm, in order. It is an upper bound: a run may skip any of them."""
+    """The steps of an algorithm, in order. It is an upper bound: a run may skip any of them.
+
+    A client consults it in every request. Whatever takes a pass over the steps is therefore
+    computed only once, including the schedules that are derived from this one.
+    """
 
     steps: tuple[Step, ...] = ()
+    _derived: list[tuple[object, Schedule]] = field(
+        default_factory=list, init=False, repr=False, compare=False
+    )
 
     @classmethod
     def of(cls, steps: Iterable[Step], facts: Facts) -> Self:
@@ -357,6 +364,11 @@ class Schedule:
         return {name: next(iter(rounds.values())) for name, rounds in self.by_name.items()}
 
     @cached_property
+    def positions(self) -> dict[tuple[str, int], int]:
+        """The index of each step, by name and round."""
+        return {(step.name, step.round): index for index, step in enumerate(self)}
+
+    @cached_property
     def inputs(self) -> dict[tuple[str, int], Input]:
         """All that the server may send, by name and round."""
         return {(slot.name, slot.round): slot for step in self for slot in step.inputs.values()}
@@ -371,27 +383,37 @@ class Schedule:
         """The entries of an ``allow`` list that its steps declare."""
         return {entry for step in self.kinds.values() for entry in step.allow_entries}
 
-    @property
+    @cached_property
     def on_samples(self) -> Schedule:
         """The steps that read private samples, and not only the teacher."""
         return Schedule(tuple(step for step in self if not step.on_teacher))
 
-    @property
+    @cached_property
     def holds_out(self) -> bool:
         """Whether a client keeps samples out of all training and of a generator's statistics."""
         return any(step.holds_out for step in self)
 
-    @property
+    @cached_property
+    def teacher_changes(self) -> tuple[Step, ...]:
+        """The steps that give a client a new teacher."""
+        return tuple(step for step in self if step.changes_teacher)
+
+    @cached_property
+    def trains_on_student(self) -> bool:
+        """Whether a step that trains gets the student."""
+        return any(step.trains and step.uses_student for step in self)
+
+    @cached_property
     def sends_students(self) -> bool:
         """Whether a client loads the student."""
         return any(step.uses_student for step in self)
 
-    @property
+    @cached_property
     def statistics_share(self) -> float:
         """The fraction of their DP budget that a generator's statistics keep if the steps run."""
         return min((step.statistics_share for step in self), default=1.0)
 
-    @property
+    @cached_property
     def budget_share(self) -> float:
         """The fraction of the schedule's DP budget that each noisy step spends, in 1 / σ²."""
         available = 1 - self.statistics_share if self.statistics_share < 1 else 1
@@ -428,7 +450,20 @@ class Schedule:
 
     def named(self, names: Collection[str]) -> Schedule:
         """Return the steps that have one of these names."""
-        return Schedule(tuple(step for step in self if step.name in names))
+        return self._derive(set(names), (step for step in self if step.name in names))
+
+    def between(self, before: Sequence[Step], after: Sequence[Step]) -> Schedule:
+        """Return these steps, with others ``before`` and ``after`` them."""
+        return self._derive((before, after), chain(before, self, after))
+
+    def _derive(self, key: object, steps: Iterator[Step]) -> Schedule:
+        """Collect ``steps``, unless an earlier call had an equal ``key``."""
+        for earlier_key, schedule in self._derived:  # Steps cannot be hashed.
+            if earlier_key == key:
+                return schedule
+        schedule = Schedule(tuple(steps))
+        self._derived.append((key, schedule))
+        return schedule
 
     def describe(self) -> Iterator[Notice]:
         """Say how often each release can be asked for, and what it reveals."""

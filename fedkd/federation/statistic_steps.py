@@ -59,7 +59,6 @@ def full_schedule(
         statistic_step(statistic, uses_dp=uses_dp)
         for statistic in policy.served_statistics.values()
     ]
-    steps = [*(step for step in statistics if not step.uses_student), *algorithm]
-    if evaluates_student:
-        steps += [LOCAL_EVALUATION, *(step for step in statistics if step.uses_student)]
-    return Schedule(tuple(steps))
+    before = [step for step in statistics if not step.uses_student]
+    evaluation = [LOCAL_EVALUATION, *(step for step in statistics if step.uses_student)]
+    return algorithm.between(before, evaluation if evaluates_student else [])

@@ -198,8 +198,8 @@ def _first_sum(folder: RunDirectory) -> Path | None:
 
 def _first_statistic(folder: RunDirectory) -> Path | None:
     """Return the directory of an unmasked statistic whose clients this sum must keep."""
-    sums = (path for path, summary in unmasked_sums(folder).items() if not summary.get("noisy"))
-    return min((s for s in sums if not s.name.startswith(("transfer-", "test-"))), default=None)
+    sums = (path for path, summary in unmasked_sums(folder) if not summary.get("noisy"))
+    return next((s for s in sums if not s.name.startswith(("transfer-", "test-"))), None)
 
 
 def _remember_sizes(folder: RunDirectory, sizes: Mapping[str, int]) -> dict[str, int]:

@@ -12,6 +12,7 @@ import io
 import json
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import IO, Any, NotRequired, TypedDict
 
@@ -211,6 +212,11 @@ def _read_table(buffer: memoryview) -> TableRows:
         codes = np.frombuffer(buffer, "<i4", num_rows, offset)
         strings.append(Coded(np.array(values, object), codes))
         offset += codes.nbytes
-    schema = DataSchema.model_validate(header["data_schema"]) if "data_schema" in header else None
+    schema = _parse_schema(json.dumps(header["data_schema"])) if "data_schema" in header else None
     rows = TableRows(columns, categorical, numbers, tuple(strings), schema)
     return rows.with_hashes(np.frombuffer(buffer, "S32", num_rows, offset))
+
+
+@lru_cache(maxsize=8)  # A client loads its table in every step, and all clients share the schema.
+def _parse_schema(text: str) -> DataSchema:
+    return DataSchema.model_validate(json.loads(text))

@@ -34,9 +34,10 @@ SEEDED_NOISE = (
 def describe_entry(entry: Mapping[str, Any], reveals: str = "") -> str:
     """Describe a ledger entry's content, or what its step ``reveals``, and its privacy cost."""
     uses_dp = entry["unit"] is not None
-    subject = _describe_content(str(entry["kind"]), entry["arrays"], uses_dp=uses_dp)
     if reveals:
         subject = f"masked: {reveals}" if "masked" in entry["arrays"] else reveals
+    else:
+        subject = _describe_content(str(entry["kind"]), entry["arrays"], uses_dp=uses_dp)
     if "refused" in entry["metric_names"]:  # Earlier versions declined co-distillation this way.
         return f"refusal to send {subject}"
     if entry["row_range"] is None:

@@ -158,7 +158,7 @@ def release_entry(client: str, request: str, release: Release, size: int) -> Led
         name: {"shape": list(array.shape), "dtype": array.dtype.name}
         for name, array in release.arrays.items()
     }
-    entry = metrics_entry(client, request, release.kind, [], b"")
+    entry = _exact_entry(client, request, release.kind, [], b"")
     return _with_description(
         {**entry, **release.privacy_cost.to_dict(), "processing": release.mechanism}
         | {"arrays": arrays, "set": release.transfer_id, "row_range": list(release.row_range)}
@@ -180,22 +180,26 @@ def metrics_entry(
         names: Names of the reply's fields.
         content: The serialized reply.
     """
-    return _with_description(
-        {
-            "client": client,
-            "request": request,
-            "kind": kind,
-            "arrays": {},
-            "metric_names": names,
-            "set": None,
-            "row_range": None,
-            "payload_bytes": 0,
-            "wire_bytes": len(content),
-            "sha256": hashlib.sha256(content).hexdigest(),
-            "processing": "exact",
-            **PrivacyCost().to_dict(),
-        }
-    )
+    return _with_description(_exact_entry(client, request, kind, names, content))
+
+
+def _exact_entry(
+    client: str, request: str, kind: str, names: list[str], content: bytes
+) -> dict[str, Any]:
+    return {
+        "client": client,
+        "request": request,
+        "kind": kind,
+        "arrays": {},
+        "metric_names": names,
+        "set": None,
+        "row_range": None,
+        "payload_bytes": 0,
+        "wire_bytes": len(content),
+        "sha256": hashlib.sha256(content).hexdigest(),
+        "processing": "exact",
+        **PrivacyCost().to_dict(),
+    }
 
 
 def training_entry(client: str, origin: str, cost: PrivacyCost) -> LedgerEntry:

@@ -10,6 +10,7 @@ import base64
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -68,7 +69,7 @@ class Template:
         if self.pool:
             write_dataset(public_dir / POOL_FILE, Texts(self.pool))
 
-    @property
+    @cached_property
     def id(self) -> str:
         """The fingerprint that requests for statistics cite, as there is no transfer set yet."""
         schema = self.schema.to_dict() if self.schema else self.inputs.schema

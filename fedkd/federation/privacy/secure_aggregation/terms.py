@@ -201,6 +201,9 @@ def signed_keys(context: str, client: str, keys: Mapping[str, str]) -> bytes:
     return json.dumps(["fedkd secure aggregation", *values]).encode()
 
 
+NO_HISTORY = fingerprint([])  # of a step on the private samples that inherits no state
+
+
 def extend_history(previous: str, digest: str) -> str:
     """Hash all that the server has had a teacher learn.
 
