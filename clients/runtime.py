@@ -91,7 +91,7 @@ def serve_step(
     site = site_type(client, step, total)
     check_field("transfer_id", fields["transfer_id"], site.queries_id)
     session = _open_session(site, fields) if step.release and not step.has_outputs else None
-    if fields["inputs"] != site.digest:
+    if fields["inputs"] != site.common_digest:
         raise ReleaseError("This client received other $key for the step.", key="inputs")
     site.check_ready()
     site.pin()

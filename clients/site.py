@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import secrets
 import traceback
 from collections.abc import Callable
-from dataclasses import dataclass
+from contextlib import ExitStack
+from dataclasses import dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -30,11 +32,11 @@ from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.releases.statistic import PrivateData
 from fedkd.federation.releases.steps import ClippedSums, Predictions, Sums
 from fedkd.federation.run_directory import MODEL_DIR
-from fedkd.federation.schedule import Step
+from fedkd.federation.schedule import Input, Step
 from fedkd.generators.query_weights import QueryWeights, query_weights
 from fedkd.models import parse_teacher
 from fedkd.models.base import ModelConfig, TrainableModel
-from fedkd.models.determinism import flush_denormals, single_thread
+from fedkd.models.determinism import flush_denormals, fork_rng, single_thread
 from fedkd.models.training.divergence import check_divergence
 from fedkd.pipeline.client_model import ClientModel
 from fedkd.pipeline.local_data import LocalData
@@ -67,6 +69,7 @@ class LocalSite:
     client: Client
     step: Step
     total_samples: int = 0
+    _scope: ExitStack = field(default_factory=ExitStack, init=False, repr=False, compare=False)
 
     @property
     def facts(self) -> Facts:
@@ -116,6 +119,7 @@ class LocalSite:
             self.seed(f"model in {self.step.name}"),
             self.client.public_inputs("transfer") if self.facts.num_queries else (),
             self.cache_dir,
+            self._scope,
         )
 
     @property
@@ -172,6 +176,18 @@ class LocalSite:
     def digest(self) -> str:
         """The hash of all that the server chose. Without an input, this raises ``ReleaseError``."""
         hash_of = partial(input_hash, self.client)
+        return self.step.digest(hash_of, self.queries_id, self.total_samples)
+
+    @property
+    def common_digest(self) -> str:
+        """The digest that a request cites. It omits the inputs that differ between the clients."""
+        digest = self.digest  # It raises unless all inputs have arrived.
+        if not self.step.has_per_client_inputs:
+            return digest
+
+        def hash_of(slot: Input) -> str:
+            return "" if slot.per_client else input_hash(self.client, slot)
+
         return self.step.digest(hash_of, self.queries_id, self.total_samples)
 
     @property
@@ -277,8 +293,12 @@ class LocalSite:
     @single_thread()
     def _compute(self) -> Float64Array:
         release = self.step.release
+        # The server knows the run's seed, so it could subtract any noise that a step draws from it.
+        is_deployed = self.client.config.deployed
+        seed = secrets.randbits(63) if is_deployed else self.seed(f"PyTorch in {self.step.name}")
         try:
-            arrays = self._bind_inputs()(self)
+            with fork_rng(seed), self._scope:
+                arrays = self._bind_inputs()(self)
             if isinstance(release, Sums):
                 return self._bounded(flatten_arrays(arrays, release.shapes), release)
             if self.step.has_outputs:  # The gate checks them against their declaration.

@@ -125,24 +125,49 @@ def send_value(
         title: Progress label.
         first_fields: Further fields of the first request.
     """
-    active = [request.client for request in requests]
+    values = {request.client: data for request in requests}
+    return send_values(dispatcher, requests, values, title, first_fields)
+
+
+def send_values(
+    dispatcher: RequestDispatcher,
+    requests: Sequence[Request],
+    values: Mapping[str, bytes],
+    title: str,
+    first_fields: Fields,
+) -> list[str]:
+    """Like :func:`send_value`, but each client gets its own bytes, of any length.
+
+    Args:
+        dispatcher: Sends the requests.
+        requests: One request per client; each chunk is added to it.
+        values: The value of each client, by name.
+        title: Progress label.
+        first_fields: Further fields of the first request.
+    """
     size = chunk_bytes(len(requests))
+    streams = {data: iter_chunks(data, size) for data in values.values()}  # Equal values share one.
 
     def accept(request: Request, content: RecordDict) -> None:
-        sent = min(int(request.fields["start"]) + size, len(data))
+        sent = min(int(request.fields["start"]) + size, len(values[request.client]))
         check_field("bytes", parse_metrics(content).get("bytes"), sent)
 
-    for fields in iter_chunks(data, size):
-        start = fields["start"]
-        if not start:
-            fields.update(first_fields)
-        chunks = [
-            replace(r, request_id=f"{r.request_id}/{start}", fields=r.fields | fields)
-            for r in requests
-            if r.client in active
+    failed: set[str] = set()
+    for start in range(0, max(map(len, streams), default=0), size):
+        chunks = {data: next(stream) for data, stream in streams.items() if start < len(data)}
+        extra = {} if start else first_fields
+        pending = [
+            replace(
+                request,
+                request_id=f"{request.request_id}/{start}",
+                fields={**request.fields, **chunks[values[request.client]], **extra},
+            )
+            for request in requests
+            if request.client not in failed and values[request.client] in chunks
         ]
-        active = dispatcher.send(chunks, accept, title)
-    return active
+        received = dispatcher.send(pending, accept, title)
+        failed |= {request.client for request in pending}.difference(received)
+    return sorted(values.keys() - failed)
 
 
 def collect_chunks(

@@ -183,9 +183,16 @@ class GridFederation:
         breaks_sum = error.code == "secagg_members_missing" and exhausted >= set(error.value)
         return breaks_sum or len(self._sampled - exhausted) < self.quorum
 
-    def send(self, name: str, index: int, value: Mapping[str, Any] | RoundStudent) -> None:
+    def send(
+        self,
+        name: str,
+        index: int,
+        value: Mapping[str, Any] | RoundStudent,
+        *,
+        to: str | None = None,
+    ) -> None:
         """Check and store an input."""
-        self._outbox.store(name, index, value)
+        self._outbox.store(name, index, value, to)
 
     def sum(
         self,
@@ -211,6 +218,7 @@ class GridFederation:
         sizes = self._select_members(step, among)
         total_samples = sum(sizes.values()) if step.weighted else 0
         digest = self._outbox.digest(step, total_samples)
+        self._outbox.check_sent(step, sizes)
         fields: dict[str, Scalar] = {"step": name, "inputs": digest}
         if step.weighted:
             fields["total_samples"] = total_samples
@@ -352,7 +360,7 @@ class GridFederation:
             lessons = (lesson for lesson in signed if lesson.round <= step.round)
             digests = map(self._outbox.digest, lessons)
             return asked.probabilities(step.release, reduce(extend_history, digests, ""))
-        self._outbox.digest(step)  # It raises if an input is missing.
+        self._outbox.check_sent(step, clients)
         for slot in step.inputs.values():
             clients = self._outbox.deliver(slot.name, slot.round, clients, {})
         if isinstance(step.release, Outputs):
@@ -428,6 +436,9 @@ class GridFederation:
                 clients = self._additive(context, step).collect(ready, fields, terms)
                 if not self._is_secure or step.release is None:  # Else budget may be spent.
                     require_quorum(step.name, len(clients), context.quorum)
+                if step.release is None and step.keeps_state and step.required:
+                    # A client that misses it could never sign the history of a later secure sum.
+                    self._outbox.eligible(dict.fromkeys(clients, 0))
         except (PolicyError, QuorumError, ReleaseError) as error:
             if step.required:
                 raise

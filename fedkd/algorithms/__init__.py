@@ -20,7 +20,9 @@ from fedkd.federation.statistic_steps import full_schedule
 from fedkd.federation.teachers import Students
 
 if TYPE_CHECKING:
-    from fedkd.pipeline.client_model import Batch, ClientModel
+    from fedkd.models.prediction_head import nearest_prototype
+    from fedkd.pipeline.batches import Batch, InputBatch
+    from fedkd.pipeline.client_model import ClientModel
 
 __all__ = [
     "Algorithm",
@@ -30,6 +32,7 @@ __all__ = [
     "Facts",
     "Federation",
     "Input",
+    "InputBatch",
     "Predictions",
     "ReceivedStudent",
     "Record",
@@ -38,7 +41,14 @@ __all__ = [
     "Students",
     "Sums",
     "Total",
+    "nearest_prototype",
 ]
+_NEEDS_TORCH = {
+    "Batch": "fedkd.pipeline.batches",
+    "ClientModel": "fedkd.pipeline.client_model",
+    "InputBatch": "fedkd.pipeline.batches",
+    "nearest_prototype": "fedkd.models.prediction_head",
+}
 
 ALGORITHMS = Registry(
     "fedkd.algorithms",
@@ -49,16 +59,18 @@ ALGORITHMS = Registry(
         "consensus": "fedkd.algorithms.consensus:ConsensusRounds",
         "document-queries": "fedkd.algorithms.topic_documents:DocumentQueries",
         "word-queries": "fedkd.algorithms.topic_words:WordQueries",
+        "fd": "fedkd.algorithms.fd:FD",
+        "fedproto": "fedkd.algorithms.fedproto:FedProto",
         "one-shot": "fedkd.algorithms.one_shot:OneShot",
     },
 )
 
 
 def __getattr__(name: str) -> object:
-    """Import ``Batch`` and ``ClientModel`` on demand, since they need PyTorch."""
-    if name not in __all__:
+    """Import the names that need PyTorch on demand."""
+    if name not in _NEEDS_TORCH:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module("fedkd.pipeline.client_model"), name)
+    return getattr(import_module(_NEEDS_TORCH[name]), name)
 
 
 def job_schedule(config: ClientConfig) -> Schedule:

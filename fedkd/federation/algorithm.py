@@ -285,16 +285,25 @@ class Federation(Protocol):
     def lacks_budget(self, error: QuorumError) -> bool:
         """Return whether exhausted privacy budgets caused an error, so that no retry can help."""
 
-    def send(self, name: str, index: int, value: Mapping[str, Any] | RoundStudent) -> None:
+    def send(
+        self,
+        name: str,
+        index: int,
+        value: Mapping[str, Any] | RoundStudent,
+        *,
+        to: str | None = None,
+    ) -> None:
         """Set the input of round ``index``. A client gets it before the first step that reads it.
 
         Args:
             name: The name of an ``Input`` in the schedule.
             index: Its round.
             value: Arrays by name, with the declared shapes, or a student.
+            to: The client that gets this value, if the input is declared ``per_client``.
 
         Raises:
-            ReleaseError: If the input is not scheduled, has other shapes or had another value.
+            ReleaseError: If the input is not scheduled, has other shapes or had another value,
+                or if ``to`` does not match its declaration.
         """
 
     def sum(

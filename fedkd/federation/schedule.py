@@ -77,6 +77,8 @@ class Input:
         dtype: The precision in which the arrays are sent, or "uint8" for bytes.
         at_most: Whether ``shapes`` are upper bounds, since the sizes are not known at approval.
         check: Takes the arrays as they arrive, and raises ``ReleaseError`` to refuse them.
+        per_client: Whether each client gets its own value, from ``send(..., to=client)``. This
+            rules out secure aggregation.
     """
 
     name: str
@@ -86,6 +88,7 @@ class Input:
     dtype: Literal["float16", "float32", "float64", "uint8"] = "float64"
     at_most: bool = False
     check: Callable[[Values], None] | None = None
+    per_client: bool = False
 
     @property
     def num_bytes(self) -> int:
@@ -224,6 +227,11 @@ class Step:
         """Whether the student is among its inputs."""
         return any(slot.is_student for slot in self.inputs.values())
 
+    @property
+    def has_per_client_inputs(self) -> bool:
+        """Whether the server may give each client other values."""
+        return any(slot.per_client for slot in self.inputs.values())
+
     def digest(self, hash_of: Callable[[Input], str], queries_id: str, total_samples: int) -> str:
         """Hash all that the server chose for this step. The clients of a secure sum sign it.
 
@@ -273,6 +281,7 @@ class Admission:
         check_accepts(self.policy, *self.needed_entries(step), deployed=self.deployed)
         if is_statistic:
             check_statistics(self.policy, deployed=self.deployed)
+        self.check_inputs(step)
         if step.individual and self.secure:
             message = f"$key hides each client's own reply, which {subject} needs."
             hint = "Turn it off, or use an algorithm that only needs sums."
@@ -294,8 +303,19 @@ class Admission:
             )
         if not is_supported:
             message = f"$key is $value, which cannot take {subject}."
-            hint = "Use a teacher that fedkd trains."
+            hint = "Use a teacher that fedkd trains, with a hidden layer if it shares embeddings."
             raise PolicyError(message, key="teacher.model", value=self.teacher.model, hint=hint)
+
+    def check_inputs(self, step: Step) -> None:
+        """Raise ``PolicyError`` for per-client inputs in a job with secure aggregation.
+
+        The server could steer all clients but one to known outputs, and read that one's from a sum
+        (Pasquini et al., 2022). Through the state, this holds for a step without a release too.
+        """
+        if self.secure and step.has_per_client_inputs:
+            message = f"$key cannot hide a client that gets its own inputs, as in {step.name!r}."
+            hint = "Turn it off, or use an algorithm that sends all clients the same inputs."
+            raise PolicyError(message, key="privacy.secure_aggregation", value=True, hint=hint)
 
     def needed_entries(self, step: Step) -> tuple[str, ...]:
         """Return the entries of the ``allow`` list that decide on a step."""
@@ -437,10 +457,18 @@ class Schedule:
 
     def admitted(self, admission: Admission) -> Schedule:
         """Return the steps that a client takes."""
-        return self.named({n for n, step in self.kinds.items() if admission.refusal(step) is None})
+        steps = self.kinds | self._with_per_client_inputs
+        return self.named({n for n, step in steps.items() if admission.refusal(step) is None})
+
+    @cached_property
+    def _with_per_client_inputs(self) -> dict[str, Step]:
+        """One such step of each name. The first round of that name may have no inputs at all."""
+        return {step.name: step for step in self if step.has_per_client_inputs}
 
     def check_required(self, admission: Admission) -> None:
         """Raise ``PolicyError`` if a client declines a required step, or every step."""
+        for step in self._with_per_client_inputs.values():  # No client could take an optional one.
+            admission.check_inputs(step)
         # Steps that share the statistics' budget can all be declined, and leave it to them.
         takes_none = not self.admitted(admission) and self.statistics_share == 1
         for step in self.kinds.values():

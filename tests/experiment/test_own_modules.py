@@ -455,7 +455,7 @@ def test_fedproto_averages_and_aligns_the_clients_mean_embeddings():
     source = {
         name: {"train": data, "test": (X + len(data[1]) / 1e4, Y)} for name, data in sites.items()
     }
-    scenario = {"data.source": source, "plugins": [ROOT / "examples" / "fedproto.py"]}
+    scenario = {"data.source": source}
     teacher = {"model": HeadFirst, "learning_rate": 0.05}
     gaps = []
     for weight in (0, 5):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 from copy import deepcopy
-from pathlib import Path
 
 import numpy as np
 import pandas as pd
@@ -32,9 +31,8 @@ from tests.flower.apps import (
     App,
     accuracy,
 )
+from tests.runtime.toy import write_my_fd
 from tests.system.anchored import held_out_losses
-
-FD = Path(__file__).resolve().parents[2] / "examples" / "fd.py"
 
 
 def failed_clients(result):
@@ -171,11 +169,15 @@ def test_topics(tmp_path):
 
 
 def test_plugin_algorithm_runs_with_secure_aggregation(tmp_path):
-    scenario = COMMON | {"data.schema": SCHEMA, "teacher": "mlp", "plugins": [FD]}
+    scenario = COMMON | {
+        "data.schema": SCHEMA,
+        "teacher": "mlp",
+        "plugins": [write_my_fd(tmp_path / "one")],
+    }
     del scenario["clients.evaluate_student"]
-    scenario |= {"algorithm": {"name": "fd", "rounds": 2}, "privacy.secure_aggregation": True}
+    scenario |= {"algorithm": {"name": "my-fd", "rounds": 2}, "privacy.secure_aggregation": True}
     app = App(tmp_path, scenario, policy=ONE_ROUND | {"allow": ["class_means", "exact_statistics"]})
-    app.change(0, scenario=scenario | {"plugins": [shutil.copy(FD, tmp_path)]})
+    app.change(0, scenario=scenario | {"plugins": [write_my_fd(tmp_path / "other")]})
     assert np.diag(app.run().arrays["class_means"]).min() > 0.7
     assert app.request("query.secagg_unmask")
 

@@ -9,12 +9,11 @@ import pytest
 import torch
 
 import fedkd
-from fedkd._utils.registry import load_plugins
 from fedkd.algorithms import ALGORITHMS, Batch, Facts
 from fedkd.errors import ReleaseError
 from fedkd.federation.algorithm import Part, Total
 from tests.errors import codes, raises
-from tests.runtime.toy import EXAMPLES, toy
+from tests.runtime.toy import toy
 
 
 @pytest.fixture
@@ -100,7 +99,6 @@ class ConstantModel:
 
 @pytest.mark.parametrize("second_round", ["replies", "is not asked", "reply is lost"])
 def test_fd_teaches_a_client_the_mean_of_the_others(tmp_path_factory, second_round):
-    load_plugins([str(EXAMPLES / "fd.py")])
     algorithm = ALGORITHMS.parse({"name": "fd", "rounds": 3}, "algorithm")
     models = {name: ConstantModel([p, 1 - p]) for name, p in {"a": 0.9, "b": 0.6, "c": 0.2}.items()}
     sites = {

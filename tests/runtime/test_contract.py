@@ -10,6 +10,7 @@ import pytest
 
 from fedkd.algorithms import ALGORITHMS, ClippedSums
 from fedkd.app.engines import ray_cluster
+from fedkd.app.scenario.load import parse_scenario
 from fedkd.errors import ArgumentError
 from fedkd.federation.schedule import Schedule
 from fedkd.testing import check_algorithm
@@ -25,6 +26,12 @@ TWO_ROUNDS = {"rounds": {"count": 2}}
 PLAIN_MEAN = ONE_METHOD | {"aggregation": {"prior_correction": "none", "instance_weights": "none"}}
 HIDDEN = {"model": "bow", "hidden_size": 16, "epochs": 2}
 LELP = {"name": "lelp", "objective": "decoupled", "splitter": "pca", "num_subclasses": 2}
+
+
+def without_student(name, out):
+    return parse_scenario({"name": name} | toy(out, name, rounds=2, epochs=1))
+
+
 # Each scenario, and the checks that apply to it besides "ledger" and "resumed"
 BUILT_IN = [
     (partial(small, public=True, **PLAIN_MEAN), {"masked"}),
@@ -34,6 +41,8 @@ BUILT_IN = [
     (partial(small, privacy={"epsilon": 8}, **ONE_METHOD, **TWO_ROUNDS), {"bound"}),
     (partial(small_topics, **TWO_ROUNDS), set()),
     (small_word_queries, {"masked"}),
+    (partial(without_student, "fd"), {"masked"}),
+    (partial(without_student, "fedproto"), {"masked"}),
 ]
 
 

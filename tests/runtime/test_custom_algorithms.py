@@ -14,7 +14,7 @@ from fedkd._utils.files import read_arrays
 from fedkd.algorithms import Algorithm, ClippedSums, Facts, Input, Predictions, Step, Sums
 from fedkd.errors import ModelError, PolicyError, QuorumError, ReleaseError, ScenarioError
 from tests.errors import codes, events, raises, run_cli
-from tests.runtime.toy import EXAMPLES, ONE, gaussian_epsilon, toy
+from tests.runtime.toy import EXAMPLES, ONE, gaussian_epsilon, toy, write_my_fd
 
 SECURE = {"privacy.secure_aggregation": True}
 STEP = Step("add", 1, print, Sums(ONE, max_norm=1), reveals="a sum")
@@ -228,7 +228,8 @@ def test_tutorial_runs_and_shows_the_shipped_examples(tmp_path, monkeypatch):
     for language, title, text in fence.findall(page):
         if title:
             Path(title).write_text(text, encoding="utf-8")
-            assert language == "toml" or (EXAMPLES / title).read_text("utf-8").endswith(text)
+            shipped = write_my_fd(tmp_path / "copy") if title == "my_fd.py" else EXAMPLES / title
+            assert language == "toml" or shipped.read_text("utf-8").endswith(text)
         elif language == "python":
             exec(text, {})
         for line in () if language else text.splitlines():

@@ -47,7 +47,7 @@ from tests.deploy.students import download
 from tests.errors import assert_refused, events, raises
 from tests.patients import patients
 from tests.runtime.requests import FINAL_STUDENT, SEND, StepRequest
-from tests.runtime.toy import EXAMPLES, toy
+from tests.runtime.toy import toy, write_my_fd
 
 SCENARIO = """
 name = "toy"
@@ -404,14 +404,14 @@ def test_job_sends_its_student_and_has_the_clients_evaluate_the_final_one(root, 
 def test_installed_fd_runs_on_loopback_with_masks_as_in_a_simulation(tmp_path, monkeypatch):
     package = tmp_path / "site/fd-1.0.dist-info"
     package.mkdir(parents=True)
-    (package / "entry_points.txt").write_text("[fedkd.algorithms]\nfd = fd:FD\n")
+    (package / "entry_points.txt").write_text("[fedkd.algorithms]\nmy-fd = my_fd:FD\n")
     (package / "METADATA").write_text("Metadata-Version: 2.1\nName: fd\nVersion: 1.0\n")
-    shutil.copy(EXAMPLES / "fd.py", package.parent)
+    write_my_fd(package.parent)
     monkeypatch.syspath_prepend(package.parent)
     monkeypatch.setenv("PYTHONPATH", str(package.parent), prepend=os.pathsep)
     file = tmp_path / "fd.toml"
     file.write_text(
-        f"name = 'fd'\nclients.count = 3\n{SECURE}\nalgorithm = {{ name = 'fd', rounds = 2 }}\n"
+        f"name = 'fd'\nclients.count = 3\n{SECURE}\nalgorithm = {{ name = 'my-fd', rounds = 2 }}\n"
         "data = { source = 'generated:moods', max_samples = 300 }"
     )
     report = run_demo(tmp_path / "demo", file, print, allow_without_dp=True)

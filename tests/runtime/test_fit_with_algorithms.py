@@ -31,7 +31,7 @@ def fit(folder, data, algorithm, overrides=None, **arguments):
     inputs, labels = DATA[data]
     sites = [(inputs[start::2], labels[start::2]) for start in (0, 1)]
     overrides = {
-        "plugins": [str(EXAMPLES / f"{algorithm['name']}.py")],
+        "plugins": [str(EXAMPLES / "sharpen.py")],
         "algorithm": {"epochs": 30} | algorithm,
         "run.output_dir": str(folder),
         **(overrides or {}),
@@ -45,6 +45,7 @@ def fit(folder, data, algorithm, overrides=None, **arguments):
         *((data, {"name": "fd"}, None) for data in ("table", "ordinal", "continuous", "texts")),
         ("table", {"name": "fd"}, network),
         ("table", {"name": "fedproto", "dim": 128}, None),
+        ("table", {"name": "fedproto"}, network),
         ("tensors", {"name": "fedproto", "dim": 16}, network),
     ],
 )

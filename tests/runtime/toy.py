@@ -24,7 +24,7 @@ def toy(out: Path, name: str = "add", **settings: Any) -> dict[str, Any]:
     return {
         "plugins": [
             __file__,
-            *(str(EXAMPLES / f"{n}.py") for n in ("fd", "class_shares", "sharpen")),
+            *(str(EXAMPLES / f"{n}.py") for n in ("class_shares", "sharpen")),
         ],
         "data": {"source": "generated:clusters", "max_samples": 80},
         "clients": {"count": 4},
@@ -37,6 +37,14 @@ def with_student(out: Path, name: str = "sharpen", **settings: Any) -> dict[str,
     """Return ``toy`` for an algorithm that has a student."""
     changes = {"method": "cross-entropy", "data.transfer.max_samples": 200, "run.baselines": False}
     return toy(out, name, **settings) | changes
+
+
+def write_my_fd(folder: Path) -> Path:
+    """Write a plugin that is the built-in FD under the name "my-fd", and return its file."""
+    source = (EXAMPLES.parent / "fedkd/algorithms/fd.py").read_text("utf-8")
+    folder.mkdir(exist_ok=True)
+    (folder / "my_fd.py").write_text(source.replace('"fd"', '"my-fd"'), "utf-8")
+    return folder / "my_fd.py"
 
 
 def gaussian_epsilon(noises, delta=1e-5):

@@ -4,7 +4,8 @@ Each client keeps its own model, and shares only its mean prediction for each cl
 other clients' predictions is its teacher in the next round. See docs/algorithms.md.
 """
 
-from typing import Literal
+from collections.abc import Iterator, Mapping
+from typing import Any, Literal
 
 import numpy as np
 import torch
@@ -24,7 +25,7 @@ class FD(Algorithm):
     epochs: int = Field(5, ge=1, le=100, description="Local epochs per round.")
     weight: float = Field(1.0, ge=0, description="Weight γ of the distillation loss.")
 
-    def schedule(self, facts: Facts):
+    def schedule(self, facts: Facts) -> Iterator[Step]:
         """In each round, a client gets the last total, trains, and releases its class means."""
         shapes = {"means": (facts.num_classes, facts.num_classes)}
         total_shapes = {**shapes, "is_included": (facts.num_clients,)}
@@ -41,7 +42,7 @@ class FD(Algorithm):
                 trains=True,
             )
 
-    def train(self, site: Site, total):
+    def train(self, site: Site, total: Mapping[str, Any]) -> dict[str, Any]:
         """Client step: learn from the labels and from the other clients' means."""
         own_file = site.state_dir / "means.npy"
         # The total lacks this client's means if it missed the last round, or its reply was lost.
@@ -50,7 +51,7 @@ class FD(Algorithm):
         # A row sums to the number of other clients with that class. Without any, it stays zero.
         teacher = torch.tensor(others / others.sum(axis=1, keepdims=True).clip(min=1))
 
-        def distillation_loss(batch: Batch):
+        def distillation_loss(batch: Batch) -> torch.Tensor:
             targets = teacher.to(batch.logits)[batch.labels]
             return self.weight * functional.cross_entropy(batch.logits, targets)
 
@@ -62,11 +63,11 @@ class FD(Algorithm):
         np.save(own_file, means)
         return {"means": means}
 
-    def run(self, federation: Federation):
+    def run(self, federation: Federation) -> dict[str, Any]:
         """Server: add the clients' means, and send the total back."""
         num_classes = federation.facts.num_classes
         total = np.zeros((num_classes, num_classes))
-        is_included = np.zeros(len(federation.clients))
+        is_included = np.zeros(len(federation.clients), bool)
         for index in range(1, self.rounds + 1):
             federation.send("total", index, {"means": total, "is_included": is_included})
             summed = federation.sum("class_means", index)
