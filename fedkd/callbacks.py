@@ -15,7 +15,11 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class RoundMetrics:
-    """The outcome of one round. It follows from the clients' releases, and costs no privacy budget.
+    """The outcome of one round. Watching it asks nothing of the clients.
+
+    Only a simulation has the three accuracies. It computes them from the raw test data, outside the
+    protocol, so they are exact and no ε covers them. Each is None if the round has no such model,
+    or if ``run.eval_every`` skips it.
 
     Attributes:
         round: Number of the round. Round 0 is the student that anchored rounds start from.
@@ -25,6 +29,11 @@ class RoundMetrics:
         kept: Whether this round's student replaces the one kept so far.
         note: A short explanation for people, whose wording may change.
         seed: Seed of the run.
+        name: In a simulation of classifiers, the row of the results that the round belongs to.
+        student_accuracy: The accuracy of the round's student on all test data.
+        client_own_accuracy: The mean accuracy of the models that the algorithm has left at the
+            clients so far, each on its client's test data.
+        client_all_accuracy: Their mean accuracy on the test data of all clients.
 
     Example:
         >>> print(RoundMetrics(2, 5, 0.41237, kept=True, note="best so far"))
@@ -37,9 +46,21 @@ class RoundMetrics:
     kept: bool = True
     note: str = ""
     seed: int = 0
+    name: str = ""
+    student_accuracy: float | None = None
+    client_own_accuracy: float | None = None
+    client_all_accuracy: float | None = None
 
     def __str__(self) -> str:
         position = f"{self.round}/{self.max_rounds}" if self.max_rounds else self.round
+        scores = {
+            "student": self.student_accuracy,
+            "clients own": self.client_own_accuracy,
+            "all": self.client_all_accuracy,
+        }
+        known = [f"{title} {value:.3f}" for title, value in scores.items() if value is not None]
+        if self.val_loss is None and known:
+            return f"round {position}  accuracy: {', '.join(known)}  {self.note}".rstrip()
         if self.val_loss is None:
             return f"round {position}  no validation loss ({self.note or 'clients send none'})"
         return f"round {position}  validation loss {self.val_loss:.4f}  {self.note}".rstrip()
@@ -50,6 +71,7 @@ class Callback:
 
     They are called in your process, one at a time. On Ray, seeds overlap and each has its own
     thread. A resumed or reused seed reports its earlier rounds again, so every curve is complete.
+    The rows of a scenario run one after another, and ``metrics.name`` tells them apart.
     If a method raises an exception, it is shown on standard error and the run continues.
 
     Example:

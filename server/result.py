@@ -8,7 +8,7 @@ from pathlib import Path
 
 from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_json_or_none, slugify
-from fedkd.app.report.results import SeedResult
+from fedkd.app.report.results import SeedResult, read_result
 from fedkd.app.report.seed_warnings import revise_choices, warning_code
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
@@ -33,7 +33,7 @@ def write_result(result: SeedResult, context: AnyContext) -> None:
     split = BudgetSplit.read(folder.budget_split)
     if context.is_deployed and not folder.origin.is_file():
         _warn_of_missing_clients(folder, context.clients)
-    warnings = [*result.warnings, *folder.warnings()]
+    warnings = [*result.warnings, *_warnings_of_other_experiments(result), *folder.warnings()]
     planned = revise_choices(context.plan.choices, warnings)
     choices = [*planned, *([split.describe()] if split.reason else [])]
     replace(
@@ -59,6 +59,19 @@ def write_result(result: SeedResult, context: AnyContext) -> None:
         warnings=[*manifest.warnings, *warnings],
         warning_codes={**manifest.warning_codes, **{w: warning_code(w) for w in warnings}},
     ).write()
+
+
+def _warnings_of_other_experiments(result: SeedResult) -> list[Notice]:
+    """Return the further warnings of the scenario's other experiments, each naming its rows."""
+    folder = result.folder
+    known = {*folder.read_manifest().warnings, *folder.warnings(), *result.warnings}
+    warnings = []
+    for other in map(read_result, folder.other_experiments()):
+        names = other.row_names
+        for text in (text for text in other.warnings if text not in known):
+            prefix = "" if any(name in text for name in names) else f"{', '.join(names)}: "
+            warnings.append(Notice(prefix + text, other.warning_codes.get(text, "")))
+    return list(dict.fromkeys(warnings))
 
 
 def _warn_of_missing_clients(folder: RunDirectory, clients: tuple[str, ...]) -> None:

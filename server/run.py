@@ -8,6 +8,7 @@ from flwr.serverapp import Grid
 
 from fedkd._utils.files import write_text
 from fedkd.federation.plan import Plan, TopicPlan
+from fedkd.federation.progress import observer_of
 from fedkd.federation.run_directory import RunDirectory
 
 from .result import link_main_student, write_result
@@ -37,6 +38,7 @@ def run_seed(grid: Grid, plan: Plan | TopicPlan, seed: int, folder: RunDirectory
         from .topics import TopicServer  # noqa: PLC0415
 
         result = TopicServer(context).run()
+    observer_of(folder).on_run_end()
     write_result(result, context)
     if plan.has_student:
         link_main_student(folder, next(iter(result.methods)))

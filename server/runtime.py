@@ -27,6 +27,7 @@ from fedkd.federation.algorithm import Algorithm, Member, Part, Total, common_st
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.privacy.secure_aggregation.sizes import size_settings
 from fedkd.federation.privacy.secure_aggregation.terms import NO_HISTORY, extend_history
+from fedkd.federation.progress import observer_of
 from fedkd.federation.protocol.client_config import Facts
 from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.releases.base import ArrayRelease, Arrays
@@ -100,6 +101,7 @@ class GridFederation:
             for step in self._schedule
             if step.trains or isinstance(step.release, ClippedSums)
         }
+        observer_of(context.folder).on_schedule(list(self._schedule))
         self._outbox = Outbox(context, self._schedule, generator)
         self._students = students
         self._topic_students = topic_students
@@ -210,7 +212,7 @@ class GridFederation:
             raise ReleaseError(
                 "The step $value takes inputs, not $key.", key="parameters", value=name
             )
-        step = self._schedule.step(name, index)
+        step = self._begin_step(name, index, among)
         if step.on_teacher:
             return self._ask_teachers(step, among)
         if step.has_outputs:
@@ -239,7 +241,7 @@ class GridFederation:
         check: Callable[[Mapping[str, float]], None] | None = None,
     ) -> Mapping[str, Values]:
         """Take an individual step, and return each client's arrays."""
-        step = self._schedule.step(name, index)
+        step = self._begin_step(name, index, among)
         if not step.individual:
             message = "To be gathered, the step $value must be declared with `$key=True`."
             raise ReleaseError(message, key="individual", value=name)
@@ -262,6 +264,12 @@ class GridFederation:
             self.folder.warn(event)
         elif not self.folder.origin.is_file():  # `fedkd redistill` has no rounds.
             self._context.progress.end_round(event)
+
+    def _begin_step(self, name: str, index: int, among: Collection[str] | None) -> Step:
+        """Return a scheduled step, and tell the run's observer that it is about to be taken."""
+        step = self._schedule.step(name, index)
+        observer_of(self.folder).on_step_begin(step, self.clients if among is None else among)
+        return step
 
     def _select_members(self, step: Step, among: Collection[str] | None) -> dict[str, int]:
         """Return the sizes of the members that are asked for an additive step, and accept it.

@@ -26,7 +26,7 @@ from fedkd.federation.protocol.messages import Metrics
 from fedkd.federation.protocol.release import Release, RowRange
 from fedkd.federation.releases.predictions import Bias, Probabilities
 from fedkd.federation.releases.replies import SCORES
-from fedkd.federation.run_directory import ROUNDS_DIR
+from fedkd.federation.run_directory import PERSONALIZED_LINK, ROUNDS_DIR
 from fedkd.metrics.additive import scores_from_sums
 from fedkd.metrics.scores import compute_scores
 from fedkd.models import Classifier, classifier, parse_teacher
@@ -51,7 +51,6 @@ from .pretrained import (
     teacher_context,
 )
 from .retraining import (
-    PERSONALIZED_LINK,
     get_personalized_round,
     load_with_extended_vocab,
     must_change_teacher,

@@ -26,6 +26,7 @@ from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.secure_aggregation.terms import extend_history
 from fedkd.federation.protocol.client_config import LABELED_FILE
 from fedkd.federation.rounds import DEFAULT_PHASE_EPOCHS, RoundsConfig
+from fedkd.federation.run_directory import PERSONALIZED_LINK
 from fedkd.models import Classifier, TrainableModel, classifier, parse_model
 from fedkd.models.bow.model import BowClassifier
 from fedkd.models.determinism import single_thread
@@ -38,7 +39,6 @@ from ..gate import charge_training
 
 HISTORY_FILE = "history.json"
 PERSONALIZED_FILE = "personal.json"
-PERSONALIZED_LINK = "personal"  # Symlink in the client's directory.
 PRETRAINED_DIR = "pretrained"
 
 

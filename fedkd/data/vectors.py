@@ -15,15 +15,19 @@ from fedkd._utils.seeds import make_rng
 from fedkd.data.readers.tables import ColumnNames, RawTable, Table, to_python_values
 from fedkd.data.types import to_inputs
 from fedkd.data.types.array import Arrays
+from fedkd.data.types.base import Inputs
 from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError
 
 CLASS_NAMES = {
     **dict.fromkeys(("digits", "clusters", "round-clusters"), ("even", "odd")),
+    "digit-images": tuple("0123456789"),
     "ratings": ("1", "2", "3", "4", "5"),
 }
 DATASET_NAMES = tuple(CLASS_NAMES)
-GENERATED_TABLES = tuple(f"generated:{name}" for name in DATASET_NAMES)
+GENERATED_INPUT_TYPES = {
+    f"generated:{name}": "image" if name == "digit-images" else "table" for name in DATASET_NAMES
+}
 NUM_CLUSTERS = 20
 NUM_FEATURES = 20
 DIGIT_SPLITS = {"train": 800, "test": 600, "transfer": 397}
@@ -37,6 +41,7 @@ def generate_vectors(name: str, columns: ColumnNames, seed: int) -> dict[str, Ta
     """Generate train, test and transfer splits, with fine-grained labels in the domain column.
 
     - ``digits``: scikit-learn's 1,797 handwritten digits (64 pixels in [0, 1]), split at random.
+    - ``digit-images``: The same digits as 8 × 8 images, with all ten classes.
     - ``clusters``: 20 randomly rotated Gaussian clusters in 20 dimensions, with noise 0.48. Centers
       are drawn from N(0, 1), scaled by 0.75^j along axis j, and rescaled to a mean norm of 3.2.
     - ``round-clusters``: The isotropic variant, with mean norm 4.4 and noise 1.
@@ -48,8 +53,9 @@ def generate_vectors(name: str, columns: ColumnNames, seed: int) -> dict[str, Ta
     columns.check_generated(f"generated:{name}")
     rng = make_rng(seed, "vectors", 0, name)
     names = CLASS_NAMES[name]
-    sizes = DIGIT_SPLITS if name == "digits" else CLUSTER_SPLITS
-    if name == "digits":
+    has_digits = name in ("digits", "digit-images")
+    sizes = DIGIT_SPLITS if has_digits else CLUSTER_SPLITS
+    if has_digits:
         from sklearn.datasets import load_digits  # noqa: PLC0415  # slow import
 
         pixels, digits = load_digits(return_X_y=True)
@@ -69,7 +75,7 @@ def generate_vectors(name: str, columns: ColumnNames, seed: int) -> dict[str, Ta
         split_subclasses = subclasses[part].tolist()
         tables[split] = Table(
             origin=f"generated:{name} {split}",
-            inputs=TableRows.from_python(rows[part], name),
+            inputs=_as_inputs(rows[part], name),
             label=tuple(names[subclass % len(names)] for subclass in split_subclasses),
             domain=tuple(map(str, split_subclasses)),
             row_numbers=tuple(range(1, size + 1)),
@@ -77,6 +83,15 @@ def generate_vectors(name: str, columns: ColumnNames, seed: int) -> dict[str, Ta
         )
         start += size
     return tables
+
+
+def _as_inputs(rows: Float64Array, name: str) -> Inputs:
+    """Wrap a generated dataset's features, shape (num_samples, num_features)."""
+    if name != "digit-images":
+        return TableRows.from_python(rows, name)
+    from fedkd.data.types.image import Images  # noqa: PLC0415  # imports Pillow
+
+    return Images.from_python(np.rint(255 * rows).astype(np.uint8).reshape(-1, 8, 8), name)
 
 
 def find_npz_splits(path: Path) -> dict[str, tuple[str, str]]:

@@ -3,18 +3,55 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Collection, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import asdict, replace
 from pathlib import Path
 
+from fedkd._utils.arrays import FloatArray
 from fedkd._utils.progress import log_stage
 from fedkd.callbacks import Callback, RoundMetrics
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.schedule import Step
+
+
+class RoundObserver:
+    """Follows a run from outside. Nothing returns from it to the server or the algorithm.
+
+    This class only shows the rounds that an algorithm reports, and passes them to a callback. A
+    simulation's scorer also handles the other events.
+    """
+
+    def __init__(self, callback: Callback) -> None:
+        self.callback = callback
+
+    def on_schedule(self, steps: Collection[Step]) -> None:
+        """Handle the algorithm's steps, before it takes any."""
+
+    def on_step_begin(self, step: Step, clients: Collection[str]) -> None:
+        """Handle a step before these clients are asked, or before a resumed run replays it."""
+
+    def on_student(self, name: str, test_probs: FloatArray, index: int | None = None) -> None:
+        """Handle a new student.
+
+        Args:
+            name: The key of its method.
+            test_probs: Its predictions for the test set, shape (num_samples, num_classes).
+            index: Its round, or None for the current one.
+        """
+
+    def on_round_end(self, metrics: RoundMetrics, seconds: float) -> None:
+        """Handle a round that the algorithm has reported."""
+        log_stage(str(metrics), seconds)
+        self.callback.on_round_end(metrics)
+
+    def on_run_end(self) -> None:
+        """Handle the end of the algorithm, before its result is written."""
+
 
 # Flower's run config, the only way into a ServerApp, cannot hold objects.
-_WATCHER: ContextVar[tuple[Path, Callback] | None] = ContextVar("watcher", default=None)
+_OBSERVER: ContextVar[tuple[Path, RoundObserver] | None] = ContextVar("observer", default=None)
 
 
 def read_rounds(folder: RunDirectory) -> list[RoundMetrics]:
@@ -29,13 +66,26 @@ def read_rounds(folder: RunDirectory) -> list[RoundMetrics]:
 
 
 @contextmanager
-def watch_rounds(folder: RunDirectory, callback: Callback) -> Iterator[None]:
-    """Pass the rounds of this directory's run, but not of any run nested in it, to a callback."""
-    token = _WATCHER.set((folder.root.resolve(), callback))
+def observe(folder: RunDirectory, observer: RoundObserver) -> Iterator[None]:
+    """Let an observer follow this directory's run, but not any run that is nested in it."""
+    token = _OBSERVER.set((folder.root.resolve(), observer))
     try:
         yield
     finally:
-        _WATCHER.reset(token)
+        _OBSERVER.reset(token)
+
+
+def watch_rounds(folder: RunDirectory, callback: Callback) -> AbstractContextManager[None]:
+    """Pass the reported rounds of this directory's run to a callback."""
+    return observe(folder, RoundObserver(callback))
+
+
+def observer_of(folder: RunDirectory) -> RoundObserver:
+    """Return the observer of a run. By default, it only prints the rounds."""
+    current = _OBSERVER.get()
+    if current is not None and current[0] == folder.root.resolve():
+        return current[1]
+    return RoundObserver(Callback())
 
 
 class RoundReporter:
@@ -51,11 +101,8 @@ class RoundReporter:
         self._started = time.perf_counter()
 
     def end_round(self, metrics: RoundMetrics) -> None:
-        """Write a round to the event log, print it, call any callback, and time the next round."""
+        """Write a round to the event log, pass it to the observer, and time the next round."""
         metrics = replace(metrics, seed=self._seed)
         self._folder.log("events", {"event": "round", "metrics": asdict(metrics)})
-        log_stage(str(metrics), time.perf_counter() - self._started)
-        watched, callback = _WATCHER.get() or (None, Callback())
-        if watched == self._folder.root.resolve():
-            callback.on_round_end(metrics)
+        observer_of(self._folder).on_round_end(metrics, time.perf_counter() - self._started)
         self._started = time.perf_counter()

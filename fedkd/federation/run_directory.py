@@ -36,6 +36,7 @@ ROUNDS_DIR = "rounds"
 FOLDS_DIR = "folds"
 EXPERIMENTS_DIR = "experiments"
 MODEL_DIR = "model"  # a client's own model, after the last step that used it
+PERSONALIZED_LINK = "personal"  # the best teacher of a client that has trained several
 _FOLD = rf"/{FOLDS_DIR}/fold-\d+"
 _EXPERIMENT = rf"/{EXPERIMENTS_DIR}/[^/]+/(fold-)?\d+"
 _RUN_PATH = re.compile(rf"(.*/)[^/]+/[0-9a-f]{{12,16}}/\d+({_FOLD})?({_EXPERIMENT})?")
@@ -280,6 +281,11 @@ class RunDirectory:
     def arrays(self) -> Path:
         """File with the arrays that a custom algorithm returned."""
         return self.root / "arrays.npz"
+
+    @property
+    def client_scores(self) -> Path:
+        """File with the test scores of any models that the algorithm left at simulated clients."""
+        return self.root / "client_scores.json"
 
     @property
     def done(self) -> bool:

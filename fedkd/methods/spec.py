@@ -24,6 +24,7 @@ class MethodSpec(ExtensibleConfig):
 
 
 _BASELINE_NAMES = re.compile(
+    "clients/.*|client-models|"
     "teachers?[/-].*|student-(transfer|server)-labels|centralized(-teacher)?|ensemble"
     "|server-model|generator-classifier|local-only|(dp-)?fedavg|fedprox|statistics-alone"
 )

@@ -21,6 +21,7 @@ from fedkd.data.samples import Samples
 from fedkd.data.types import to_inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import Notice, rescope_error_key
+from fedkd.federation.progress import observer_of
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.base import Method
@@ -170,7 +171,10 @@ class StudentTrainer:
                 for name, record in records:  # unless an interrupted run has logged them
                     self.folder.log(name, record)
                 self.folder.end_stage(f"distill {method.key}", seconds)
-        return {m.key: read_test_probabilities(self.folder, m.key) for m in methods}
+        students = {m.key: read_test_probabilities(self.folder, m.key) for m in methods}
+        for key, probs in students.items():
+            observer_of(self.folder).on_student(key, probs)
+        return students
 
     def refit(  # noqa: PLR0917
         self,
@@ -203,8 +207,9 @@ class StudentTrainer:
                 reads=[view.folder],
             )
             list(run_tasks([task]))
-        logits = read_arrays(folder.round_dir / ROUND_OUTPUTS_FILE)["transfer"]
-        return RoundStudent(folder.student(method.key), logits.astype(np.float64))
+        outputs = read_arrays(folder.round_dir / ROUND_OUTPUTS_FILE)
+        observer_of(folder).on_student(method.key, outputs["test"].astype(np.float64), index)
+        return RoundStudent(folder.student(method.key), outputs["transfer"].astype(np.float64))
 
     def distill(
         self, method: Method, predictions: TeacherPredictions, space: LabelSpace

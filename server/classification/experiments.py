@@ -6,7 +6,6 @@ import os
 from dataclasses import replace
 
 from fedkd.app.report.results import SeedResult, read_result
-from fedkd.errors import Notice
 from fedkd.federation.plan import Plan
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods import parse_methods
@@ -15,7 +14,7 @@ from fedkd.methods import parse_methods
 def link_students(folder: RunDirectory) -> dict[str, SeedResult]:
     """Link the other experiments' students into ``folder``; return each one's result by its key."""
     results = map(read_result, folder.other_experiments())
-    by_key = {key: result for result in results for key in result.hashes["student"]}
+    by_key = {key: result for result in results for key in result.hashes.get("student", ())}
     for key, result in by_key.items():
         link = folder.student(key)
         if not link.exists():
@@ -31,16 +30,10 @@ def add_rows(result: SeedResult, others: dict[str, SeedResult], plan: Plan) -> S
     methods = dict(result.methods)
     hashes = dict(result.hashes["student"])
     calibration = dict(result.calibration)
-    known = {*result.folder.read_manifest().warnings, *result.folder.warnings(), *result.warnings}
-    warnings = list(result.warnings)
     for key, other in others.items():
         methods[key] = {**other.methods[key], **methods.get(key, {})}
         hashes[key] = other.hashes["student"][key]
         calibration[key] = other.calibration[key]
-        names = list(other.hashes["student"])
-        for text in (text for text in other.warnings if text not in known):
-            prefix = "" if any(name in text for name in names) else f"{', '.join(names)}: "
-            warnings.append(Notice(prefix + text, other.warning_codes.get(text, "")))
     keys = [method.key for method in parse_methods(plan.listed_methods)]
     return replace(
         result,
@@ -48,5 +41,4 @@ def add_rows(result: SeedResult, others: dict[str, SeedResult], plan: Plan) -> S
         hashes={**result.hashes, "student": {key: hashes[key] for key in keys}},
         calibration=calibration,
         unread_steps=plan.unread_steps,
-        warnings=list(dict.fromkeys(warnings)),
     )

@@ -10,7 +10,7 @@ from fedkd.federation.progress import RoundReporter, read_rounds, watch_rounds
 from fedkd.federation.run_directory import RunDirectory
 from tests.callbacks import History
 from tests.errors import raises
-from tests.system.anchored import held_out_losses, kept_round, skewed
+from tests.system.anchored import held_out_losses, kept_round, round_accuracies, skewed
 from tests.system.small import run
 
 pytestmark = pytest.mark.usefixtures("blank_charts")
@@ -47,6 +47,7 @@ def test_interrupted_resumed_and_reused_runs_report_each_round_once(tmp_path, ca
     fedkd.run(scenario, QUICK, callbacks=[reused])
     assert resumed.steps() == reused.steps() == ["begin", 0, 1, 2, "end"]
     assert resumed.losses() == reused.losses() == held_out_losses(folder)
+    assert [m.student_accuracy for m in resumed.rounds] == pytest.approx(round_accuracies(folder))
     assert max(m.round for m in resumed.rounds if m.kept) == kept_round(folder)
 
 

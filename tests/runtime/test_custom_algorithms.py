@@ -202,7 +202,8 @@ def test_scores_are_those_of_the_saved_models(fd_run):
     hits = [model.predict(texts) == labels for model in fd_run.client_models.values()]
     own = [row[truth["client"] == index].mean() for index, row in enumerate(hits)]
     expected = {"own_accuracy": np.mean(own), "accuracy": np.mean(hits), "epsilon": np.inf}
-    assert dict(fd_run.metrics.loc["fd"]) == pytest.approx(expected)
+    assert dict(fd_run.metrics.loc["clients/fd"]) == pytest.approx(expected)
+    assert np.isnan(fd_run.metrics["accuracy"]["fd"]), "it has no student"
     assert np.mean(hits) > np.bincount(truth["test"]).max() / len(labels)
     assert "own_accuracy" in str(fd_run) and "own_accuracy" in fd_run._repr_html_()
     for command in ("report", "show", "list", "ledger"):

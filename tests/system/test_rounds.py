@@ -12,7 +12,10 @@ from flwr.app import Context, Message
 from clients.app import app
 from clients.classification.retraining import train_on_soft_labels
 from fedkd._utils.files import read_json
+from fedkd.app.report.history import read_history
 from fedkd.app.report.page import write_report
+from fedkd.app.report.results import read_result
+from fedkd.app.report.sections.rounds import rounds_section
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.data.server_data import ServerDataset
 from fedkd.data.types.storage import load_dataset
@@ -25,6 +28,7 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import classifier
 from fedkd.models.training.trainer import predict_proba
 from tests.errors import events, raises
+from tests.experiment.scores import accuracies, left_models
 from tests.system.rounds_loop import ReferenceClient, fedmd
 from tests.system.small import PowerCutError, power_cut, run, same_result, small
 
@@ -86,6 +90,21 @@ def test_personalized_model_outperforms_local_only_model(three_rounds):
 def test_report_includes_gain_per_client(three_rounds):
     page = write_report(three_rounds.root.parent).read_text(encoding="utf-8")
     assert 'download="gains.csv"' in page and 'id="degraded-clients"' not in page
+
+
+def test_report_has_the_exact_scores_of_the_saved_teachers(three_rounds):
+    first, last = (
+        accuracies(three_rounds, left_models(three_rounds, name))
+        for name in ("teacher", "personal")
+    )
+    result = read_result(three_rounds)
+    reported = [client["local_only"]["accuracy"] for client in result.clients.values()]
+    assert reported != pytest.approx(first[:, 0], abs=1e-3), "the clients' own scores have noise"
+    section = "".join(rounds_section([result]).split())
+    for before, after in zip(first[:, 0], last[:, 0], strict=True):
+        assert f"<td>{before:.3f}</td><td>{after:.3f}</td>" in section.replace("<wbr>", "")
+    curve = [(m.client_own_accuracy, m.client_all_accuracy) for m in read_history(three_rounds)]
+    np.testing.assert_allclose(curve[::2], [first.mean(axis=0), last.mean(axis=0)])
 
 
 def test_codistillation_replies_contain_only_sample_count(three_rounds):
@@ -207,7 +226,9 @@ def test_prediction_noise_epsilon_composes_over_rounds(tmp_path):
     assert costs.pop("work") == pytest.approx(once), "an unchanged teacher repeats its release"
     assert list(costs.values()) == pytest.approx([both] * 3)
     page = write_report(scenario.folder()).read_text(encoding="utf-8")
-    assert 'download="rounds.csv"' in page and 'download="gains.csv"' not in page
+    assert 'download="rounds.csv"' in page and 'download="gains.csv"' in page
+    folder.client_scores.unlink()  # Those gains are the simulator's. The clients reported none.
+    assert 'download="gains.csv"' not in write_report(scenario.folder()).read_text(encoding="utf-8")
 
 
 @pytest.mark.slow

@@ -20,6 +20,7 @@ from fedkd._utils.files import read_arrays, write_arrays, write_json
 from fedkd._utils.progress import Progress, disable_progress
 from fedkd._utils.seeds import derive_seed
 from fedkd.app.experiment.prepare import experiment_folders, write_federation, write_scenario
+from fedkd.app.experiment.scorer import score_rounds
 from fedkd.app.report.results import SeedResult, read_result
 from fedkd.app.report.summary import MEAN_BASELINE
 from fedkd.app.scenario.config import Scenario
@@ -29,6 +30,7 @@ from fedkd.app.tasks.classification.prepare import prepare
 from fedkd.app.tasks.classification.scoring import Scorer
 from fedkd.app.tasks.classification.sites import compare_sites, predictions_file
 from fedkd.calibration.decisions import DecisionRule
+from fedkd.callbacks import Callback
 from fedkd.data.clients_config import NATURAL_PARTITIONS
 from fedkd.data.federation import split_federation
 from fedkd.errors import FedkdError, Notice
@@ -65,7 +67,8 @@ def run_folds(scenario: Scenario, seed: int, simulate: Simulate) -> list[SeedRes
                         write_scenario(directory, tested if directory == folder else experiment)
                         prepared = prepare(experiment, fold_seed, directory, split)
                         write_federation(experiment, fold_seed, prepared, directory)
-                    simulate(directory, fold_seed)
+                    with score_rounds(experiment, directory, fold_seed, Callback()):
+                        simulate(directory, fold_seed)
                 if tested.run.has_baselines and not has_baselines(tested, folder):
                     add_baselines(tested, fold_seed, folder)
         except FedkdError as error:
@@ -109,7 +112,7 @@ def score_out_of_fold(
     scorer = Scorer(result, arrays)
     # Rows without predictions, such as a mean over the clients' models, keep this average.
     methods = _average([fold.methods for fold in folds])
-    baselines = _average([fold.baselines for fold in folds])
+    baselines = _average([fold.other_models for fold in folds])
     rows = methods | baselines
     probs = {key: scorer.probs(key) for key in rows if f"probs/{key}" in arrays}
     for key, scores in scorer.score_with_errors(probs).items():

@@ -85,8 +85,14 @@ def experiment_folders(
     """Pair each experiment with its run directory. The first has ``folder``, that of the seed."""
     pairs: list[tuple[AnyScenario, RunDirectory]] = [(scenario.experiments[0], folder)]
     for other in scenario.experiments[1:]:
-        pairs.append((other, folder.experiment(parse_methods(other.method)[0].key)))
+        pairs.append((other, folder.experiment(row_names(other)[0])))
     return pairs
+
+
+def row_names(experiment: AnyScenario) -> list[str]:
+    """Return the rows of a classification experiment: its students, or else its algorithm."""
+    keys = [method.key for method in parse_methods(experiment.method)]
+    return keys or [experiment.plan.algorithm.name]
 
 
 def _prepare_experiment(scenario: AnyScenario, seed: int, folder: RunDirectory) -> None:

@@ -17,15 +17,20 @@ from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_arrays, read_json, read_json_or_none
 from fedkd.app.experiment.integrity import report_corruption
 from fedkd.app.experiment.job_export import SETTINGS_FILE, export_job
+from fedkd.app.report.comparison import (
+    build_table,
+    compares_algorithms,
+)
+from fedkd.app.report.history import history_frame, load_history
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import check_positive_class, read_result
 from fedkd.app.report.sections.leakage import describe_leakage, describe_scope
-from fedkd.app.report.seed_warnings import merge_warnings, with_codes
+from fedkd.app.report.seed_warnings import merge_warnings, warning_code, with_codes
 from fedkd.app.report.sites import sites_frame, summarize_sites
 from fedkd.app.report.sites_text import describe_folds, site_findings, site_headline, site_warnings
 from fedkd.app.scenario.settings import read_scenario_values
 from fedkd.app.tasks.task_type import TaskType, task_from_results, task_from_student
-from fedkd.errors import ModelError, Notice, closest
+from fedkd.errors import ArgumentError, ModelError, Notice, closest
 from fedkd.federation.run_directory import RunDirectory, completed_seeds, started_seeds
 from fedkd.models.serialization import check_model_format
 from fedkd.models.student import Student
@@ -116,6 +121,41 @@ class RunResults:
         return results
 
     @property
+    def table(self) -> pd.DataFrame:
+        """A DataFrame that compares the algorithms and main baselines, averaged over the seeds.
+
+        ``student_accuracy`` is that of the shared model on all test data. ``client_own_accuracy``
+        and ``client_all_accuracy`` average the models that a row leaves at the clients, on each
+        one's own and on all test data. NaN means that there is no such model. The other columns are
+        ``rounds``, the ``upload`` and ``download`` of all clients in bytes, and ``epsilon``.
+        """
+        import pandas as pd  # noqa: PLC0415  # slow to import
+
+        rows = {row.name: row.means() for row in build_table(list(map(read_result, self.seeds)))}
+        return self._labeled(pd.DataFrame.from_dict(rows, orient="index").rename_axis("name"))
+
+    @property
+    def history(self) -> pd.DataFrame:
+        """A DataFrame with one row per ``name`` in the table, ``seed`` and ``round``.
+
+        It has the table's three accuracies, ``val_loss`` and ``kept``, as in ``RoundMetrics``.
+        """
+        return history_frame(load_history(self.seeds))
+
+    def experiment(self, name: str) -> RunResults:
+        """Return the first seed's run behind a row, with its ``client_models`` and ``arrays``.
+
+        Raises:
+            ArgumentError: If no algorithm's row in ``table`` has this ``name``.
+        """
+        result = read_result(self.seeds[0])
+        if name not in result.row_names:
+            hint = f"Use one of {', '.join(result.row_names)}."
+            raise ArgumentError("No row has the $key $value.", key="name", value=name, hint=hint)
+        folder = result.experiment(name).folder
+        return RunResults(folder.root.parent, (folder,), self.report)
+
+    @property
     def seed_metrics(self) -> pd.DataFrame:
         """A DataFrame with one row per (model, seed) and one column per metric.
 
@@ -138,7 +178,11 @@ class RunResults:
 
     @property
     def metrics(self) -> pd.DataFrame:
-        """A DataFrame with one row per method, teacher and baseline, averaged over the seeds."""
+        """A DataFrame with all metrics of every model, averaged over the seeds.
+
+        A row with the name of a method or an algorithm is always its student. The models that it
+        left at the clients are the row "clients/NAME". To compare algorithms, use ``table``.
+        """
         return self.seed_metrics.groupby("model", sort=False).mean()
 
     @property
@@ -184,7 +228,8 @@ class RunResults:
     def __str__(self) -> str:
         results = [read_result(seed) for seed in self.seeds]
         sites = summarize_sites([r.sites for r in results], results[0].class_names)
-        lines = [self.metrics.T.to_string(float_format="{:.3f}".format, na_rep=""), ""]
+        shown = self.table if compares_algorithms(results) else self.metrics.T
+        lines = [shown.to_string(float_format="{:.3f}".format, na_rep=""), ""]
         if sites:
             gains = self.sites.filter(regex="metric|student_gain|note")
             lines += [gains.to_string(float_format="{:+.4f}".format), "", *site_headline(sites)]
@@ -197,12 +242,13 @@ class RunResults:
 
     def _repr_html_(self) -> str:
         results = [read_result(seed) for seed in self.seeds]
+        shown = self.table if compares_algorithms(results) else self.metrics
         is_below_cwd = self.report.is_relative_to(Path.cwd())
         return render_template(
             "notebook.html",
             opening=task_from_results(self.folder).render_opening(results),
             privacy=[*describe_leakage(results), *filter(None, [describe_scope(results)])],
-            metrics=self.metrics.to_html(float_format="{:.3f}".format, na_rep="", max_rows=40),
+            metrics=shown.to_html(float_format="{:.3f}".format, na_rep="", max_rows=40),
             warnings=self.warnings,
             reused_seeds=list(self.reused_seeds),
             report=self.report.relative_to(Path.cwd()) if is_below_cwd else self.report,
@@ -259,7 +305,9 @@ def run_warnings(seeds: Sequence[RunDirectory]) -> tuple[str, ...]:
         repeated = shortened if seed.input_warnings() else ()
         texts = [text for text in result.get("warnings", ()) if text not in repeated]
         stored = with_codes(texts, result.get("warning_codes", {}))
-        by_seed[seed.root.name] = [*seed.input_warnings(), *seed.warnings(), *stored]
+        others = (text for other in seed.other_experiments() for text in other.input_warnings())
+        failures = [text for text in others if warning_code(text) == "failed_request"]
+        by_seed[seed.root.name] = [*seed.input_warnings(), *failures, *seed.warnings(), *stored]
     inputs = merge_warnings(by_seed)
     inputs += check_positive_class(result["positive"] for result in results if "positive" in result)
     if any(stamp["code"] != code_hash() for s in seeds for stamp in read_stamps(s.root, ".")):

@@ -24,14 +24,17 @@ from fedkd.app.engines.tasks import coordinate
 from fedkd.app.experiment.cross_validation import run_folds, score_out_of_fold, write_selections
 from fedkd.app.experiment.prepare import experiment_folders, prepare_run
 from fedkd.app.experiment.results import RunResults
+from fedkd.app.experiment.scorer import score_rounds
+from fedkd.app.report.history import read_history
 from fedkd.app.report.results import read_result
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.settings import read_scenario_values
 from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.app.tasks.task_type import TaskType, check_execution, check_resumable, get_task
 from fedkd.callbacks import Callback, CallbackList
-from fedkd.federation.progress import read_rounds, watch_rounds
 from fedkd.federation.run_directory import RunDirectory, lock_run_directory
+
+_NO_CALLBACK = Callback()
 
 
 def run_scenario(
@@ -73,7 +76,7 @@ def run_scenario(
         for seed in sorted(set(reused) - set(pending)):
             log(f"seed {seed}: already complete")
         for seed in reused:
-            _replay(RunDirectory(scenario.folder(seed)), seed, callback)
+            _replay(scenario, seed, callback)
         if pending:
             map_seeds = coordinate if scenario.run.backend == "ray" else starmap
             with open_engine(scenario, on_message, client_app) as grid_for:
@@ -125,11 +128,13 @@ def pending_seeds(scenario: AnyScenario) -> list[int]:
     ]
 
 
-def _replay(folder: RunDirectory, seed: int, callback: Callback) -> None:
+def _replay(scenario: AnyScenario, seed: int, callback: Callback) -> None:
     """Report a completed seed as if it were running."""
     callback.on_train_begin(seed)
-    for metrics in read_rounds(folder):
-        callback.on_round_end(metrics)
+    first, *others = experiment_folders(scenario, RunDirectory(scenario.folder(seed)))
+    for _, folder in (*others, first):
+        for metrics in read_history(folder):
+            callback.on_round_end(metrics)
     callback.on_train_end(seed)
 
 
@@ -166,23 +171,49 @@ def _train_students(
         return
     seeds_overlap = scenario.run.backend == "ray" and len(scenario.seeds) > 1
     callback.on_train_begin(seed)
-    with watch_rounds(folder, callback), label_stages(f"seed {seed}" if seeds_overlap else ""):
-        run_seed(scenario, seed, grid_for)
+    with label_stages(f"seed {seed}" if seeds_overlap else ""):
+        run_seed(scenario, seed, grid_for, callback)
     callback.on_train_end(seed)
 
 
-def run_seed(scenario: AnyScenario, seed: int, grid_factory: GridFactory) -> RunDirectory:
-    """Run the Flower ServerApp for one seed in this thread, reaching clients through a ``Grid``."""
+def run_seed(
+    scenario: AnyScenario, seed: int, grid_factory: GridFactory, callback: Callback = _NO_CALLBACK
+) -> RunDirectory:
+    """Run the Flower ServerApp for each experiment of one seed, in this thread.
+
+    Args:
+        scenario: The scenario to simulate.
+        seed: Seed of the run.
+        grid_factory: Returns the ``Grid`` through which an experiment reaches its clients.
+        callback: Receives the rounds.
+    """
     folder = prepare_run(scenario, seed)
-    run_other_experiments(scenario, seed, grid_factory)
-    _simulate(grid_factory, folder, seed)
+    run_other_experiments(scenario, seed, grid_factory, callback)
+    with score_rounds(scenario.experiments[0], folder, seed, callback):
+        _simulate(grid_factory, folder, seed)
     return folder
 
 
-def run_other_experiments(scenario: AnyScenario, seed: int, grid_factory: GridFactory) -> None:
-    """Run all experiments of a prepared seed but the first, whose result will include theirs."""
-    for _, folder in experiment_folders(scenario, RunDirectory(scenario.folder(seed)))[1:]:
-        with label_stages(folder.root.parent.name):
+def run_other_experiments(
+    scenario: AnyScenario, seed: int, grid_factory: GridFactory, callback: Callback = _NO_CALLBACK
+) -> None:
+    """Run all experiments of a prepared seed but the first, whose result will include theirs.
+
+    Args:
+        scenario: The scenario to simulate.
+        seed: Seed of the run.
+        grid_factory: Returns the ``Grid`` through which an experiment reaches its clients.
+        callback: Receives the rounds, including those of completed experiments.
+    """
+    for experiment, folder in experiment_folders(scenario, RunDirectory(scenario.folder(seed)))[1:]:
+        if folder.done:
+            for metrics in read_history(folder):
+                callback.on_round_end(metrics)
+            continue
+        with (
+            label_stages(folder.root.parent.name),
+            score_rounds(experiment, folder, seed, callback),
+        ):
             _simulate(grid_factory, folder, seed)
 
 

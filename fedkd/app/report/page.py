@@ -16,12 +16,18 @@ from fedkd.app.report.charts.clients import (
     project_labels,
 )
 from fedkd.app.report.charts.methods import MAX_PANELS, predictions_to_plot
+from fedkd.app.report.comparison import (
+    build_table,
+    compares_algorithms,
+    table_to_dict,
+)
 from fedkd.app.report.export.model_cards import write_model_cards
 from fedkd.app.report.formatting import format_bytes, format_epsilon, format_number
 from fedkd.app.report.layout import describe_seeds, render_page, write_page
 from fedkd.app.report.metrics import MetricStats, ScoreGroup, ScoreRow, compare_rows, score_cell
 from fedkd.app.report.opening import opening_html
 from fedkd.app.report.results import SeedResult, load_labels, load_results, mean_bytes_sent
+from fedkd.app.report.sections.algorithms import algorithms_section
 from fedkd.app.report.sections.audit import audit_section
 from fedkd.app.report.sections.client_evaluation import client_evaluation_section
 from fedkd.app.report.sections.communication import draw_communication
@@ -67,7 +73,7 @@ def write_report(config_folder: Path) -> Path:
     """
     results = load_results(config_folder)
     summary = summarize(results)
-    write_summary(config_folder, summary)
+    write_summary(config_folder, summary, table=table_to_dict(build_table(results)))
     write_model_cards(results, summary)
     return write_page(config_folder, render_report(results, summary))
 
@@ -105,6 +111,7 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
     return render(
         "pages/classification.html",
         results,
+        algorithms=algorithms_section(results) if compares_algorithms(results) else "",
         gaps=[METRIC_SPECS[name] for name in GAP_METRICS],
         students=_distillation_gaps(summary),
         metrics=[_SPECS[name] for name in _client_metrics(summary)],

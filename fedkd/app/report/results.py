@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd._utils.files import read_json_or_none, read_jsonl, write_json
+from fedkd._utils.files import read_json, read_json_or_none, read_jsonl, write_json
 from fedkd._utils.format_version import FORMAT_VERSION
 from fedkd.app.scenario.settings import read_scenario_values
 from fedkd.data.types.storage import serialized_size
@@ -31,8 +31,12 @@ from fedkd.federation.run_directory import (
     completed_seeds,
 )
 from fedkd.metrics.checks import check_predictions
+from fedkd.metrics.client_accuracy import mean_over_clients
+from fedkd.metrics.sharpness import CONTROL_PREFIX
 from fedkd.metrics.sites import CountError
 from fedkd.transport.ground_cost import LabelSpace
+
+CLIENTS_PREFIX = "clients/"  # of the models that an algorithm left at the clients
 
 
 @dataclass(frozen=True)
@@ -119,6 +123,43 @@ class SeedResult:
     def _other_experiments(self) -> dict[str, SeedResult]:
         results = map(read_result, self.folder.other_experiments())
         return {name: result for result in results for name in result.methods}
+
+    @property
+    def has_student(self) -> bool:
+        """Whether the run trained a global student."""
+        return any(self.methods.values())
+
+    @cached_property
+    def row_names(self) -> list[str]:
+        """The names of all experiments' students, followed by the algorithms without one."""
+        names = dict.fromkeys([*self.methods, *self._other_experiments])
+        return [name for name in names if not name.startswith(CONTROL_PREFIX)]
+
+    @cached_property
+    def lists_several_algorithms(self) -> bool:
+        """Whether the scenario has more than one ``[[algorithm]]``."""
+        listed = read_scenario_values(self.folder.scenario).get("algorithm")
+        return isinstance(listed, list) and len(listed) > 1
+
+    @cached_property
+    def client_scores(self) -> Mapping[str, Mapping[str, Mapping[str, float]]]:
+        """The exact accuracies of the models that the algorithm left at simulated clients.
+
+        "final" maps each client to its ``own_accuracy`` and ``accuracy``. If the rounds trained
+        teachers further, "alone" has the same for the first teachers.
+        """
+        file = self.folder.client_scores
+        return read_json(file) if file.is_file() else {"final": {}, "alone": {}}
+
+    @property
+    def other_models(self) -> dict[str, Mapping[str, Any]]:
+        """The ``baselines``, and as "clients/NAME" the models that each row left at the clients."""
+        models = dict(self.baselines)
+        for name in self.row_names:
+            scores = self.experiment(name).client_scores["final"]
+            if scores:
+                models[CLIENTS_PREFIX + name] = client_models_row(scores)
+        return models
 
     @property
     def algorithm(self) -> str:
@@ -244,6 +285,13 @@ class Predictions:
 
     probs: Float64Array
     y_true: Int64Array
+
+
+def client_models_row(scores: Mapping[str, Mapping[str, float]]) -> dict[str, Any]:
+    """Convert each client's two accuracies to a row, whose "clients" are on their own test data."""
+    tested = {name: row["own_accuracy"] for name, row in scores.items() if "own_accuracy" in row}
+    clients = {name: {"accuracy": value} for name, value in tested.items()}
+    return {**mean_over_clients(scores), "clients": clients}
 
 
 def load_results(run: Path) -> tuple[SeedResult, ...]:

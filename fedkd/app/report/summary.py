@@ -15,6 +15,7 @@ from fedkd.app.report.epsilon import PrivacyCosts
 from fedkd.app.report.metrics import Metric, MetricStats, aggregate_seeds, compare_rows
 from fedkd.app.report.results import SeedResult
 from fedkd.app.report.sites import SiteSummary, summarize_sites
+from fedkd.data.server_config import GENERATOR_BASELINE, SERVER_MODEL
 from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR, PAIRED_BOOTSTRAP_ERROR
 from fedkd.metrics.intervals import Interval, PairedDifference
 from fedkd.metrics.scores import get_baseline_method
@@ -62,6 +63,15 @@ CENTRALIZED_BASELINE = "centralized"
 SITE_EFFECT_BASELINE = "centralized+site"
 CLIENT_MODELS = "client-models"
 MEAN_BASELINE = "predict-mean"
+LOCAL_BASELINE = "local-only"
+SHARED_BASELINES = (  # Like a student, each of them is one model for all clients.
+    GENERATOR_BASELINE,
+    SERVER_MODEL,
+    "dp-fedavg",
+    "fedavg",
+    "fedprox",
+    CENTRALIZED_BASELINE,
+)
 
 
 @dataclass(frozen=True)
@@ -209,7 +219,7 @@ def summarize_metrics(
         primary: Key of the metric that ranks the methods, unless the scenario lists its own.
     """
     methods = _group_by_name([_with_own_accuracy(result.methods) for result in results])
-    scored = [replace(result, baselines=_with_own_accuracy(result.baselines)) for result in results]
+    scored = [replace(r, baselines=_with_own_accuracy(r.other_models)) for r in results]
     baselines = _group_by_name(align_teachers(scored))
     baseline_metrics = _aggregate(methods.get(baseline) or [{}] * len(results), titles)
     requested = (name for name in results[0].table_metrics if name in titles)
@@ -284,9 +294,10 @@ def align_teachers(results: Sequence[SeedResult]) -> list[Mapping[str, Mapping[s
     return aligned
 
 
-def write_summary(config_folder: Path, summary: Summary) -> None:
-    """Write ``summary.json`` to the run directory."""
-    text = json.dumps(summary_to_dict(summary), indent=2, ensure_ascii=False, allow_nan=False)
+def write_summary(config_folder: Path, summary: Summary, **sections: object) -> None:
+    """Write ``summary.json`` to the run directory, with any further top-level ``sections``."""
+    content = summary_to_dict(summary) | sections
+    text = json.dumps(content, indent=2, ensure_ascii=False, allow_nan=False)
     write_text(config_folder / "summary.json", f"{text}\n")
 
 
@@ -304,8 +315,8 @@ def summary_to_dict(summary: Summary) -> dict[str, Any]:
         stats[group] = {}
         paired[group] = {}
         for row in rows:
-            clients = {client: _metrics_to_dict(m) for client, m in row.clients.items()}
-            stats[group][row.name] = _metrics_to_dict(row.metrics) | {"clients": clients}
+            clients = {client: metrics_to_dict(m) for client, m in row.clients.items()}
+            stats[group][row.name] = metrics_to_dict(row.metrics) | {"clients": clients}
             if row.name != summary.baseline:
                 paired[group][row.name] = {m: _difference_to_dict(d) for m, d in row.paired.items()}
     return {
@@ -357,7 +368,8 @@ def _mean_error(seeds: Sequence[Mapping[str, Any]], kind: str, metric: str) -> f
     return fmean(errors) if errors else None
 
 
-def _metrics_to_dict(metrics: Mapping[str, MetricStats]) -> dict[str, Any]:
+def metrics_to_dict(metrics: Mapping[str, MetricStats]) -> dict[str, Any]:
+    """Serialize each metric's mean, interval and values, or None if it was not measured."""
     content: dict[str, Any] = {}
     for name, stats in metrics.items():
         if stats.interval is None:

@@ -10,6 +10,11 @@ from statistics import fmean
 
 import numpy as np
 
+from fedkd.app.report.comparison import (
+    build_table,
+    compares_algorithms,
+    print_comparison,
+)
 from fedkd.app.report.formatting import (
     DASH,
     format_bytes,
@@ -19,7 +24,7 @@ from fedkd.app.report.formatting import (
     join_words,
 )
 from fedkd.app.report.metrics import aggregate_seeds, compare_to_baseline, max_bootstrap_error
-from fedkd.app.report.results import SeedResult, kept_round, load_results
+from fedkd.app.report.results import CLIENTS_PREFIX, SeedResult, kept_round, load_results
 from fedkd.app.report.sections.client_evaluation import federated_headline
 from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.app.report.sites_text import describe_folds, print_sites, site_headline
@@ -27,17 +32,18 @@ from fedkd.app.report.summary import (
     AGREEMENT_CAVEAT,
     CENTRALIZED_BASELINE,
     CLIENT_MODELS,
+    LOCAL_BASELINE,
     MAJORITY_BASELINE,
     MAX_TEACHERS,
     MEAN_BASELINE,
     OWN_ACCURACY,
+    SHARED_BASELINES,
     SITE_EFFECT_BASELINE,
     Summary,
     SummaryRow,
     summarize,
 )
 from fedkd.app.report.terminal.table import print_notes, print_table
-from fedkd.data.server_config import GENERATOR_BASELINE, SERVER_MODEL
 from fedkd.errors import Notice
 from fedkd.metrics.sharpness import CONTROL_PREFIX
 
@@ -45,16 +51,7 @@ _MAX_NAMES = 10
 _MAX_COMPARED = 2  # further methods in the headline
 ECE_WARNING_THRESHOLD = 0.1
 _RISK_METRICS = ("auroc", "brier", "predicted_observed", "calibration_slope")
-_REFERENCES = (
-    GENERATOR_BASELINE,
-    SERVER_MODEL,
-    "dp-fedavg",
-    "fedavg",
-    "fedprox",
-    CENTRALIZED_BASELINE,
-    SITE_EFFECT_BASELINE,
-    MEAN_BASELINE,
-)
+_REFERENCES = (*SHARED_BASELINES, SITE_EFFECT_BASELINE, MEAN_BASELINE)
 
 
 def headline(summary: Summary) -> tuple[str, ...]:
@@ -95,7 +92,9 @@ def _score_sentence(summary: Summary, student: SummaryRow) -> str:
             suffix = " without privacy" if is_private and math.isinf(row.epsilon) else ""
             others.append(f"{format_number(score, spec.decimals)} for {name}{suffix}")
     value = format_interval(student.metrics[metric].interval, spec.decimals)
-    text = f"The federated model has {_kind_of_score(summary)} {spec.noun} of {value}"
+    has_rivals = any(row.name.startswith(CLIENTS_PREFIX) for row in summary.baselines)
+    subject = f"The {student.name} student" if has_rivals else "The federated model"
+    text = f"{subject} has {_kind_of_score(summary)} {spec.noun} of {value}"
     if is_private:
         text += f" at ε = {format_epsilon(student.epsilon)}"
     if others:
@@ -124,10 +123,10 @@ def _requested_sentence(summary: Summary, student: SummaryRow) -> str:
 def local_baseline(summary: Summary) -> SummaryRow | None:
     """Return the local-only baseline, or else the mean score of the teachers, if known.
 
-    They differ if the teachers have other architectures, add noise or learn from each other.
+    They differ if the teachers add noise or learn from each other.
     Simulated adversaries are left out, since their poisoned predictions would inflate the gain.
     """
-    row = summary.row("local-only")
+    row = summary.row(LOCAL_BASELINE)
     teachers = [teacher for teacher in summary.teachers if teacher.name not in summary.adversaries]
     if row or not teachers:
         return row
@@ -262,7 +261,7 @@ def overview_metrics(summary: Summary) -> dict[str, str]:
 def overview_rows(results: Sequence[SeedResult], summary: Summary) -> list[list[str]]:
     """Tabulate the scores and total traffic of the students and the main baselines."""
     # On other sites' samples, a site's teacher says nothing about what that site gains.
-    local = summary.row("local-only") if summary.sites else local_baseline(summary)
+    local = summary.row(LOCAL_BASELINE) if summary.sites else local_baseline(summary)
     rows = []
     algorithms = {row.name: results[0].experiment(row.name).algorithm for row in summary.students}
     for row in filter(None, (local, *summary.students, *map(summary.row, _REFERENCES))):
@@ -291,6 +290,9 @@ def print_results(config_folder: Path) -> None:
     notes = [*federated_headline(results), *headline(summary), *describe_folds(results)]
     if summary.num_folds:
         print_notes(f"Out-of-fold scores ({summary.num_folds} folds)")
+    is_comparison = compares_algorithms(results)
+    if is_comparison:
+        print_comparison([row.cells() for row in build_table(results)])
     if results[0].num_held_out:
         print_metrics(summary)
     elif summary.table_metrics:
@@ -301,11 +303,14 @@ def print_results(config_folder: Path) -> None:
         print_table(("all sites", *overview_header(summary)[1:]), overview_rows(results, summary))
         notes += describe_charged_rounds(results, summary)
         notes += _caveats(summary)
+    elif is_comparison and summary.primary_metric == "accuracy":
+        notes += _caveats(summary)
     else:
         print_table(overview_header(summary), overview_rows(results, summary))
         notes += describe_charged_rounds(results, summary)
         notes += _caveats(summary)
-    notes += _describe_own_accuracy(summary)
+    if not is_comparison:
+        notes += _describe_own_accuracy(summary)
     notes += describe_kept_rounds(results)
     print_notes("", *notes, *describe_leakage(results), *describe_outliers(results))
 

@@ -18,10 +18,11 @@ _KEYS = {
 
 
 class BaselineConfig(BaseConfig):
-    """A supervised baseline with the student's architecture (simulation only)."""
+    """A supervised baseline (simulation only). All but 'local-only' train the student's model."""
 
     name: BaselineName = Field(
-        description="Weight averaging, each client alone, or pooled data (always included). Only "
+        description="Weight averaging, each client alone with its [teacher] model, or pooled data "
+        "(always included). Only "
         "'dp-fedavg' has DP, with the ε and unit of [privacy]. 'client-models' scores each "
         "client's personalized model, as natural sites do by default."
     )

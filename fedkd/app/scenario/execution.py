@@ -91,6 +91,11 @@ class ExecutionConfig(RuntimeConfig):
         "labels and each site's own model. The default is all of them, except those that train a "
         "deep model again. With thousands of clients, they take most of the run time.",
     )
+    eval_every: PositiveInt = Field(
+        1,
+        description="In a simulation of classifiers, score the student and the clients' models on "
+        "the test data after every this many rounds, and after the last one.",
+    )
     code_version: str | None = Field(
         None,
         description="Version of your teacher functions, method classes and partitioner. Results "

@@ -31,7 +31,7 @@ from fedkd.data.clients_config import BaseClientsConfig, ClientsConfig
 from fedkd.data.config import BaseDataConfig, DataConfig, LabelsConfig
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.types import INPUT_TYPES
-from fedkd.data.vectors import GENERATED_TABLES
+from fedkd.data.vectors import GENERATED_INPUT_TYPES
 from fedkd.errors import ScenarioError, closest
 from fedkd.federation.adversaries import AdversaryConfig
 from fedkd.federation.faults import FaultsConfig
@@ -218,6 +218,8 @@ class BaseScenario(BaseConfig):
         config |= self.run.numerics.model_dump(exclude_defaults=True)
         if self.run.code_version is not None:
             config["code_version"] = self.run.code_version
+        if self.run.eval_every != 1:  # A finished run no longer has the models of its rounds.
+            config["eval_every"] = self.run.eval_every
         config["plugins"] = [plugin_hash(file) for file in self.plugins]
         return config
 
@@ -265,8 +267,8 @@ class ClassificationTables(BaseScenario):
             values = {"method": [{"name": "knot"}], **values}
         data = _given_keys(values.get("data")) if isinstance(values, dict) else None
         name = (data or {}).get("input_type")
-        if data and name is None and data.get("source") in GENERATED_TABLES:
-            name = "table"
+        if data and name is None:
+            name = GENERATED_INPUT_TYPES.get(str(data.get("source")))
         if name not in (None, "text") and (kind := INPUT_TYPES.find(str(name))):
             roles = ["teacher", "student"] if values.get("method") else ["teacher"]
             for role in roles:

@@ -26,7 +26,7 @@ from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.app.tasks.deployment import ClientSetup, ScenarioT, ServerSetup
 from fedkd.data.federation import Federation
 from fedkd.data.types.base import Inputs
-from fedkd.errors import DataError
+from fedkd.errors import DataError, ScenarioError
 from fedkd.federation.client_settings import ClientSettings
 from fedkd.federation.protocol.client_config import check_transfer_size
 from fedkd.federation.protocol.job import PublicData
@@ -153,7 +153,16 @@ def make_plan(scenario: AnyScenario) -> DryRun:
 
 
 def check_execution(scenario: AnyScenario) -> None:
-    """Raise :class:`FedkdError` if the output location or the device is unusable."""
+    """Raise :class:`FedkdError` if the output location, the device or scoring is unusable."""
+    is_tested = isinstance(scenario, Scenario) and scenario.plan.data.has_test_set
+    if scenario.run.eval_every != 1 and (not is_tested or scenario.run.backend == "remote"):
+        raise ScenarioError(
+            "$key = $value has no effect: only simulated classifiers with a test set are scored.",
+            key="run.eval_every",
+            value=scenario.run.eval_every,
+            code="unused_key",
+            hint="Remove it.",
+        )
     check_output_dir(scenario.run.output_dir)
     for folder in (scenario.folder().parent, scenario.folder()):  # They may be someone else's.
         check_writable(folder, is_dir=True)

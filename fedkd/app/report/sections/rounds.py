@@ -37,9 +37,12 @@ def rounds_section(results: Sequence[SeedResult], metrics: Sequence[str] = ("acc
     if any(result.has_anchored_rounds for result in results):
         return _anchored_section(results, metrics[0])
     rows = list(_client_rows(results))
-    histories = {metric: _histories(rounds, metric) for metric in metrics}
+    is_exact = bool(results[0].client_scores["final"])
+    # Exact curves are in the section on algorithms. The clients' own reports are only a substitute.
+    histories = {} if is_exact else {metric: _histories(rounds, metric) for metric in metrics}
     return render_template(
         "sections/rounds.html",
+        is_exact=is_exact,
         plots=[_draw_history(metric, lines) for metric, lines in histories.items() if lines],
         rounds=[_round_row(number, seeds) for number, seeds in enumerate(rounds, 1)],
         clients=[row[:-2] for row in rows],
@@ -76,7 +79,7 @@ def _draw_history(metric: str, lines: Mapping[str, Mapping[int, float]]) -> SvgF
         note = "The teachers also learn from each other, so a rise need not mean higher accuracy."
     else:
         title = f"Test {metric} after each round"
-        local = " on their local test sets" if metric == "accuracy" else ""
+        local = " on their local test sets, as reported with noise" if metric == "accuracy" else ""
         note = f"The dashed line averages the clients’ models{local}."
     svg = draw_svg(f"rounds-{metric}", title, (PANEL_SIZE, 3.2), draw)
     return SvgFigure(f"{title}. {note}", svg)
@@ -99,10 +102,10 @@ def _client_rows(results: Sequence[SeedResult]) -> Iterator[tuple[Any, ...]]:
         before, after, distilled = [], [], []
         for result in results:
             client = result.clients.get(name, {})
-            first, last = client.get("local_only", {}), client.get("local_test", {})
-            if first.get("num_samples") and last.get("num_samples"):
-                before.append(first["accuracy"])
-                after.append(last.get("personal_accuracy", last.get("accuracy", 0.0)))
+            first, last = _own_accuracies(result, name)
+            if first is not None and last is not None:
+                before.append(first)
+                after.append(last)
             simulated = result.methods.get(student, {}).get("clients") or {}
             scores = simulated.get(name) or client.get("student", {})
             if scores.get("accuracy") is not None:
@@ -112,6 +115,17 @@ def _client_rows(results: Sequence[SeedResult]) -> Iterator[tuple[Any, ...]]:
             start, end = fmean(before), fmean(after)
             shared = f"{fmean(distilled):.3f}" if distilled else DASH
             yield name, f"{start:.3f}", f"{end:.3f}", gain, shared, start, end
+
+
+def _own_accuracies(result: SeedResult, client: str) -> tuple[float | None, float | None]:
+    """Return a client's accuracy before and after the rounds: exact, or else as it has reported."""
+    exact = result.client_scores
+    if exact["final"]:
+        first, last = (exact[stage].get(client, {}) for stage in ("alone", "final"))
+        return first.get("own_accuracy"), last.get("own_accuracy")
+    reported = result.clients.get(client, {})
+    first, last = (reported.get(stage, {}) for stage in ("local_only", "local_test"))
+    return first.get("accuracy"), last.get("personal_accuracy", last.get("accuracy"))
 
 
 def _anchored_section(results: Sequence[SeedResult], metric: str) -> str:

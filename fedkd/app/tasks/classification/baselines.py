@@ -5,32 +5,32 @@ They need data that a real server never sees, so they are only computed in simul
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping
 from dataclasses import replace
-from itertools import chain
+from pathlib import Path
 from statistics import fmean
+from typing import Any
 
 import numpy as np
 
-from fedkd._utils.columns import Coded
 from fedkd._utils.files import read_arrays, read_json_or_none, write_arrays, write_json
 from fedkd.app.engines.tasks import Task, run_tasks
-from fedkd.app.report.results import SeedResult, read_result
+from fedkd.app.report.results import client_models_row, read_result
 from fedkd.app.report.summary import (
     CENTRALIZED_BASELINE,
     CLIENT_MODELS,
+    LOCAL_BASELINE,
     MEAN_BASELINE,
-    OWN_ACCURACY,
     SITE_EFFECT_BASELINE,
 )
 from fedkd.app.scenario.baselines import BaselineConfig
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.dp_fedavg import DP_FEDAVG, AveragingPrivacy, DPFedAvgTrainer
 from fedkd.app.tasks.classification.fedavg import FedAvgTrainer
+from fedkd.app.tasks.classification.local_only import score_local_models, train_local_models
 from fedkd.app.tasks.classification.scoring import Scorer
 from fedkd.app.tasks.classification.sites import (
     compare_sites,
-    mean_over_clients,
     predict_sites,
     score_client_models,
 )
@@ -38,13 +38,14 @@ from fedkd.app.tasks.classification.supervised import (
     SupervisedTrainer,
     add_site_effect,
     has_linear_rival,
+    read_private_data,
 )
 from fedkd.data.clients_config import NATURAL_PARTITIONS
-from fedkd.data.samples import Samples, concat_datasets
-from fedkd.data.types.storage import load_dataset
+from fedkd.data.samples import Samples
 from fedkd.data.types.table import TableRows
 from fedkd.errors import ScenarioError, rescope_error_key
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.metrics.client_accuracy import mean_over_clients
 from fedkd.metrics.scores import (
     decision_scores,
 )
@@ -56,7 +57,6 @@ from fedkd.models.training.checkpoints import checkpointing
 from fedkd.pipeline.student import student_seed
 
 TRANSFER_BASELINE = "student-transfer-labels"
-LOCAL_BASELINE = "local-only"
 AVERAGING_BASELINES = ("fedavg", DP_FEDAVG, "fedprox")
 _FINISHED_FILE = "finished.json"
 
@@ -80,7 +80,8 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     if not scenario.data.has_test_set:
         return
     is_wanted = scenario.plan.trains_baselines
-    shared, local = _train_baselines(scenario, seed, folder) if is_wanted else ([], [])
+    shared = _train_baselines(scenario, seed, folder) if is_wanted else []
+    local = train_local_models(scenario, seed, folder)
     stored = {key: read_arrays(folder.baselines / f"{key}.npz") for key in shared}
     baselines = {key: arrays["test"].astype(np.float64) for key, arrays in stored.items()}
     if "by_site" in (pooled := stored.get(CENTRALIZED_BASELINE, {})):
@@ -97,7 +98,7 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     if "target_mean" in read_arrays(folder.test_labels) and test.target is not None:
         scores[MEAN_BASELINE] = scorer.score_mean([folder])
     if local:
-        scores[LOCAL_BASELINE] = _score_local_models(result, scorer, local)
+        scores[LOCAL_BASELINE] = _score_local_models(folder, scorer, local)
     for key, row in scorer.score_with_errors(baselines).items():
         details = read_json_or_none(folder.baselines / f"{key}.json") or {}
         scores[key] = row | decision_scores(baselines[key], test.y_true, test.cost) | details
@@ -118,18 +119,13 @@ def mark_finished(scenario: Scenario, folder: RunDirectory) -> None:
 
 
 def _score_local_models(
-    result: SeedResult, scorer: Scorer, keys: Sequence[str]
-) -> dict[str, float]:
+    folder: RunDirectory, scorer: Scorer, files: Mapping[str, Path]
+) -> dict[str, Any]:
     """Return the mean of the clients' scores, not the score of their ensemble."""
-    files = (result.folder.baselines / f"{key}.npz" for key in keys)
-    rows = [scorer.score(read_arrays(file)["test"].astype(np.float64)) for file in files]
+    rows = [scorer.score(read_arrays(file)["test"].astype(np.float64)) for file in files.values()]
     metrics = [name for name in rows[0] if all(isinstance(row[name], float) for row in rows)]
     means = {name: fmean(row[name] for row in rows) for name in metrics}
-    owners = {f"local-{index}": name for index, name in enumerate(result.clients)}
-    own = [row["clients"].get(owners[key]) for key, row in zip(keys, rows, strict=True)]
-    if any(own):
-        means[OWN_ACCURACY] = fmean(part["accuracy"] for part in own if part)
-    return means
+    return means | client_models_row(score_local_models(folder, files))
 
 
 def has_baselines(scenario: Scenario, folder: RunDirectory) -> bool:
@@ -145,18 +141,14 @@ def has_baselines(scenario: Scenario, folder: RunDirectory) -> bool:
     return not plan.trains_baselines or CENTRALIZED_BASELINE in read_result(folder).baselines
 
 
-def _train_baselines(
-    scenario: Scenario, seed: int, folder: RunDirectory
-) -> tuple[list[str], list[str]]:
-    """Save their test predictions; return the names of the shared and of the local-only models."""
+def _train_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> list[str]:
+    """Save the test predictions of the baselines with one shared model, and return their names."""
     transfer = folder.public_inputs("transfer")
     labels = read_arrays(folder.test_labels)["transfer"].astype(np.int64)
     configs = {str(config.name): config for config in scenario.baseline}
     averaging = {key: config for key, config in configs.items() if key in AVERAGING_BASELINES}
     privacy = {DP_FEDAVG: AveragingPrivacy.of(scenario)} if DP_FEDAVG in configs else {}
     pooled = pool_private_data(folder, scenario.clients.count)
-    owners = np.array(pooled.domain if LOCAL_BASELINE in configs else ())
-    local = {f"local-{k}": pooled.select(np.flatnonzero(owners == k)) for k in np.unique(owners)}
     datasets = dict.fromkeys((*averaging, CENTRALIZED_BASELINE), pooled)
     labels = labels[: len(labels) - folder.read_manifest().num_augmented]
     if (labels >= 0).all():
@@ -183,24 +175,15 @@ def _train_baselines(
             reads=[folder.manifest, folder.public, folder.test_labels],
             key=(seed, key, repr(scenario.student)),
         )
-        for key, data in (datasets | local).items()
+        for key, data in datasets.items()
     )
     list(run_tasks(tasks))
-    return list(datasets), list(local)
+    return list(datasets)
 
 
 def pool_private_data(folder: RunDirectory, num_clients: int) -> Samples:
     """Pool all clients' training data, without test texts. The domain is the client index."""
-    parts = [load_dataset(folder.client(index) / "private.jsonl") for index in range(num_clients)]
-    owners = tuple(chain.from_iterable([str(i)] * len(p["label"]) for i, p in enumerate(parts)))
-    pooled = replace(concat_datasets(Samples.of(**part) for part in parts), domain=owners)
-    del parts
-    # Sorted, so that the student does not depend on the order of the clients.
-    if isinstance(pooled.inputs, TableRows):
-        keys = pooled.inputs.short_hashes
-    else:
-        keys = Coded.of_strings(pooled.inputs.content_keys()).codes
-    pooled = pooled.select(np.lexsort((Coded.of_strings(owners).codes, pooled.label, keys)))
+    pooled = read_private_data(folder, num_clients)
     if pooled.group and isinstance(pooled.inputs, TableRows):
         return pooled  # Equal test rows belong to other people.
     return pooled.without(Samples.of(folder.public_inputs("test")))

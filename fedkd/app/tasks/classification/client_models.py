@@ -13,6 +13,7 @@ from fedkd.distillation.personalize import fit_personalized
 from fedkd.errors import Notice, rescope_error_key
 from fedkd.federation.protocol.client_config import CLIENT_CONFIG_FILE
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.metrics.client_accuracy import client_accuracies
 from fedkd.models.determinism import single_thread
 from fedkd.models.training.trainer import predict_logits
 
@@ -76,8 +77,7 @@ class ClientModels(Mapping[str, TrainedClassifier]):
             with single_thread():
                 logits = predict_logits(self[name].model, inputs)
             is_correct = logits.argmax(axis=1) == truth["test"]
-            parts = {"own_accuracy": is_correct[truth["client"] == index], "accuracy": is_correct}
-            scores[name] = {key: float(part.mean()) for key, part in parts.items() if len(part)}
+            scores[name] = client_accuracies(is_correct, truth["client"] == index)
         return scores
 
     @cached_property

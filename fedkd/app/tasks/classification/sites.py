@@ -10,7 +10,6 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from statistics import fmean
 from typing import Any
 
 import numpy as np
@@ -215,12 +214,6 @@ def score_client_models(folder: RunDirectory) -> dict[str, dict[str, float]]:
             if len(hits):
                 scores.setdefault(client, {})[metric] = float(hits.mean())
     return scores
-
-
-def mean_over_clients(scores: Mapping[str, Mapping[str, float]]) -> dict[str, float]:
-    """Average both accuracies of the clients' models over the clients that have them."""
-    columns = {name: [row[name] for row in scores.values() if name in row] for name in _HITS}
-    return {name: fmean(values) for name, values in columns.items() if values}
 
 
 def _read_outcomes(folder: RunDirectory) -> dict[str, list[Outcomes]]:

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import chain
 from pathlib import Path
 
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd.data.samples import Samples
+from fedkd._utils.columns import Coded
+from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.types.base import Inputs
+from fedkd.data.types.storage import load_dataset
 from fedkd.data.types.table import TableRows
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.metrics.risk import squared_errors
 from fedkd.models import Classifier, TrainableModel, parse_model
 from fedkd.models.personalization.blend import fit_blend
@@ -19,6 +23,20 @@ from fedkd.models.spec import ModelSpec
 from fedkd.models.training import trainer
 
 LINEAR_MODEL = ModelSpec.model_validate({"model": "sklearn", "estimator": "LogisticRegression"})
+
+
+def read_private_data(folder: RunDirectory, num_clients: int) -> Samples:
+    """Read all simulated clients' training samples. The domain is the client index."""
+    parts = [load_dataset(folder.client(index) / "private.jsonl") for index in range(num_clients)]
+    owners = tuple(chain.from_iterable([str(i)] * len(p["label"]) for i, p in enumerate(parts)))
+    pooled = replace(concat_datasets(Samples.of(**part) for part in parts), domain=owners)
+    del parts
+    # Sorted, so that the student does not depend on the order of the clients.
+    if isinstance(pooled.inputs, TableRows):
+        keys = pooled.inputs.short_hashes
+    else:
+        keys = Coded.of_strings(pooled.inputs.content_keys()).codes
+    return pooled.select(np.lexsort((Coded.of_strings(owners).codes, pooled.label, keys)))
 
 
 def has_linear_rival(student: ModelSpec, data: Samples) -> bool:

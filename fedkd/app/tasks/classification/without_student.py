@@ -1,4 +1,4 @@
-"""Score and report a run whose result is the clients' own models, and not a global student."""
+"""Report a run in which no algorithm has a global student."""
 
 from __future__ import annotations
 
@@ -8,73 +8,65 @@ from pathlib import Path
 from statistics import fmean
 
 from fedkd._utils.files import read_arrays
+from fedkd.app.report.comparison import (
+    build_table,
+    print_comparison,
+    table_to_dict,
+)
 from fedkd.app.report.epsilon import PrivacyCosts
-from fedkd.app.report.formatting import DASH, format_bytes, format_epsilon, format_interval
+from fedkd.app.report.formatting import format_bytes, format_epsilon, format_interval
 from fedkd.app.report.layout import describe_seeds, render_page, write_page
-from fedkd.app.report.metrics import Metric
-from fedkd.app.report.results import SeedResult, load_results, read_result
+from fedkd.app.report.metrics import aggregate_seeds
+from fedkd.app.report.results import SeedResult, client_models_row, load_results, read_result
 from fedkd.app.report.sections.leakage import describe_leakage
-from fedkd.app.report.summary import TEACHER_PREFIX, Summary, summarize_metrics, write_summary
-from fedkd.app.report.terminal.table import print_notes, print_table
+from fedkd.app.report.summary import (
+    LOCAL_BASELINE,
+    METRIC_SPECS,
+    OWN_SPECS,
+    TEACHER_PREFIX,
+    Summary,
+    summarize_metrics,
+    write_summary,
+)
+from fedkd.app.report.terminal.table import print_notes
 from fedkd.app.scenario.config import Scenario
-from fedkd.app.tasks.classification.client_models import ClientModels
-from fedkd.app.tasks.classification.sites import mean_over_clients
+from fedkd.app.tasks.classification.local_only import score_local_models, train_local_models
 from fedkd.app.tasks.classification.task import ClassificationTask
-from fedkd.data.samples import format_truncated
-from fedkd.errors import Notice
 from fedkd.federation.run_directory import RunDirectory
 
-METRICS = {
-    "own_accuracy": Metric("Accuracy on own test data", short_name="own acc"),
-    "accuracy": Metric("Accuracy on all test data", short_name="acc"),
-}
+METRICS = {**OWN_SPECS, "accuracy": METRIC_SPECS["accuracy"]}
 
 
 class TaskWithoutStudent(ClassificationTask):
-    """Classification with an ``[algorithm]`` that has no student. Only its results differ."""
+    """Classification in which no ``[[algorithm]]`` has a student. Only its results differ."""
 
     @staticmethod
     def has_baselines(scenario: Scenario, folder: RunDirectory) -> bool:
-        """Return whether the clients' models have been scored."""
-        return all("clients" in row for row in read_result(folder).methods.values())
+        """Return whether the result has the only possible baseline, if the scenario lists it."""
+        is_listed = any(baseline.name == LOCAL_BASELINE for baseline in scenario.baseline)
+        return not is_listed or LOCAL_BASELINE in read_result(folder).baselines
 
     @staticmethod
     def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
-        """Score the clients' models. Like a baseline, this is outside the protocol."""
-        result = read_result(folder)
-        clients = (
-            ClientModels(folder, has_student=False).score() if scenario.data.has_test_set else {}
-        )
-        names = folder.read_manifest().clients
-        unscored = [name for name in names if name not in clients]
-        if clients and unscored:
-            text = (
-                f"The scores cover only {len(clients)} of {len(names)} clients, because "
-                f"the algorithm left no model at {format_truncated(unscored)}."
-            )
-            notice = Notice(text, code="clients_without_model", clients=unscored)
-            folder.warn(notice)
-            codes = {**result.warning_codes, text: notice.code}
-            result = replace(result, warnings=[*result.warnings, text], warning_codes=codes)
-        row = {**mean_over_clients(clients), "clients": clients}
-        replace(result, methods=dict.fromkeys(result.methods, row)).write()
+        """Train and score ``local-only``, if the scenario lists it."""
+        files = train_local_models(scenario, seed, folder)
+        if files:
+            row = client_models_row(score_local_models(folder, files))
+            replace(read_result(folder), baselines={LOCAL_BASELINE: row}).write()
 
     @staticmethod
     def headline(summary: Summary) -> tuple[str, ...]:
         """Say what the run's result is."""
-        text = f"{summary.baseline!r} has no global student. Its result is each seed's arrays.npz"
-        if not summary.methods[0].clients:
-            return (f"{text}, and any models stay with their clients.",)
         return (
-            f"{text}, and the models in clients/*/model.",
-            "Each is scored on its client's test data (own acc), and on that of all clients (acc).",
+            "This run has no global student. An algorithm's result is its arrays.npz, and any "
+            "models that it leaves at the clients.",
         )
 
     @staticmethod
     def print_table(folder: Path) -> None:
-        """Print each client's scores, traffic and privacy cost."""
+        """Print each algorithm's scores, traffic and privacy cost."""
         results = load_results(folder)
-        print_table(*_client_table(results))
+        print_comparison([row.cells() for row in build_table(results)])
         headline = TaskWithoutStudent.headline(_summarize(results))
         print_notes("", *headline, *describe_leakage(results))
 
@@ -88,9 +80,11 @@ class TaskWithoutStudent(ClassificationTask):
 
     def write_report(self, folder: Path) -> Path:
         """Write ``summary.json`` and ``report.html``."""
+        from fedkd.app.report.sections import algorithms  # noqa: PLC0415  # imports matplotlib
+
         results = load_results(folder)
         summary = _summarize(results)
-        write_summary(folder, summary)
+        write_summary(folder, summary, table=table_to_dict(build_table(results)))
         page = render_page(
             "pages/without_student.html",
             results,
@@ -98,6 +92,7 @@ class TaskWithoutStudent(ClassificationTask):
             lead=self.headline(summary),
             leakage=describe_leakage(results),
             facts=[describe_seeds(results)],
+            algorithms=algorithms.algorithms_section(results),
             clients=_client_table(results),
             arrays=[(name, a.shape) for name, a in read_arrays(results[0].folder.arrays).items()],
         )
@@ -109,22 +104,17 @@ def _summarize(results: Sequence[SeedResult]) -> Summary:
 
 
 def _client_table(results: Sequence[SeedResult]) -> tuple[list[str], list[list[str]]]:
-    """Return a header, a row for each client, and one for their mean and largest ε."""
-    (mean,) = _summarize(results).methods
-    shown = [metric for metric in METRICS if mean.metrics[metric].interval]
-    costs = PrivacyCosts(results)
-
-    def traffic(clients: Sequence[str]) -> list[str]:
-        counts = [r.traffic.get(c, (0, 0)) for r in results for c in clients if c in r.clients]
-        return [format_bytes(fmean(direction)) for direction in zip(*counts, strict=True)]
-
-    names = list(dict.fromkeys(name for result in results for name in result.clients))
+    """Return a header, and a row for each algorithm and client."""
     rows = []
-    for name in names:
-        own = mean.clients.get(name)
-        scores = [format_interval(own[metric].interval) if own else DASH for metric in shown]
-        epsilon = costs.epsilon(TEACHER_PREFIX + name)
-        rows.append([name, *scores, *traffic([name]), format_epsilon(epsilon)])
-    scores = [format_interval(mean.metrics[metric].interval) for metric in shown]
-    rows.append(["mean", *scores, *traffic(names), format_epsilon(mean.epsilon)])
-    return [mean.name, *(METRICS[m].short_name for m in shown), "sent", "received", "ε"], rows
+    for name in results[0].row_names:
+        runs = [result.experiment(name) for result in results]
+        privacy = PrivacyCosts(runs)
+        for client in dict.fromkeys(client for run in runs for client in run.clients):
+            seeds = [run.client_scores["final"].get(client, {}) for run in runs]
+            stats = (aggregate_seeds([seed.get(metric) for seed in seeds]) for metric in METRICS)
+            scores = [format_interval(values.interval) for values in stats]
+            counts = [run.traffic.get(client, (0, 0)) for run in runs if client in run.clients]
+            traffic = [format_bytes(fmean(direction)) for direction in zip(*counts, strict=True)]
+            epsilon = format_epsilon(privacy.epsilon(TEACHER_PREFIX + client))
+            rows.append([f"{name}: {client}", *scores, *traffic, epsilon])
+    return ["", "Own test data", "All test data", "Sent", "Received", "ε"], rows
