@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
+from sklearn.datasets import load_digits
 
 from fedkd.data.readers.tables import ColumnNames
 from fedkd.data.vectors import DATASET_NAMES, generate_vectors, read_vectors
@@ -13,7 +14,7 @@ from tests.errors import raises
 ALL = ColumnNames("text", "label", "domain")
 
 
-@pytest.mark.parametrize("name", DATASET_NAMES)
+@pytest.mark.parametrize("name", [name for name in DATASET_NAMES if name != "digit-images"])
 def test_synthetic_vectors_are_determined_by_name_and_seed(name):
     first, again, other = (generate_vectors(name, ALL, seed) for seed in (0, 0, 1))
     assert list(first["train"].inputs) == list(again["train"].inputs) != list(other["train"].inputs)
@@ -22,6 +23,14 @@ def test_synthetic_vectors_are_determined_by_name_and_seed(name):
         assert [names[int(d) % len(names)] for d in table.domain] == list(table.label)
     texts = [text for table in first.values() for text in table.inputs]
     assert len(set(texts)) == len(texts)
+
+
+def test_digit_images_are_those_of_scikit_learn():
+    tables = generate_vectors("digit-images", ALL, 0).values()
+    pixels = np.concatenate([table.inputs.to_array((8, 8, 1)) for table in tables]).reshape(-1, 64)
+    labels = [int(label) for table in tables for label in table.label]
+    actual = np.column_stack([np.rint(pixels / 255 * 16), labels])
+    assert sorted(actual.tolist()) == sorted(np.column_stack(load_digits(return_X_y=True)).tolist())
 
 
 def test_synthetic_cluster_datasets_have_expected_centroid_norm_and_anisotropy():
