@@ -26,7 +26,8 @@ from fedkd.errors import Notice, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.algorithm import Algorithm, Member, Part, Total, common_steps, declined_steps
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.privacy.secure_aggregation.sizes import size_settings
-from fedkd.federation.privacy.secure_aggregation.terms import extend_history
+from fedkd.federation.privacy.secure_aggregation.terms import NO_HISTORY, extend_history
+from fedkd.federation.progress import observer_of
 from fedkd.federation.protocol.client_config import Facts
 from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.releases.base import ArrayRelease, Arrays
@@ -102,13 +103,15 @@ class GridFederation:
             for step in self._schedule
             if step.trains or isinstance(step.release, ClippedSums)
         }
+        observer_of(context.folder).on_schedule(list(self._schedule))
         self._outbox = Outbox(context, self._schedule, generator)
         self._students = students
         self._topic_students = topic_students
         self._teachers = teachers
         self._is_secure = context.plan.privacy.secure_aggregation
         self._journal = context.folder.root / ROUNDS_DIR
-        self._history: list[str] = []  # the digests of the steps that changed the sites' state
+        # For the digest of each step that changed the sites' state, the hash of all up to it
+        self._history: dict[str, str] = {}
         self._asked: dict[tuple[str, int], list[str]] = {}  # the clients, by step and round
 
     @property
@@ -169,7 +172,7 @@ class GridFederation:
         """Ask who is there now."""
         context = self._context
         sizes = discover_clients(context.dispatcher, self.clients, self.quorum, context.label_id)
-        if self._is_secure and any(step.on_teacher for step in self._schedule):
+        if self._is_secure and any(step.on_teacher for step in self._schedule.kinds.values()):
             sizes = eligible_teachers(context, sizes)
         among = self._sampled if sampled_only else sizes
         return {c: self._member(c, size) for c, size in sizes.items() if c in among}
@@ -185,9 +188,16 @@ class GridFederation:
         breaks_sum = error.code == "secagg_members_missing" and exhausted >= set(error.value)
         return breaks_sum or len(self._sampled - exhausted) < self.quorum
 
-    def send(self, name: str, index: int, value: Mapping[str, Any] | RoundStudent) -> None:
+    def send(
+        self,
+        name: str,
+        index: int,
+        value: Mapping[str, Any] | RoundStudent,
+        *,
+        to: str | None = None,
+    ) -> None:
         """Check and store an input."""
-        self._outbox.store(name, index, value)
+        self._outbox.store(name, index, value, to)
 
     def sum(
         self,
@@ -205,7 +215,7 @@ class GridFederation:
             raise ReleaseError(
                 "The step $value takes inputs, not $key.", key="parameters", value=name
             )
-        step = self._schedule.step(name, index)
+        step = self._begin_step(name, index, among)
         if step.on_teacher:
             return self._ask_teachers(step, among)
         if step.has_outputs:
@@ -213,13 +223,14 @@ class GridFederation:
         sizes = self._select_members(step, among)
         total_samples = sum(sizes.values()) if step.weighted else 0
         digest = self._outbox.digest(step, total_samples)
+        self._outbox.check_sent(step, sizes)
         fields: dict[str, Scalar] = {"step": name, "inputs": digest}
         if step.weighted:
             fields["total_samples"] = total_samples
         take = partial(self._take, step, sizes, fields)
         clients = tuple(checkpoint(self._folder(step), "clients", take))
         if clients and step.keeps_state and digest not in self._history:
-            self._history.append(digest)
+            self._history[digest] = extend_history(self._last_history, digest)
         return self._additive(self._context, step).read(clients)
 
     def gather(
@@ -233,7 +244,7 @@ class GridFederation:
         check: Callable[[Mapping[str, float]], None] | None = None,
     ) -> Mapping[str, Values]:
         """Take an individual step, and return each client's arrays."""
-        step = self._schedule.step(name, index)
+        step = self._begin_step(name, index, among)
         if not step.individual:
             message = "To be gathered, the step $value must be declared with `$key=True`."
             raise ReleaseError(message, key="individual", value=name)
@@ -256,6 +267,12 @@ class GridFederation:
             self.folder.warn(event)
         elif not self.folder.origin.is_file():  # `fedkd redistill` has no rounds.
             self._context.progress.end_round(event)
+
+    def _begin_step(self, name: str, index: int, among: Collection[str] | None) -> Step:
+        """Return a scheduled step, and tell the run's observer that it is about to be taken."""
+        step = self._schedule.step(name, index)
+        observer_of(self.folder).on_step_begin(step, self.clients if among is None else among)
+        return step
 
     def _select_members(self, step: Step, among: Collection[str] | None) -> dict[str, int]:
         """Return the sizes of the members that are asked for an additive step, and accept it.
@@ -305,7 +322,7 @@ class GridFederation:
         if not 0 < len(idle) < len(members):
             self._report_lost_steps(members)
             return common_steps(members)
-        sums = unmasked_sums(self._context.folder).values()
+        sums = dict(unmasked_sums(self._context.folder)).values()
         summed = {client for s in sums if not s.get("noisy") for client in s["clients"]}
         # A client that declines may still teach or send statistics, and exact sums cannot lose it.
         must_stay = not (self._context.plan.trains_in_steps and summed.isdisjoint(idle))
@@ -342,10 +359,11 @@ class GridFederation:
             context, step, {c: known[c] for c in clients if c in known}, self.quorum
         )
         if isinstance(step.release, TeacherProbabilities):
-            lessons = (s for s in self._schedule if s.changes_teacher and s.round <= step.round)
+            signed = self._schedule.teacher_changes if self._is_secure else ()
+            lessons = (lesson for lesson in signed if lesson.round <= step.round)
             digests = map(self._outbox.digest, lessons)
             return asked.probabilities(step.release, reduce(extend_history, digests, ""))
-        self._outbox.digest(step)  # It raises if an input is missing.
+        self._outbox.check_sent(step, clients)
         for slot in step.inputs.values():
             clients = self._outbox.deliver(slot.name, slot.round, clients, {})
         if isinstance(step.release, Outputs):
@@ -367,8 +385,9 @@ class GridFederation:
         exhausted = context.dispatcher.out_of_budget
         record = self._folder(step) / _EXHAUSTED_FILE
         # A resumed run may skip the step in which a client's budget ran out.
-        for file in set(self._journal.glob(f"*/steps/*/{_EXHAUSTED_FILE}")) - {record}:
+        for file in self._unread_exhausted - {record}:
             exhausted.update(read_json(file))
+            self._unread_exhausted.remove(file)
         clients = [c for c in (self.present() if among is None else among) if c not in exhausted]
         quorum = self.quorum if step.required and step.round == (self.folder.round or 0) else 0
         digest = self._outbox.digest(step)
@@ -390,6 +409,15 @@ class GridFederation:
         write_json(record, sorted(exhausted.intersection(clients)))
         return total
 
+    @cached_property
+    def _unread_exhausted(self) -> set[Path]:
+        """The records of exhausted budgets from before a restart, until a step has read them."""
+        return set(self._journal.glob(f"*/steps/*/{_EXHAUSTED_FILE}"))
+
+    @property
+    def _last_history(self) -> str:
+        return next(reversed(self._history.values()), NO_HISTORY)
+
     def _additive(self, context: RunContext, step: Step) -> AdditiveStep:
         share = self._schedule.budget_share
         return AdditiveStep(
@@ -401,7 +429,7 @@ class GridFederation:
         context = copy(self._context)
         required = context.plan.clients.required_replies(len(sizes), deployed=context.is_deployed)
         context.quorum = max(1, required) if step.required else 1
-        history = fingerprint(self._history if step.keeps_state else [])
+        history = self._last_history if step.keeps_state else NO_HISTORY
         terms = {"inputs": fields["inputs"], "history": history}
         if step.weighted:
             terms |= size_settings(SumWeighting(), sizes)
@@ -411,6 +439,9 @@ class GridFederation:
                 clients = self._additive(context, step).collect(ready, fields, terms)
                 if not self._is_secure or step.release is None:  # Else budget may be spent.
                     require_quorum(step.name, len(clients), context.quorum)
+                if step.release is None and step.keeps_state and step.required:
+                    # A client that misses it could never sign the history of a later secure sum.
+                    self._outbox.eligible(dict.fromkeys(clients, 0))
         except (PolicyError, QuorumError, ReleaseError) as error:
             if step.required:
                 raise

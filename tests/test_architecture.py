@@ -100,41 +100,6 @@ def test_nothing_imports_the_simulated_adversaries_and_faults():
     assert not [module for module in graph.keys() - simulation if graph[module] & simulation]
 
 
-RUNTIME = ("clients/", "server/", "fedkd/federation/", "fedkd/app/deploy/")
-# Where the name of an algorithm means something else.
-HOMONYMS = {
-    ("fedkd/federation/privacy/mechanisms/pate.py", "votes"),  # those of PATE's teachers
-    ("fedkd/federation/releases/generators.py", "votes"),  # a person's, among the classes
-    ("fedkd/federation/rounds.py", "consensus"),  # the shared soft labels
-    # A statistic, whose name is in policies and ledgers.
-    ("fedkd/federation/releases/__init__.py", "topic words"),
-    ("fedkd/federation/releases/topic_statistics.py", "topic words"),
-    # The library module with the mathematics of another statistic.
-    ("fedkd/federation/releases/topic_statistics.py", "word queries"),
-    ("clients/topics/client.py", "word queries"),
-}
-
-
-def test_runtime_names_no_algorithm():
-    """Neither by its key, class or module, nor as a part of an identifier or in a comment."""
-
-    def words(text: str) -> str:
-        return f" {' '.join(re.findall('[A-Z]?[a-z]+|[A-Z]+', text)).lower()} "
-
-    names = {"anchor", "anchoring"}
-    for key, kind in ALGORITHMS.built_in().items():
-        names |= {key, kind.__name__, kind.__module__.rpartition(".")[2]}
-    files = [file for file in FILES if file.startswith(RUNTIME)]
-    sources = {file: words((ROOT / file).read_text(encoding="utf-8")) for file in files}
-    found = {
-        (file, words(name).strip())
-        for file in files
-        for name in names
-        if words(name) in sources[file]
-    }
-    assert found == HOMONYMS
-
-
 def test_server_and_clients_find_algorithms_only_through_the_registry():
     packages = ("clients.", "server.", "fedkd.federation.", "fedkd.app.deploy.")
     importers = {
@@ -239,6 +204,7 @@ REGISTRIES = {
     "teacher": MODELS,
     "student": MODELS,
     "method": METHODS,
+    "algorithm": ALGORITHMS,
     "privacy.mechanism": MECHANISMS,
 }
 

@@ -35,7 +35,9 @@ from fedkd.federation.teachers import Aggregate, Students, Teacher, Teachers
 from fedkd.pipeline.rounds import Round, RoundsResult, RoundStudent, Selection
 
 if TYPE_CHECKING:
-    from fedkd.pipeline.client_model import Batch, ClientModel
+    from fedkd.models.prediction_head import nearest_prototype
+    from fedkd.pipeline.batches import Batch, InputBatch
+    from fedkd.pipeline.client_model import ClientModel
 
 __all__ = [
     "Aggregate",
@@ -47,6 +49,7 @@ __all__ = [
     "Facts",
     "Federation",
     "Input",
+    "InputBatch",
     "Member",
     "MultiRound",
     "Opening",
@@ -68,9 +71,16 @@ __all__ = [
     "Total",
     "Values",
     "codistillation_step",
+    "nearest_prototype",
     "softmax",
     "teacher_steps",
 ]
+_NEEDS_TORCH = {
+    "Batch": "fedkd.pipeline.batches",
+    "ClientModel": "fedkd.pipeline.client_model",
+    "InputBatch": "fedkd.pipeline.batches",
+    "nearest_prototype": "fedkd.models.prediction_head",
+}
 
 ALGORITHMS = Registry(
     "fedkd.algorithms",
@@ -84,16 +94,18 @@ ALGORITHMS = Registry(
         "ds-fl": "fedkd.algorithms.ds_fl:DSFL",
         "document-queries": "fedkd.algorithms.topic_documents:DocumentQueries",
         "word-queries": "fedkd.algorithms.topic_words:WordQueries",
+        "fd": "fedkd.algorithms.fd:FD",
+        "fedproto": "fedkd.algorithms.fedproto:FedProto",
         "one-shot": "fedkd.algorithms.one_shot:OneShot",
     },
 )
 
 
 def __getattr__(name: str) -> object:
-    """Import ``Batch`` and ``ClientModel`` on demand, since they need PyTorch."""
-    if name not in __all__:
+    """Import the names that need PyTorch on demand."""
+    if name not in _NEEDS_TORCH:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module("fedkd.pipeline.client_model"), name)
+    return getattr(import_module(_NEEDS_TORCH[name]), name)
 
 
 def job_schedule(config: ClientConfig) -> Schedule:

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from copy import copy
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property, partial
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Literal, Self
 
 import numpy as np
@@ -73,6 +73,8 @@ class Input:
         dtype: The precision in which the arrays are sent, or "uint8" for bytes.
         at_most: Whether ``shapes`` are upper bounds, since the sizes are not known at approval.
         check: Takes the arrays as they arrive, and raises ``ReleaseError`` to refuse them.
+        per_client: Whether each client gets its own value, from ``send(..., to=client)``. This
+            rules out secure aggregation.
     """
 
     name: str
@@ -82,6 +84,7 @@ class Input:
     dtype: Literal["float16", "float32", "float64", "uint8"] = "float64"
     at_most: bool = False
     check: Callable[[Values], None] | None = None
+    per_client: bool = False
 
     @property
     def num_bytes(self) -> int:
@@ -227,6 +230,11 @@ class Step:
         """Whether the student is among its inputs."""
         return any(slot.is_student for slot in self.inputs.values())
 
+    @property
+    def has_per_client_inputs(self) -> bool:
+        """Whether the server may give each client other values."""
+        return any(slot.per_client for slot in self.inputs.values())
+
     def digest(self, hash_of: Callable[[Input], str], queries_id: str, total_samples: int) -> str:
         """Hash all that the server chose for this step. The clients of a secure sum sign it.
 
@@ -276,6 +284,7 @@ class Admission:
         check_accepts(self.policy, *step.consent, deployed=self.deployed)
         if is_statistic:
             check_statistics(self.policy, deployed=self.deployed)
+        self.check_inputs(step)
         if step.individual and self.secure:
             message = f"$key hides each client's own reply, which {subject} needs."
             hint = "Turn it off, or use an algorithm that only needs sums."
@@ -307,8 +316,19 @@ class Admission:
             )
         if not is_supported:
             message = f"$key is $value, which cannot take {subject}."
-            hint = "Use a teacher that fedkd trains."
+            hint = "Use a teacher that fedkd trains, with a hidden layer if it shares embeddings."
             raise PolicyError(message, key="teacher.model", value=self.teacher.model, hint=hint)
+
+    def check_inputs(self, step: Step) -> None:
+        """Raise ``PolicyError`` for per-client inputs in a job with secure aggregation.
+
+        The server could steer all clients but one to known outputs, and read that one's from a sum
+        (Pasquini et al., 2022). Through the state, this holds for a step without a release too.
+        """
+        if self.secure and step.has_per_client_inputs:
+            message = f"$key cannot hide a client that gets its own inputs, as in {step.name!r}."
+            hint = "Turn it off, or use an algorithm that sends all clients the same inputs."
+            raise PolicyError(message, key="privacy.secure_aggregation", value=True, hint=hint)
 
     def refusal(self, step: Step) -> PolicyError | None:
         """Return the error of :meth:`check`, if any."""
@@ -321,9 +341,16 @@ class Admission:
 
 @dataclass(frozen=True)
 class Schedule:
-    """The steps of an algorithm, in order. It is an upper bound: a run may skip any of them."""
+    """The steps of an algorithm, in order. It is an upper bound: a run may skip any of them.
+
+    A client consults it in every request. Whatever takes a pass over the steps is therefore
+    computed only once, including the schedules that are derived from this one.
+    """
 
     steps: tuple[Step, ...] = ()
+    _derived: list[tuple[object, Schedule]] = field(
+        default_factory=list, init=False, repr=False, compare=False
+    )
 
     @classmethod
     def of(cls, steps: Iterable[Step], facts: Facts) -> Self:
@@ -361,6 +388,11 @@ class Schedule:
         return {name: next(iter(rounds.values())) for name, rounds in self.by_name.items()}
 
     @cached_property
+    def positions(self) -> dict[tuple[str, int], int]:
+        """The index of each step, by name and round."""
+        return {(step.name, step.round): index for index, step in enumerate(self)}
+
+    @cached_property
     def inputs(self) -> dict[tuple[str, int], Input]:
         """All that the server may send, by name and round."""
         return {(slot.name, slot.round): slot for step in self for slot in step.inputs.values()}
@@ -375,27 +407,37 @@ class Schedule:
         """The entries of an ``allow`` list that its steps declare."""
         return {entry for step in self.kinds.values() for entry in step.consent}
 
-    @property
+    @cached_property
     def on_samples(self) -> Schedule:
         """The steps that read private samples, and not only the teacher."""
         return Schedule(tuple(step for step in self if not step.on_teacher))
 
-    @property
+    @cached_property
     def holds_out(self) -> bool:
         """Whether a client keeps samples out of all training and of a generator's statistics."""
         return any(step.holds_out for step in self)
 
-    @property
+    @cached_property
+    def teacher_changes(self) -> tuple[Step, ...]:
+        """The steps that give a client a new teacher."""
+        return tuple(step for step in self if step.changes_teacher)
+
+    @cached_property
+    def trains_on_student(self) -> bool:
+        """Whether a step that trains gets the student."""
+        return any(step.trains and step.uses_student for step in self)
+
+    @cached_property
     def sends_students(self) -> bool:
         """Whether a client loads the student."""
         return any(step.uses_student for step in self)
 
-    @property
+    @cached_property
     def statistics_share(self) -> float:
         """The fraction of their DP budget that a generator's statistics keep if the steps run."""
         return min((step.statistics_share for step in self), default=1.0)
 
-    @property
+    @cached_property
     def budget_share(self) -> float:
         """The fraction of the schedule's DP budget that each noisy step spends, in 1 / σ²."""
         available = 1 - self.statistics_share if self.statistics_share < 1 else 1
@@ -419,10 +461,18 @@ class Schedule:
 
     def admitted(self, admission: Admission) -> Schedule:
         """Return the steps that a client takes."""
-        return self.named({n for n, step in self.kinds.items() if admission.refusal(step) is None})
+        steps = self.kinds | self._with_per_client_inputs
+        return self.named({n for n, step in steps.items() if admission.refusal(step) is None})
+
+    @cached_property
+    def _with_per_client_inputs(self) -> dict[str, Step]:
+        """One such step of each name. The first round of that name may have no inputs at all."""
+        return {step.name: step for step in self if step.has_per_client_inputs}
 
     def check_required(self, admission: Admission) -> None:
         """Raise ``PolicyError`` if a client declines a required step, or every step."""
+        for step in self._with_per_client_inputs.values():  # No client could take an optional one.
+            admission.check_inputs(step)
         # Steps that share the statistics' budget can all be declined, and leave it to them.
         takes_none = not self.admitted(admission) and self.statistics_share == 1
         for step in self.kinds.values():
@@ -432,7 +482,20 @@ class Schedule:
 
     def named(self, names: Collection[str]) -> Schedule:
         """Return the steps that have one of these names."""
-        return Schedule(tuple(step for step in self if step.name in names))
+        return self._derive(set(names), (step for step in self if step.name in names))
+
+    def between(self, before: Sequence[Step], after: Sequence[Step]) -> Schedule:
+        """Return these steps, with others ``before`` and ``after`` them."""
+        return self._derive((before, after), chain(before, self, after))
+
+    def _derive(self, key: object, steps: Iterator[Step]) -> Schedule:
+        """Collect ``steps``, unless an earlier call had an equal ``key``."""
+        for earlier_key, schedule in self._derived:  # Steps cannot be hashed.
+            if earlier_key == key:
+                return schedule
+        schedule = Schedule(tuple(steps))
+        self._derived.append((key, schedule))
+        return schedule
 
     def describe(self) -> Iterator[Notice]:
         """Say how often each release can be asked for, and what it reveals."""

@@ -32,6 +32,7 @@ def plain_average(name: str, **settings: float) -> MethodSpec:
 
 
 _BASELINE_NAMES = re.compile(
+    "clients/.*|client-models|"
     "teachers?[/-].*|student-(transfer|server)-labels|centralized(-teacher)?|ensemble"
     "|server-model|generator-classifier|local-only|(dp-)?fedavg|fedprox|statistics-alone"
 )

@@ -82,7 +82,6 @@ def test_empty_or_out_of_bounds_sample_range_is_rejected(rows, client, teacher):
 
 
 def test_class_bias_estimate_sums_to_one_and_argmax_variant_uses_smoothed_counts(client, teacher):
-    fingerprint(client.public_inputs("transfer"))
     mean = teacher.bias()
     file = client.folder / "client.json"
     write_json(file, read_json(file) | {"bias_estimator": "argmax"})
@@ -96,7 +95,6 @@ def test_class_bias_estimate_sums_to_one_and_argmax_variant_uses_smoothed_counts
 
 
 def test_class_bias_estimate_from_a_single_random_input_sums_to_one(client):
-    fingerprint(client.public_inputs("transfer"))
     for seed in range(3):
         one = replace(client, config=replace(client.config, num_bias_inputs=1, seed=seed))
         bias = ClassifierClient(one).bias()

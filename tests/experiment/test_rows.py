@@ -24,7 +24,7 @@ from tests.system.small import PowerCutError, power_cut, run, small
 KNOT = {"name": "knot", "display_name": "knot"}
 BARYCENTER = KNOT | {"objective": "barycenter"}
 PLAIN = {"name": "cross-entropy"}
-FEDDF = {"name": "feddf"}
+FEDDF = {"name": "logit-average"}
 LELP = {"name": "lelp", "display_name": "lelp", "num_subclasses": 2, "temperature": 2}
 MODEL = {"model": "bow", "hidden_size": 12, "max_steps": 8}
 ROUNDS = {"algorithm": {"rounds": 2}}
@@ -89,25 +89,24 @@ def test_interrupted_rows_resume_and_each_is_redistilled_from_its_own_rounds(tmp
 
 
 @pytest.mark.parametrize(
-    ("name", "changes", "algorithm", "deviations"),
+    ("algorithm", "changes", "deviations"),
     [
-        ("ds-fl", {}, "consensus", ["subsets", "queries"]),
-        ("ds-fl", {"public": True, "algorithm": {"samples_per_round": 30}}, "consensus", []),
-        ("feddf", {}, "consensus", ["broadcast", "start", "queries"]),
-        ("feddf", {"public": True}, "one-shot", ["protocol", "start"]),
-        ("fedmd", {}, "consensus", ["digest", "subsets", "student", "pretraining", "queries"]),
-        ("fedmd", VOTES, "votes", ["teachers"]),
+        ({"name": "ds-fl"}, {}, ["subsets", "queries"]),
+        ({"name": "ds-fl", "samples_per_round": 30}, {"public": True}, []),
+        ({"name": "feddf"}, {}, ["broadcast", "start", "queries"]),
+        ({"name": "feddf", "rounds": 1}, {"public": True}, ["protocol", "start"]),
+        ({"name": "fedmd"}, {}, ["digest", "subsets", "student", "pretraining", "queries"]),
+        ({"name": "fedmd", "rounds": 1}, {"privacy": {"epsilon": 8}}, ["teachers"]),
         (
-            "ds-fl",
-            {"aggregation": {"instance_weights": "open-set"}},
-            "consensus",
+            {"name": "ds-fl"},
+            {"aggregation": {"robust": "median"}},
             ["subsets", "queries", "weights"],
         ),
     ],
 )
-def test_published_method_brings_its_protocol(tmp_path, name, changes, algorithm, deviations):
-    plan = tiny(tmp_path, [{"name": name}], **changes).plan
-    assert plan.algorithm.name == algorithm
+def test_published_algorithm_names_its_deviations(tmp_path, algorithm, changes, deviations):
+    plan = tiny(tmp_path, [], algorithm=algorithm, **changes).plan
+    assert [method.key for method in plan.methods] == [algorithm["name"]]
     assert [d for n in describe_deviations(plan) for d in n.details["deviations"]] == deviations
 
 
@@ -177,8 +176,8 @@ def test_sinkhorn_accepts_its_settings_on_any_ground_cost(tmp_path):
 
 
 def test_job_must_state_the_bound_if_a_later_row_has_anchored_rounds(tmp_path):
-    scenario = tiny(tmp_path, [{"name": "feddf"}, PLAIN]).model_copy(update={"algorithm": None})
-    assert [e.plan.algorithm.name for e in scenario.experiments] == ["consensus", "anchored"]
+    scenario = tiny(tmp_path, [PLAIN], algorithm=[{"name": "feddf"}, {}])
+    assert [e.plan.algorithm.name for e in scenario.experiments] == ["feddf", "anchored"]
     with raises(ScenarioError, key="algorithm.bounded", code="missing_key"):
         check_bound_choice(scenario)
 

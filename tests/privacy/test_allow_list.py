@@ -6,12 +6,13 @@ from itertools import product
 
 import pytest
 
-from fedkd.algorithms import ClippedSums, Facts, Step
+from fedkd.algorithms import ClippedSums, Step
 from fedkd.app.scenario.consent import check_policy_entries, check_scenario_entries
-from fedkd.errors import PolicyError, ScenarioError
+from fedkd.errors import PolicyError
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy
 from fedkd.federation.privacy.policy import merge_policies, parse_policy
-from fedkd.federation.schedule import Admission, Schedule
+from fedkd.federation.schedule import Admission
+from fedkd.federation.trust import with_consent
 from fedkd.models.spec import ModelSpec
 from tests.errors import raises
 
@@ -61,26 +62,33 @@ def test_defaults_of_an_override_are_the_shared_list(shared, override, expected)
 @pytest.mark.parametrize(
     ("entries", "mechanism", "consent", "missing"),
     [
-        (["defaults", "exact_statistics"], "none", (), "allow.custom"),
-        (["custom"], "none", (), None),
-        (["defaults"], "gaussian", (), None),
-        (["custom"], "gaussian", (), None),
-        (["predictions"], "gaussian", (), "allow.custom"),
-        (["defaults", "-custom"], "gaussian", (), "allow.custom"),
-        (["defaults", "custom"], "gaussian", ("validation",), "allow.validation"),
+        (["defaults", "exact_statistics"], "none", (), "allow.mine.custom"),
+        (["mine.custom"], "none", (), None),
+        (["custom", "other.custom"], "none", (), "allow.mine.custom"),
+        (["defaults"], "gaussian", (), "allow.mine.custom"),
+        (["mine.custom"], "gaussian", (), None),
+        (["predictions"], "gaussian", ("predictions",), "allow.mine.custom"),
+        (["defaults", "-mine.custom"], "gaussian", (), "allow.mine.custom"),
+        (["defaults", "mine.custom"], "gaussian", ("validation",), "allow.validation"),
     ],
 )
-def test_custom_step_needs_its_name_unless_dp_covers_it(entries, mechanism, consent, missing):
-    policy = PrivacyPolicy(allow=entries, mechanism={"name": mechanism})
-    admission = Admission(policy, ModelSpec(model="bow"), deployed=True, secure=False)
-    error = admission.refusal(Step("custom", 1, print, SUMS, consent=consent))
-    assert (error and error.key) == missing
+def test_step_of_a_plugin_needs_its_own_entry(entries, mechanism, consent, missing):
+    assert (
+        missing_entry(Step("custom", 1, print, SUMS, consent=consent), entries, mechanism)
+        == missing
+    )
 
 
 @pytest.mark.parametrize("name", ["defaults", "test_metrics"])
 def test_step_cannot_borrow_consent_through_its_name(name):
-    with raises(ScenarioError, code="invalid_schedule"):
-        Schedule.of([Step(name, 1, print, SUMS, reveals="a sum")], Facts(2, 10))
+    assert missing_entry(Step(name, 1, print, SUMS), [name], "none") == f"allow.mine.{name}"
+
+
+def missing_entry(step, entries, mechanism):
+    policy = PrivacyPolicy(allow=entries, mechanism={"name": mechanism})
+    admission = Admission(policy, ModelSpec(model="bow"), deployed=True, secure=False)
+    error = admission.refusal(with_consent(step, "mine", is_shipped=False))
+    return error and error.key
 
 
 @pytest.mark.parametrize("entry", ["anchored-rounds", "-anchord_rounds"])

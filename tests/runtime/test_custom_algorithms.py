@@ -14,7 +14,7 @@ from fedkd._utils.files import read_arrays
 from fedkd.algorithms import Algorithm, ClippedSums, Facts, Input, Predictions, Step, Sums
 from fedkd.errors import ModelError, PolicyError, QuorumError, ReleaseError, ScenarioError
 from tests.errors import codes, events, raises, run_cli
-from tests.runtime.toy import EXAMPLES, ONE, gaussian_epsilon, toy
+from tests.runtime.toy import EXAMPLES, ONE, gaussian_epsilon, toy, write_my_fd
 
 SECURE = {"privacy.secure_aggregation": True}
 STEP = Step("add", 1, print, Sums(ONE, max_norm=1), reveals="a sum")
@@ -202,7 +202,8 @@ def test_scores_are_those_of_the_saved_models(fd_run):
     hits = [model.predict(texts) == labels for model in fd_run.client_models.values()]
     own = [row[truth["client"] == index].mean() for index, row in enumerate(hits)]
     expected = {"own_accuracy": np.mean(own), "accuracy": np.mean(hits), "epsilon": np.inf}
-    assert dict(fd_run.metrics.loc["fd"]) == pytest.approx(expected)
+    assert dict(fd_run.metrics.loc["clients/fd"]) == pytest.approx(expected)
+    assert np.isnan(fd_run.metrics["accuracy"]["fd"]), "it has no student"
     assert np.mean(hits) > np.bincount(truth["test"]).max() / len(labels)
     assert "own_accuracy" in str(fd_run) and "own_accuracy" in fd_run._repr_html_()
     for command in ("report", "ledger"):
@@ -228,7 +229,8 @@ def test_tutorial_runs_and_shows_the_shipped_examples(tmp_path, monkeypatch):
     for language, title, text in fence.findall(page):
         if title:
             Path(title).write_text(text, encoding="utf-8")
-            assert language == "toml" or (EXAMPLES / title).read_text("utf-8").endswith(text)
+            shipped = write_my_fd(tmp_path / "copy") if title == "my_fd.py" else EXAMPLES / title
+            assert language == "toml" or shipped.read_text("utf-8").endswith(text)
         elif language == "python":
             exec(text, {})
         for line in () if language else text.splitlines():

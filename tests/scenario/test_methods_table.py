@@ -12,6 +12,7 @@ from fedkd.app.scenario.compatibility import check_conflicts
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import ScenarioError
+from fedkd.methods import LOSSES_OF_ALGORITHMS
 from tests.errors import raises
 
 PAGE = Path(__file__).parents[2] / "docs" / "sweep.md"
@@ -47,7 +48,7 @@ def check(method: str, origin: str, privacy: dict, **tables) -> None:
         "name": "cell",
         "data": {"source": source, "transfer": {"from": origin, "max_samples": 200}},
         "clients": {"count": 5},
-        "method": [{"name": method}],
+        "algorithm" if method in LOSSES_OF_ALGORITHMS else "method": [{"name": method}],
         "privacy": privacy,
     }
     scenario = parse_scenario(tables)
@@ -64,10 +65,9 @@ def test_cell_agrees_with_the_compatibility_check(setting: str, method: str, cel
         with raises(ScenarioError, key=f"privacy.{key}"):
             check(method, origin, privacy)
         return
-    check(method, origin, privacy)
-    published_rounds = {"protocol": "consensus", "count": 2}
+    check(LOSSES_OF_ALGORITHMS.get(method, method), origin, privacy)
     if cell == "loss only":
         with pytest.raises(ScenarioError):
-            check(method, origin, privacy, algorithm=published_rounds)
-    elif method in ("logit-matching", "logit-average"):
-        check(method, origin, privacy, algorithm=published_rounds)
+            check(method, origin, privacy)
+    else:
+        check(method, origin, privacy)
