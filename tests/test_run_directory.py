@@ -8,7 +8,7 @@ from dataclasses import asdict
 from fedkd._utils.files import write_json
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.errors import EngineError
-from fedkd.federation.run_directory import Manifest, RunDirectory, is_running, lock_run_directory
+from fedkd.federation.run_directory import Manifest, RunDirectory, lock_run_directory
 from tests.errors import raises
 from tests.system.small import small
 
@@ -21,13 +21,6 @@ def test_locked_run_directory_rejects_a_second_run(tmp_path):
         assert not scenario.folder().exists()
     with lock_run_directory(scenario.folder()):
         pass
-
-
-def test_run_is_running_while_its_directory_is_locked(tmp_path):
-    folder = tmp_path / "run"
-    with lock_run_directory(folder):
-        assert is_running(folder)
-    assert not is_running(folder)
 
 
 def test_manifest_of_an_earlier_version_is_read(tmp_path):

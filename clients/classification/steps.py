@@ -49,8 +49,8 @@ def serve_teacher_step(
     if isinstance(release, TeacherProbabilities):
         rows = requested_rows(fields, release.rows)
         _check_teachers_round(teacher.client, step, fields)
-        released = {release.public_set: partial(_probabilities, teacher, step)}
-        teacher = replace(teacher, step_outputs=released)
+        compute = partial(_probabilities, teacher, step)
+        teacher = replace(teacher, step_outputs={release.public_set: compute})
         if is_masked(teacher.client.config.secure_aggregation, step, fields):
             return mask_probabilities(teacher, release.public_set, rows, fields)
         return teacher.release_predictions(release.public_set, rows, public_id)

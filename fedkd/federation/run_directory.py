@@ -79,20 +79,6 @@ def lock_run_directory(folder: Path, *, timeout: float = 0.0) -> Iterator[None]:
         yield
 
 
-def is_running(folder: Path) -> bool:
-    """Return whether a process currently holds the lock on a configuration or seed."""
-    lock = lock_file(folder)
-    if not lock.is_file():
-        return False
-    try:
-        with file_lock(lock, wait=False):
-            return False
-    except BlockingIOError:
-        return True
-    except OSError:  # The lock file may belong to another user.
-        return False
-
-
 @dataclass(frozen=True)
 class Manifest:
     """Metadata of a prepared run, stored in ``federation.json``.

@@ -79,7 +79,7 @@ def _store(settings: ProtocolSettings, folder: RunDirectory, name: str, labels: 
     transfer, _ = settings.stores(folder)
     probs = _normalized(labels, (len(transfer.public), transfer.num_classes))
     store_aggregate(transfer, probs, name)
-    write_array(transfer.folder / name / MASK_FILE, probs.any(axis=1))
+    write_array(transfer.folder / name / MASK_FILE, probs.sum(axis=1) > 0)
 
 
 def complete_soft_labels(settings: ProtocolSettings, labels: object) -> Float32Array:

@@ -100,7 +100,7 @@ class RoundCollector:
         def read(index: int) -> Values:
             rows = slice(0, stored.num_samples)
             has_predicted = stored.read_mask(rows)[index, :, None]
-            return {"probs": has_predicted * read_teacher(stored, index, rows)}
+            return {"probs": np.where(has_predicted, read_teacher(stored, index, rows), 0.0)}
 
         self.outputs = LazyMapping({c: partial(read, i) for i, c in enumerate(stored.clients)})
         return self.outputs

@@ -72,7 +72,7 @@ def test_writing_out_the_choices_changes_nothing(tmp_path):
 )
 def test_plan_chooses_the_rounds(tmp_path, changes, validated, on_consensus):
     plan = hospitals(tmp_path, **changes).plan
-    count = plan.algorithm.rounds.count if plan.algorithm.name == "anchored" else None
+    count = plan.algorithm.rounds if plan.algorithm.name == "anchored" else None
     assert (count, plan.teacher_rounds.count) == (
         validated,
         on_consensus,

@@ -17,7 +17,7 @@ from tests.errors import raises
         ("faults.seed", 1),
         ("labels.override", [{"clients": [0], "label_map": {"bad": [1, 2]}}]),
         ("method.0.class_targets", "logits"),
-        ("rounds.consensus", "personalized"),
+        ("algorithm.consensus", "personalized"),
         ("run.backoff", 0),
         ("run.num_workers", 2),
         ("server.select_on_validation", True),

@@ -162,8 +162,8 @@ def test_rejects_quorum_above_client_count(tmp_path):
 def test_clients_per_round_and_client_fraction_are_mutually_exclusive(tmp_path):
     file = write(tmp_path, MINIMAL)
     count, fraction = "algorithm.clients_per_round=2", "algorithm.client_fraction=0.5"
-    assert load_scenario(file, [count]).rounds.clients_per_round == 2
-    assert load_scenario(file, [fraction]).rounds.client_fraction == 0.5
+    assert load_scenario(file, [count]).plan.algorithm.clients_per_round == 2
+    assert load_scenario(file, [fraction]).plan.algorithm.client_fraction == 0.5
     with raises(ScenarioError, key="algorithm.client_fraction", value=0.5):
         load_scenario(file, [count, fraction])
 
@@ -262,9 +262,9 @@ def test_scalar_override_error_suggests_list_or_table_syntax(
 
 def test_scalar_for_a_table_names_a_key_that_can_be_set(tmp_path: Path) -> None:
     file = write(tmp_path, MINIMAL)
-    with raises(ScenarioError, key="rounds") as caught:
-        load_scenario(file, ["rounds=2"])
-    assert "`algorithm.rounds`" in caught.value.hint
+    with raises(ScenarioError, key="release") as caught:
+        load_scenario(file, ["release=2"])
+    assert "`release.encoding`" in caught.value.hint
 
 
 def test_overridden_key_error_has_no_line_number(tmp_path: Path) -> None:

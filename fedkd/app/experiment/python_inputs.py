@@ -151,7 +151,7 @@ def _copy(value: Any, key: str = "") -> Any:
     classes = find_labels(value) if name in _BY_CLASS else None
     if classes is not None:
         value = dict(zip(map(str, classes), align(key, value, classes), strict=True))
-    if isinstance(value, BaseModel) and not isinstance(value, Method):
+    if isinstance(value, BaseModel) and not isinstance(value, Method | Algorithm):
         # A model or mechanism declares its type as a default value.
         kind = {key: getattr(value, key) for key in ("model", "name") if getattr(value, key, None)}
         value = kind | value.model_dump(by_alias=True, exclude_unset=True)

@@ -103,13 +103,16 @@ def default_methods(tables: Sequence[object]) -> list[dict[str, Any]]:
     return [dict(DEFAULT_METHOD)]
 
 
+def translate_rounds(rounds: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the ``[[algorithm]]`` table that means the same as a ``[rounds]`` table did."""
+    renamed = {"protocol": "name", "count": "rounds"}
+    return {renamed.get(key, str(key)): value for key, value in rounds.items()}
+
+
 def rounds_table_error(rounds: object) -> ScenarioError:
     """Return the error for the ``[rounds]`` table of fedkd 0.5, with its translation."""
-    renamed = {"protocol": "name", "count": "rounds"}
-    old = rounds if isinstance(rounds, Mapping) else {"count": rounds}
-    new = {
-        renamed.get(str(k), str(k)): v for k, v in old.items() if isinstance(v, str | float | int)
-    }
+    table = translate_rounds(rounds if isinstance(rounds, Mapping) else {"count": rounds})
+    new = {key: value for key, value in table.items() if isinstance(value, str | float | int)}
     lines = " and ".join(f"`{line}`" for line in tomli_w.dumps(new or {"rounds": 5}).splitlines())
     return ScenarioError(
         "$key was replaced by the list [[algorithm]].",

@@ -17,6 +17,7 @@ import tomli_w
 from fedkd._utils.files import bundled_path, suggest_path
 from fedkd._utils.registry import load_plugins, plugin_hash
 from fedkd._utils.toml_files import _locate, find_line, is_overridden, validate_file
+from fedkd.app.scenario.algorithm import translate_rounds
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.paths import resolve_paths, unresolve_paths
 from fedkd.errors import ScenarioError, closest, rescope_error_key
@@ -126,13 +127,16 @@ def read_values(path: str | Path) -> tuple[dict[str, Any], str]:
 def upgrade_stored_values(values: Mapping[str, Any]) -> dict[str, Any]:
     """Return a copy of the settings in a job or a run's directory, as this version writes them.
 
-    fedkd 0.5.0 itself added ``run.num_workers = 1`` to every job. Refusing that key here would keep
-    users from fetching or redistilling a student on which clients have spent their privacy budget.
+    fedkd 0.5.0 itself added ``run.num_workers = 1`` to every job, and most jobs needed a
+    ``[rounds]`` table. Refusing these here would keep users from fetching or redistilling a student
+    on which clients have spent their privacy budget.
     """
     upgraded = deepcopy(dict(values))
     run = upgraded.get("run")
     if isinstance(run, dict) and run.get("num_workers") == 1:
         del run["num_workers"]
+    if isinstance(upgraded.get("rounds"), dict) and "algorithm" not in upgraded:
+        upgraded["algorithm"] = [translate_rounds(upgraded.pop("rounds"))]
     return upgraded
 
 

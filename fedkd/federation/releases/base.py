@@ -91,6 +91,12 @@ class ArrayRelease(Declaration):
     def __init__(self, **sizes: int) -> None:
         self.sizes = sizes
 
+    def __eq__(self, other: object) -> bool:
+        return type(other) is type(self) and vars(other) == vars(self)
+
+    def __hash__(self) -> int:
+        return hash((type(self), frozenset(self.sizes.items())))
+
     def layout(self, sent: Arrays) -> Mapping[str, ArraySpec]:
         """Return the arrays that a release must have, given the encoding and options in use."""
         return {

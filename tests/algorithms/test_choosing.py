@@ -1,0 +1,85 @@
+"""One list, ``[[algorithm]]``, chooses and configures the algorithms."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+
+import pytest
+
+from fedkd import load_scenario
+from fedkd.app.scenario.bound import lacks_bound_choice
+from fedkd.app.scenario.load import dump_scenario, parse_scenario
+from fedkd.app.tasks.task_type import make_plan
+from fedkd.errors import ScenarioError
+from tests.algorithms.copies import PUBLIC, scenario
+from tests.errors import raises
+
+
+@pytest.mark.parametrize(
+    "override",
+    [
+        "algorithm.rounds=2",
+        "algorithm.0.rounds=2",
+        "algorithm={rounds=2}",
+        "algorithm=[{rounds=2}]",
+    ],
+)
+@pytest.mark.parametrize(
+    ("privacy", "name"), [([], "anchored"), (["privacy.epsilon=8"], "votes")], ids=["exact", "dp"]
+)
+def test_rounds_are_counted_and_bounded_without_a_name(override, privacy, name):
+    overrides = [override, "algorithm.bounded=true", *privacy]
+    algorithm = load_scenario("heart-disease", overrides).plan.algorithm
+    assert (algorithm.name, algorithm.rounds, algorithm.bounded) == (name, 2, True)
+
+
+def test_error_for_the_old_table_shows_a_translation_that_works(tmp_path):
+    with raises(ScenarioError, key="rounds") as caught:
+        scenario(tmp_path, {"rounds": {"protocol": "consensus", "count": 2, "digest_epochs": 3}})
+    table = tomllib.loads("\n".join(re.findall("`(.*?)`", caught.value.hint)))
+    algorithm = scenario(tmp_path, {"algorithm": [table]}).plan.algorithm
+    assert (algorithm.name, algorithm.rounds, algorithm.digest_epochs) == ("consensus", 2, 3)
+
+
+def test_each_algorithm_has_its_own_experiments_which_can_be_saved(tmp_path):
+    algorithms = ["fd", "one-shot", {"display_name": "short", "rounds": 2}, "fedmd"]
+    listed = scenario(tmp_path, PUBLIC | {"algorithm": algorithms, "method": ["kd", "lelp"]})
+    rows = [(e.plan.algorithm.name, [m.key for m in e.plan.methods]) for e in listed.experiments]
+    assert [(name, [key.split("/")[:2] for key in keys]) for name, keys in rows] == [
+        ("one-shot", [["one-shot", "kd"], ["one-shot", "lelp"]]),
+        ("anchored", [["short", "kd"]]),
+        ("anchored", [["short", "lelp"]]),
+        ("fedmd", [["fedmd"]]),
+        ("fd", []),
+    ]
+    for saved in (listed, *listed.experiments):
+        loaded = parse_scenario(tomllib.loads(dump_scenario(saved)))
+        assert loaded.config_hash == saved.config_hash
+
+
+@pytest.mark.parametrize(
+    ("changes", "key"),
+    [
+        ({"algorithm": ["one-shot", {"name": "fd", "epoch": 1}]}, "algorithm.1.epoch"),
+        ({"algorithm": ["fd", {"name": "one-shot", "rounds": 2}]}, "algorithm.1.rounds"),
+        ({"algorithm": ["fedmd", "fedmd"]}, "algorithm.1"),
+        ({"algorithm": "fedmd", "method": "kd"}, "method"),
+        ({"algorithm": ["fedmd", "fd"], "method": "kd"}, "method"),
+        ({"algorithm": "fedmd", "aggregation.prior_strength": 0.5}, "aggregation.prior_strength"),
+        ({"algorithm": "knot"}, "algorithm.name"),
+        ({"algorithm": "word-queries"}, "algorithm.name"),
+        ({"method": "fedmd"}, "method.0.name"),
+        ({"algorithm": ["one-shot", "anchored"], "server.max_samples": 50}, "algorithm.1.name"),
+        ({"algorithm": ["one-shot", "fd"], "server.max_samples": 50}, "server"),
+    ],
+)
+def test_check_names_the_table_that_cannot_run(changes, key, tmp_path):
+    with raises(ScenarioError, key=key):
+        make_plan(scenario(tmp_path, PUBLIC | changes))
+
+
+def test_each_anchored_algorithm_of_a_job_states_its_bound(tmp_path):
+    stated = [{"bounded": False}, "one-shot"]
+    assert not lacks_bound_choice(scenario(tmp_path, {"algorithm": stated}))
+    assert lacks_bound_choice(scenario(tmp_path, {"algorithm": [*stated, "anchored"]}))

@@ -1,0 +1,118 @@
+"""Built-in algorithms are ordinary plugins: a renamed copy of each one gives the same result."""
+
+from __future__ import annotations
+
+import ast
+
+import pytest
+
+from fedkd import algorithms
+from fedkd.app.report.results import read_result
+from fedkd.app.tasks.task_type import make_plan
+from tests.algorithms.copies import (
+    BUILT_IN,
+    PUBLIC,
+    SYNTHETIC,
+    ledger_totals,
+    scenario,
+    source,
+    write_copy,
+)
+from tests.system.small import run
+
+LIBRARY = {
+    "aggregation",
+    "calibration",
+    "callbacks",
+    "data",
+    "errors",
+    "generators",
+    "losses",
+    "methods",
+    "models",
+}
+TWO_ROUNDS = {"algorithm.rounds": 2}
+LOCAL = TWO_ROUNDS | {"algorithm.epochs": 1}
+CONSENSUS = PUBLIC | TWO_ROUNDS | {"algorithm.digest_epochs": 1, "algorithm.revisit_epochs": 1}
+DP_SGD = {"privacy": {"epsilon": 8, "mechanism": {"name": "dp-sgd", "steps": 5}}}
+PAPER = {"method": {"name": "knot", "weights": "bias", "objective": "sum"}}
+CASES = {
+    "one-shot": PUBLIC | PAPER,
+    "one-shot lelp": PUBLIC | {"method": "lelp"},
+    "one-shot pate": PUBLIC | {"privacy": {"epsilon": 8, "mechanism": {"name": "pate"}}},
+    "one-shot masked": SYNTHETIC | {"privacy.secure_aggregation": True},
+    "anchored": SYNTHETIC | TWO_ROUNDS | {"algorithm.bounded": True},
+    "anchored barycenter": PUBLIC | TWO_ROUNDS | {"method.0.objective": "barycenter"},
+    "votes": SYNTHETIC | TWO_ROUNDS | {"privacy.epsilon": 8, "data.source": "generated:digits"},
+    "consensus dp-sgd": CONSENSUS | DP_SGD,
+    "fedmd": CONSENSUS,
+    "feddf": CONSENSUS | {"algorithm.clients_per_round": 2},
+    "ds-fl": CONSENSUS | {"algorithm.samples_per_round": 40},
+    "fd": LOCAL,
+    "fedproto": LOCAL | {"algorithm.dim": 8},
+}
+
+
+def outcome(folder, changes):
+    """Run in a directory with its own cache; return the models and the ledger's totals."""
+    checked = scenario(folder, changes)
+    make_plan(checked)
+    directory = run(checked)
+    if checked.plan.has_student:
+        models = list(read_result(directory).hashes["student"].values())
+    else:
+        files = sorted(directory.root.glob("clients/*/model/*.safetensors"))
+        models = [file.read_bytes() for file in files]
+    assert models
+    return models, ledger_totals(directory)
+
+
+def test_every_built_in_algorithm_has_a_case():
+    assert sorted({case.split()[0] for case in CASES}) == BUILT_IN
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_renamed_copy_gives_the_same_models_and_ledger(case, tmp_path):
+    name = case.split()[0]
+    original = outcome(tmp_path / "original", CASES[case] | {"algorithm.name": name})
+    assert outcome(tmp_path / "copy", CASES[case] | write_copy(tmp_path, name)) == original
+
+
+def test_edited_copy_gives_another_student_and_ledger(tmp_path):
+    edit = ("teachers.predict()", "teachers.predict(federation.clients[:2])")
+    changes = PUBLIC | {"clients.quorum": 2}
+    original = outcome(tmp_path, changes | {"algorithm.name": "one-shot"})
+    edited = outcome(tmp_path, changes | write_copy(tmp_path, "one-shot", edit))
+    assert original[0] != edited[0]
+    assert original[1] > edited[1]
+
+
+def undocumented_imports(text: str) -> list[str]:
+    names = []
+    for node in ast.walk(ast.parse(text)):
+        if isinstance(node, ast.ImportFrom):
+            names += [f"{'fedkd.' * node.level}{node.module}.{a.name}" for a in node.names]
+        elif isinstance(node, ast.Import):
+            names += [alias.name for alias in node.names]
+    documented = {f"fedkd.algorithms.{name}" for name in algorithms.__all__}
+    documented |= {path.replace(":", ".") for path in algorithms.ALGORITHMS.builtin_paths.values()}
+    own = [name for name in names if name.startswith(("fedkd.", "clients.", "server."))]
+    return [n for n in own if n not in documented and (n.split(".")[1] not in LIBRARY or "._" in n)]
+
+
+@pytest.mark.parametrize("name", BUILT_IN)
+def test_built_in_algorithm_imports_only_the_library_and_the_documented_interface(name):
+    assert undocumented_imports(source(name)) == []
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "from fedkd.federation.schedule import Step",
+        "from fedkd.algorithms import job_schedule",
+        "import server.runtime",
+        "from ._vocabulary import count_words",
+    ],
+)
+def test_import_of_the_runtime_is_found(line):
+    assert undocumented_imports(f"def step():\n    {line}")

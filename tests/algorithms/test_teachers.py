@@ -1,0 +1,120 @@
+"""Any algorithm can hand its teachers' outputs to any method."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+import fedkd
+from fedkd.algorithms import Algorithm, Predictions, Step, teacher_steps
+from fedkd.algorithms.one_shot import OneShot
+from fedkd.errors import FedkdError, ReleaseError, ScenarioError
+from tests.algorithms.copies import PUBLIC, settings
+from tests.errors import raises
+
+PLAIN = PUBLIC | {"aggregation": {"instance_weights": "none", "prior_correction": "none"}}
+OWN_STEPS = PUBLIC | {"teacher.max_steps": None, "aggregation.prior_correction": "none"}
+
+
+def top_class(teacher):
+    probs = teacher.probabilities()
+    return {"probs": np.eye(probs.shape[1])[probs.argmax(axis=1)]}
+
+
+class Observed(OneShot):
+    depends_on_method = True
+    votes: bool = False
+
+    def schedule(self, facts):
+        return teacher_steps(facts, predict=top_class) if self.votes else teacher_steps(facts)
+
+    def run(self, federation):
+        probabilities = federation.teachers.predict()
+        teachers = federation.students.aggregate(probabilities)
+        federation.students.distill(teachers)
+        each = np.stack([arrays["probs"] for arrays in probabilities.values()])
+        return {"each": each, "mean": teachers.soft_labels()}
+
+
+def own_class(site):
+    return {"probs": np.eye(site.facts.num_classes)[[min(site.index, 1)] * len(site.queries)]}
+
+
+class Gathered(Algorithm):
+    has_student = True
+    aggregates_predictions = True
+
+    def schedule(self, facts):
+        rows = Predictions(range(facts.num_queries))
+        yield Step("label", 1, own_class, rows, reveals="nothing", individual=True)
+
+    def run(self, federation):
+        teachers = federation.students.aggregate(federation.gather("label", 1))
+        federation.students.distill(teachers)
+        sizes = [member.num_samples for member in federation.members.values()]
+        return {"mean": teachers.soft_labels(), "sizes": np.array(sizes)}
+
+
+class Constant(OneShot):
+    def run(self, federation):
+        federation.students.aggregate(federation.teachers.predict())
+        labels = np.zeros((federation.facts.num_queries, federation.facts.num_classes))
+        labels[:, 1] = 7
+        federation.students.distill(labels)
+
+
+def run(folder, algorithm, changes):
+    return fedkd.run(settings(folder), changes | {"algorithm": algorithm})
+
+
+def test_own_function_decides_what_leaves_a_client_with_and_without_masks(tmp_path):
+    uniform = PLAIN | {"method": {"name": "cross-entropy", "weights": "uniform"}}
+    soft = run(tmp_path, Observed(), uniform).arrays
+    expected = np.eye(soft["each"].shape[2])[soft["each"].argmax(axis=2)].mean(axis=0)
+    assert np.abs(soft["mean"] - expected).max() > 0.1
+    for is_masked in (False, True):
+        changes = uniform | {"privacy.secure_aggregation": is_masked, "run.chunk_size": 50}
+        hard = run(tmp_path, Observed(votes=True), changes).arrays
+        np.testing.assert_allclose(hard["mean"], expected, atol=1e-3)
+        assert len(hard["each"]) == (1 if is_masked else 3)
+
+
+def test_own_function_cannot_read_private_test_data(tmp_path):
+    class Peeking(OneShot):
+        def schedule(self, facts):
+            return teacher_steps(facts, predict=lambda t: t.evaluate() and top_class(t))
+
+    with pytest.raises(FedkdError):
+        run(tmp_path, Peeking, PUBLIC)
+
+
+@pytest.mark.parametrize("weights", ["size", "uniform"])
+def test_method_weights_the_predictions_of_own_steps(weights, tmp_path):
+    method = {"name": "symmetric-kl", "weights": weights}  # It needs each teacher.
+    arrays = run(tmp_path, Gathered, OWN_STEPS | {"method": method}).arrays
+    shares = arrays["sizes"] if weights == "size" else np.ones(3)
+    assert abs(arrays["sizes"][0] - arrays["sizes"].mean()) > 5
+    np.testing.assert_allclose(arrays["mean"][:, 0], shares[0] / shares.sum(), atol=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("method", "key"),
+    [({"name": "lelp"}, "name"), ({"name": "knot", "weights": "bias"}, "weights")],
+)
+def test_check_refuses_a_method_that_needs_more_than_those_predictions(method, key, tmp_path):
+    with raises(ScenarioError, key=f"method.0.{key}", code="conflict"):
+        fedkd.plan(settings(tmp_path), OWN_STEPS | {"algorithm": Gathered, "method": method})
+
+
+def test_own_soft_labels_replace_those_of_the_teachers(tmp_path):
+    result = run(tmp_path, Constant, PUBLIC | {"student.max_steps": 100, "method": "cross-entropy"})
+    probs = np.load(result.seeds[0].student("cross-entropy") / "predictions.npz")["test"]
+    assert (probs.argmax(axis=1) == 1).mean() > 0.95
+
+
+def test_methods_cannot_share_a_run_that_reads_one_of_them(tmp_path):
+    class Shared(Observed):
+        depends_on_method = False
+
+    with raises(ReleaseError, key="depends_on_method"):
+        run(tmp_path, Shared, PUBLIC | {"method": ["knot", "cross-entropy"]})
