@@ -120,5 +120,5 @@ def tempered_cross_entropy(
         temperature: The temperature τ.
         reduction: ``mean``, ``sum``, or ``none`` for losses of shape (...).
     """
-    log_probs = torch.log_softmax(logits / temperature, dim=-1)
+    log_probs = torch.log_softmax(logits if temperature == 1 else logits / temperature, dim=-1)
     return reduce(-(log_probs * probs.to(logits.dtype)).sum(dim=-1), reduction)

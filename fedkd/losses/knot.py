@@ -5,7 +5,7 @@ from __future__ import annotations
 import warnings
 from collections import deque
 from contextlib import nullcontext
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Literal
 
@@ -113,6 +113,58 @@ def knot_loss(
     return loss.forward(logits, targets, weights)
 
 
+@dataclass(frozen=True)
+class KnotBatch:
+    """The teachers of one batch. Both :func:`knot_loss` and the ``knot`` method use its loss.
+
+    Nothing is validated here. A run prepares the teachers of its whole transfer set once, and
+    the solver reads the batch's rows in place.
+
+    Attributes:
+        transport: The solver.
+        prepared: The teachers p_k from ``transport.prepare``, shape (num_samples, num_teachers,
+            width). Their mixture counts as one teacher.
+        weights: Their weights w_k, shape (num_samples, num_teachers).
+        rows: The samples of the batch, on the device of ``prepared``, shape (batch_size,).
+        soft_probs: The targets q of the cross-entropy term, shape (batch_size, num_classes).
+    """
+
+    transport: Transport
+    prepared: Tensor
+    weights: Tensor
+    rows: Tensor
+    soft_probs: Tensor
+
+    def loss(
+        self,
+        logits: Tensor,
+        ce_weight: float,
+        temperature: float = 1.0,
+        reduction: Reduction = "mean",
+    ) -> Tensor:
+        """Return Σ_k w_k OT(p_k, softmax(z)) + λ τ² CE(q, softmax(z / τ)).
+
+        Args:
+            logits: The student's outputs z, shape (batch_size, num_classes).
+            ce_weight: The weight λ.
+            temperature: The temperature τ, at which ``soft_probs`` are given.
+            reduction: ``mean`` or ``sum`` over samples, or ``none`` for shape (batch_size,).
+        """
+        transport = self.transport
+        student = logits.softmax(dim=1)
+        if transport.needs_cpu:
+            student = student.cpu()
+        solve = transport.sample_costs if reduction == "none" else transport.total_cost
+        loss = solve(student, self.prepared, self.weights, self.rows)
+        if reduction == "mean":
+            loss = loss / len(logits)
+        loss = loss.to(logits.device, non_blocking=logits.is_cuda)
+        if ce_weight:
+            cross_entropy = tempered_cross_entropy(logits, self.soft_probs, temperature, reduction)
+            loss = loss + ce_weight * temperature**2 * cross_entropy
+        return loss
+
+
 class KnotLoss(nn.Module):
     """The module form of :func:`knot_loss`, which validates and prepares the cost once.
 
@@ -208,30 +260,22 @@ class KnotLoss(nn.Module):
             return reduce(logits.sum(dim=-1), self.reduction)
         logits = logits.reshape(-1, num_classes)
         with nullcontext() if logits.is_meta else torch.autocast(logits.device.type, enabled=False):
-            if isinstance(self._transport, ClosedFormTransport):
-                losses = self._closed_form(self._transport, logits, probs, weights)
-                loss = reduce(losses, self.reduction)
+            transport = self._transport
+            if isinstance(transport, ClosedFormTransport):  # PyTorch can trace all of it.
+                # The buffer follows the module to its device, but `half()` must not round the cost.
+                if self._matrix.dtype == logits.dtype:
+                    transport = ClosedFormTransport(self._matrix)
+                loss = self._loss(transport, logits, probs, weights)
             else:
                 loss = eager(self._solve)(logits, probs, weights)
         return loss.view(batch_shape) if self.reduction == "none" else loss
 
-    def _closed_form(
-        self, transport: ClosedFormTransport, logits: Tensor, probs: Tensor, weights: Tensor
-    ) -> Tensor:
-        """Return each sample's loss, using only operations that PyTorch can trace."""
-        # The buffer follows the module to its device, but `half()` must not round the cost.
-        if self._matrix.dtype == logits.dtype:
-            transport = ClosedFormTransport(self._matrix)
-        log_probs = logits.log_softmax(dim=1)
-        is_sum = self._objective == "sum"
-        if is_sum:
-            log_probs = log_probs[:, None]
-        else:
-            probs = probs[:, 0]
-        losses = transport.norm(log_probs.exp() - probs)
-        if self.ce_weight:
-            losses = losses.sub((probs * log_probs).sum(dim=-1), alpha=self.ce_weight)
-        return (weights * losses).sum(dim=1) if is_sum else losses
+    def _loss(self, transport: Transport, logits: Tensor, probs: Tensor, weights: Tensor) -> Tensor:
+        is_mixed = self._objective == "mixture"
+        mean = probs[:, 0] if is_mixed else (weights[:, :, None] * probs).sum(dim=1)
+        rows = torch.arange(len(probs), device=probs.device)
+        batch = KnotBatch(transport, transport.prepare(probs), weights, rows, mean)
+        return batch.loss(logits, self.ce_weight, reduction=self.reduction)
 
     def _solve(self, logits: Tensor, probs: Tensor, weights: Tensor) -> Tensor:
         """Return the reduced loss, computed on the CPU."""
@@ -241,11 +285,14 @@ class KnotLoss(nn.Module):
             if self._transport is None:
                 losses = tempered_cross_entropy(logits, self._barycenter(probs, weights), 1, "none")
                 return reduce(losses, self.reduction).to(device)
-            loss = _transport_loss(self._transport, logits, probs, weights, self.reduction)
-            if self.ce_weight:
-                mean = (weights[:, :, None] * probs).sum(dim=1)
-                losses = tempered_cross_entropy(logits, mean, 1, "none")
-                loss = loss + self.ce_weight * reduce(losses, self.reduction)
+            transport = self._transport
+            stats = ConvergenceStats()
+            if isinstance(transport, EntropicTransport):
+                transport = replace(transport, stats=stats)
+            loss = self._loss(transport, logits, probs, weights)
+        if stats.unconverged:
+            message = "Sinkhorn did not converge. Increase `max_iter` or `relative_reg`."
+            warnings.warn(message, RuntimeWarning, stacklevel=4)
         return loss.to(device)
 
 
@@ -310,19 +357,3 @@ def _blocks(matrix: AnyArray) -> list[Any]:
     values = matrix.reshape(-1).data
     size = _ROWS_PER_BLOCK * (len(matrix) + 1)
     return [values[start : start + size] for start in range(0, len(values), size)]
-
-
-def _transport_loss(
-    transport: Transport, logits: Tensor, probs: Tensor, weights: Tensor, reduction: Reduction
-) -> Tensor:
-    stats = ConvergenceStats()
-    if isinstance(transport, EntropicTransport):
-        transport = replace(transport, stats=stats)
-    compute = transport.sample_costs if reduction == "none" else transport.total_cost
-    loss = compute(
-        logits.softmax(dim=1), transport.prepare(probs), weights, torch.arange(len(probs))
-    )
-    if stats.unconverged:
-        message = "Sinkhorn did not converge. Increase `max_iter` or `relative_reg`."
-        warnings.warn(message, RuntimeWarning, stacklevel=5)
-    return loss / len(probs) if reduction == "mean" else loss

@@ -20,8 +20,8 @@ from fedkd.aggregation.functional import chunked_barycenters
 from fedkd.aggregation.means import mixture
 from fedkd.config import PositiveFloat, PositiveInt
 from fedkd.errors import ArgumentError, Notice, ScenarioError, rescope_error_key
-from fedkd.losses.kd import soften, tempered_cross_entropy
-from fedkd.losses.knot import default_ce_weight
+from fedkd.losses.kd import soften
+from fedkd.losses.knot import KnotBatch, default_ce_weight
 from fedkd.methods.base import (
     Method,
     Requirements,
@@ -270,19 +270,11 @@ class KNOT(Method, TunableMixin):
         """
         if not isinstance(targets, TransportTargets) or not len(logits):
             return cross_entropy(logits, take_rows(targets.probs, indices))
-        student = torch.softmax(logits, dim=1)
-        if targets.transport.needs_cpu:
-            student = student.cpu()
         prepared, weights = targets.teachers
         rows = indices.to(prepared.device, non_blocking=prepared.is_cuda)
-        loss = targets.transport.total_cost(student, prepared, weights, rows) / len(logits)
-        loss = loss.to(logits.device, non_blocking=logits.is_cuda)
-        if targets.ce_weight:
-            temperature = self.temperature or 1.0
-            soft_probs = take_rows(targets.soft_probs, indices)
-            soft_loss = tempered_cross_entropy(logits, soft_probs, temperature)
-            loss = loss + targets.ce_weight * temperature**2 * soft_loss
-        return loss
+        soft_probs = take_rows(targets.soft_probs, indices)
+        batch = KnotBatch(targets.transport, prepared, weights, rows, soft_probs)
+        return batch.loss(logits, targets.ce_weight, self.temperature or 1.0)
 
     def _prepare_teachers(
         self, predictions: Ensemble, transport: Transport

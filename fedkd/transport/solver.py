@@ -35,13 +35,6 @@ class ClosedFormTransport(Transport):
             return self
         return replace(self, matrix=self.matrix.to(device, torch.float32))
 
-    def norm(self, difference: Tensor) -> Tensor:
-        """Map differences a − b, shape (..., num_classes), to transport costs, shape (...)."""
-        if self.matrix.dim():
-            return self._l1_norm(self._embed(difference))
-        # The differences sum to 0, so the positive ones make up half of the norm.
-        return difference.relu().sum(dim=-1) * (2 * self.matrix)
-
     def _embed(self, probs: Tensor) -> Tensor:
         return probs @ self.matrix.to(probs) if self.matrix.dim() else probs
 
@@ -76,8 +69,9 @@ class ClosedFormTransport(Transport):
         Returns:
             Costs of shape (batch_size,), differentiable in ``student``.
         """
-        distances = self._l1_norm(self._embed(student)[:, None] - prepared[indices].to(student))
-        return (weights[indices].to(student) * distances).sum(dim=1)
+        teachers = prepared.index_select(0, indices).to(student)
+        distances = self._l1_norm(self._embed(student)[:, None] - teachers)
+        return (weights.index_select(0, indices).to(student) * distances).sum(dim=1)
 
 
 @dataclass
