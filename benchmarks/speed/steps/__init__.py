@@ -1,0 +1,1 @@
+"""The CPU time that the runtime adds to a step."""
