@@ -24,7 +24,7 @@ from fedkd.errors import DataError, FedkdError, PolicyError, ReleaseError
 from fedkd.federation.algorithm import Record
 from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.privacy.secure_aggregation.terms import NO_HISTORY
-from fedkd.federation.protocol.client_config import Facts
+from fedkd.federation.protocol.client_config import CLIENT_CONFIG_FILE, Facts
 from fedkd.federation.protocol.inputs import flatten_arrays
 from fedkd.federation.protocol.messages import DISCLOSED_ERRORS
 from fedkd.federation.releases.base import Arrays
@@ -111,6 +111,7 @@ class LocalSite:
         if not isinstance(settings, TrainableModel):
             message = "$key is $value, but `site.model` must learn by gradient descent."
             raise DataError(message, key="teacher.model", value=settings.model, code="step_failed")
+        prepared_at = (self.client.folder / CLIENT_CONFIG_FILE).stat().st_mtime_ns
         return ClientModel(
             settings,
             self.data,
@@ -119,7 +120,8 @@ class LocalSite:
             self.seed(f"model in {self.step.name}"),
             self.client.public_inputs("transfer") if self.facts.num_queries else (),
             self.cache_dir,
-            self._scope,
+            scope=self._scope,
+            simulation_id=None if self.client.config.deployed else prepared_at,
         )
 
     @property

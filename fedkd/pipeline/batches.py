@@ -68,4 +68,4 @@ class InputBatch:
         if self._labels is None:
             hint = "Select the rows of your own targets with `batch.indices`."
             raise ArgumentError("Only the private samples have $key.", key="labels", hint=hint)
-        return torch.as_tensor(self._labels[self.indices], device=self._device)
+        return torch.from_numpy(self._labels[self.indices]).to(self._device)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -29,7 +29,8 @@ from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import fork_rng
 from fedkd.models.head import capture_inputs, output_layer, pool_features
 from fedkd.models.inputs import ModelInputs, eval_batches, prefetch, take_rows, training_batches
-from fedkd.models.modules.model import FactoryClassifier, LinearHeadClassifier
+from fedkd.models.modules.model import FactoryClassifier, LinearHeadClassifier, ModuleModel
+from fedkd.models.modules.snapshots import load_snapshot
 from fedkd.models.prediction_head import Head, swap_head
 from fedkd.models.runtime import autocast_to, classifier_option, module_device, use_hardware
 from fedkd.models.serialization import README_FILE
@@ -60,6 +61,7 @@ class ClientModel:
         queries: The transfer set, which then determines the preprocessing, or no samples.
         cache_dir: Directory for the features of frozen encoders.
         scope: Stays open until the step ends, to apply the run's hardware settings to your loop.
+        simulation_id: Identifies a simulated run, whose steps pass on your own module more cheaply.
 
     Example:
         >>> def step(site):
@@ -80,6 +82,7 @@ class ClientModel:
     queries: Sequence[Any] = ()
     cache_dir: Path | None = None
     scope: ExitStack | None = None
+    simulation_id: Hashable = None
     _has_own_loop: bool = field(default=False, init=False, repr=False)
     _prediction_head: Head | None = field(default=None, init=False, repr=False)
     _calls: Iterator[int] = field(default_factory=count, init=False, repr=False)
@@ -286,7 +289,10 @@ class ClientModel:
                 training_head = swap_head(layer, self._prediction_head)
                 undo.callback(swap_head, layer, training_head)
                 write_arrays(folder / TRAINING_HEAD_FILE, training_head._asdict())
-            classifier.save(folder, self.class_names)
+            if isinstance(classifier, FactoryClassifier) and self._uses_snapshots:
+                classifier.save(folder, self.class_names, with_outputs=False)
+            else:
+                classifier.save(folder, self.class_names)
         InputSpec.of(self.data.inputs).save(folder)
         (folder / README_FILE).unlink(missing_ok=True)  # The card describes a shareable student.
 
@@ -310,8 +316,17 @@ class ClientModel:
             samples = InputSpec.of(self.data.inputs).read(samples, "samples")
         return trainer.as_inputs(self.classifier, samples)
 
+    @property
+    def _uses_snapshots(self) -> bool:
+        """Whether this is a later step of a simulation, with the user's own module."""
+        is_own = isinstance(self.settings, ModuleModel)
+        return is_own and self.simulation_id is not None and self.folder.is_dir()
+
     def _load(self) -> Classifier:
-        classifier = load_classifier(self.folder, self.cache_dir)
+        if self._uses_snapshots:
+            classifier: Classifier = load_snapshot(self.folder, self.simulation_id)
+        else:
+            classifier = load_classifier(self.folder, self.cache_dir)
         file = self.folder / TRAINING_HEAD_FILE
         if file.is_file():
             arrays: dict[str, Any] = read_arrays(file)

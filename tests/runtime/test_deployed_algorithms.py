@@ -5,9 +5,11 @@ from __future__ import annotations
 import hashlib
 import os
 import shutil
+from dataclasses import replace
 
 import numpy as np
 import pytest
+import torch
 from torch import nn
 
 import fedkd
@@ -15,6 +17,7 @@ from clients.client import Client, load_client
 from fedkd._utils import user_code
 from fedkd._utils.files import read_arrays
 from fedkd._utils.registry import load_plugins
+from fedkd.algorithms import ALGORITHMS
 from fedkd.app.deploy.approval.decisions import check_client
 from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.app.deploy.demo import run_demo
@@ -32,7 +35,7 @@ from fedkd.errors import (
 )
 from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
-from fedkd.federation.protocol.inputs import iter_chunks
+from fedkd.federation.protocol.inputs import iter_chunks, pack_shapes
 from fedkd.federation.protocol.messages import ARRAYS, read_refusal
 from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.run_directory import RunDirectory
@@ -146,6 +149,46 @@ def test_total_size_that_no_peer_signs_cannot_reach_a_secure_sum(root):
     job = Server(root, "algorithm.name=weigh-locally").job
     with raises(PolicyError, key="privacy.secure_aggregation"):
         approve(root / "clients/a", forge(job, privacy={"secure_aggregation": True}))
+
+
+@pytest.mark.parametrize("is_secure", [False, True])
+def test_client_with_masks_takes_no_input_of_its_own(root, is_secure):
+    set_policy(root / "clients/a", "allow = ['echo']")
+    server = Server(root, "algorithm.name=echo")
+    with raises(PolicyError, key="privacy.secure_aggregation"):
+        approve(server.client, forge(server.job, privacy={"secure_aggregation": True}))
+    client = load_client(server.client / "state" / server.job.id / "0")
+    replace(client.config, secure_aggregation=is_secure).write(client.folder)  # as if approved
+    (chunk,) = iter_chunks(pack_shapes({"x": (1,)}) + np.array([3.0]).tobytes(), 1000)
+    server.hashes[2] = [""]
+    assert read_refusal(server.step(2, "echo"))
+    sent = server.ask(SEND, input="term", input_round=2, **chunk)
+    if is_secure:
+        assert_refused(sent, PolicyError, key="input")
+        assert_refused(server.step(2, "echo"), PolicyError, key="privacy.secure_aggregation")
+    else:
+        assert value(server.step(2, "echo")) == 3
+
+
+def test_server_cannot_predict_the_random_numbers_of_a_deployed_step(root, monkeypatch):
+    monkeypatch.setattr(
+        ALGORITHMS.find("add"), "add", lambda *_, term: {"x": 40 * torch.rand(1).numpy()}
+    )
+    draws = set()
+    for job in ("random-1", "random-2"):  # with the same seed, client, step and round
+        server = Server(root, f"algorithm.mistake={job}")
+        server.send(1, 1)
+        draws.add(value(server.step(1)))
+    assert len(draws) == 2
+
+
+def test_state_of_an_earlier_version_is_not_started_over(root):
+    server = Server(root)
+    server.send(1, 1)
+    server.send(2, 2)
+    server.step(2)
+    (server.client / "state" / server.job.id / "0/steps/latest.json").unlink()
+    assert_refused(server.step(1), PolicyError, code="outdated_job")
 
 
 def test_skipped_stateful_step_cannot_be_taken_later(root):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cProfile
 import os
 from itertools import count
 from pathlib import Path
@@ -101,6 +102,55 @@ class Add(Algorithm):
         first, second = (federation.once("key", lambda n=n: {"n": np.array(n)}) for n in (5, 6))
         result = {"totals": totals, "once": [first["n"], second["n"]]}
         return None if self.mistake == "result" else result
+
+
+class Echo(Algorithm):
+    """The kth client gets k times the number k, and releases their sum."""
+
+    name: Literal["echo"] = "echo"
+    mistake: str = ""
+
+    def schedule(self, facts):
+        own = Input("term", 2, {"x": (4,)}, at_most=True, per_client=self.mistake != "undeclared")
+        options = {"reveals": "its input", "required": False}
+        yield Step("greet", 1, lambda site: None)
+        for index, inputs in ((1, {}), (2, {"term": own})):
+            yield Step("echo", index, self.echo, Sums(ONE, max_norm=1), inputs=inputs, **options)
+
+    def echo(self, site, term):
+        return {"x": [term["x"].sum()]}
+
+    def run(self, federation):
+        first, *others = federation.clients
+        recipients = {"broadcast": [None], "unsent": others, "resent": [first, first]}
+        for k, client in enumerate(recipients.get(self.mistake, federation.clients), 1):
+            federation.send("term", 2, {"x": [k] * k}, to=client)
+        return {"x": [part.arrays["x"][0] for part in federation.sum("echo", 2).parts]}
+
+
+class Idle(Algorithm):
+    """Counts the function calls of server and clients in each of up to 20 empty rounds."""
+
+    name: Literal["idle"] = "idle"
+    rounds: int = 1
+
+    def schedule(self, facts):
+        options = {"reveals": "its input", "keeps_state": True}
+        for index in range(self.rounds):
+            inputs = {"term": Input("term", index, ONE)}
+            yield Step("idle", index, self.idle, Sums(ONE, max_norm=1), inputs=inputs, **options)
+
+    def idle(self, site, term):
+        return term
+
+    def run(self, federation):
+        calls = []
+        for index in range(min(self.rounds, 20)):
+            with cProfile.Profile() as profile:
+                federation.send("term", index, {"x": [1]})
+                federation.sum("idle", index)
+            calls.append(sum(entry.callcount for entry in profile.getstats()))
+        return {"calls": calls}
 
 
 class Count(Algorithm):

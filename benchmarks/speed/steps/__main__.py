@@ -40,7 +40,7 @@ NUM_IMAGES = 2400
 MIN_IMAGES = 20  # per client
 ALPHA = 0.1
 REPEATS = 5
-COMMON = {"plugins": [algorithms.__file__], "run.device": "cpu"}
+COMMON = {"run.eval_every": 10_000, "plugins": [algorithms.__file__], "run.device": "cpu"}
 Sites = dict[str, dict[str, Any]]
 
 

@@ -220,6 +220,10 @@ def run_other_experiments(
 def _simulate(grid_factory: GridFactory, folder: RunDirectory, seed: int) -> None:
     config: UserConfig = {"seed": seed, "run-folder": str(folder.root.resolve())}
     apps.server_app()(grid_factory(folder, config), Context(1, 1, {}, RecordDict(), dict(config)))
+    for model in folder.client_models().values():
+        from fedkd.models.modules.snapshots import finish_snapshot  # noqa: PLC0415  # slow import
+
+        finish_snapshot(model)
 
 
 @contextmanager

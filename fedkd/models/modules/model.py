@@ -316,14 +316,14 @@ class FactoryClassifier(ModuleClassifier):
             )
         return logits
 
-    def save(self, folder: Path, class_names: Sequence[str]) -> None:
-        """Save the class names and every tensor, even those that layers share."""
+    def save(self, folder: Path, class_names: Sequence[str], *, with_outputs: bool = True) -> None:
+        """Save the class names, every tensor even if layers share it, and any recorded outputs."""
         weights = {name: tensor.clone() for name, tensor in self.weights.items()}
         values = {"format": self.format.model_dump(), "layers": self.layer_types}
         save_classifier(self, folder, class_names, "module", None, factory=self.factory, **values)
         # The header is no part of the architecture hash. Clients also drop it from the weights that
         # they receive in a round, so a coordinator cannot use it to make them fail.
-        outputs = self.record_outputs()
+        outputs = self.record_outputs() if with_outputs else None
         write_weights(folder, weights, {OUTPUTS_KEY: outputs} if outputs else None)
 
     def restore(self, weights: dict[str, Tensor], layer_types: list[str]) -> None:
