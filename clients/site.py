@@ -297,7 +297,7 @@ class LocalSite:
         release = self.step.release
         # The server knows the run's seed, so it could subtract any noise that a step draws from it.
         is_deployed = self.client.config.deployed
-        seed = secrets.randbits(63) if is_deployed else self.seed(f"PyTorch in {self.step.name}")
+        seed = secrets.randbelow(2**63) if is_deployed else self.seed(f"torch in {self.step.name}")
         try:
             with fork_rng(seed), self._scope:
                 arrays = self._bind_inputs()(self)

@@ -119,3 +119,18 @@ def test_fd_teaches_a_client_the_mean_of_the_others(tmp_path_factory, second_rou
 
     algorithm.run(SimpleNamespace(facts=Facts(2, 0), clients=list(sites), send=send, sum=take_step))
     assert models["a"].target == pytest.approx([0.4, 0.6])
+
+
+def test_simulated_steps_draw_reproducible_numbers_that_differ_between_clients(run_with, tmp_path):
+    def step(self, site, term):
+        return {"x": 20 * torch.rand(1).numpy()}
+
+    def serve(federation):
+        return {"x": [own["x"].item() for own in federation.gather("add", 1).values()]}
+
+    draws = []
+    for seed in (1, 2):
+        torch.manual_seed(seed)
+        result = run_with(serve, step, **{"run.output_dir": tmp_path / str(seed)})
+        draws.append(result.arrays["x"].tolist())
+    assert draws[0] == draws[1] and len(set(draws[0])) == 4

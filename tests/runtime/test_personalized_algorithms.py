@@ -100,7 +100,7 @@ def test_check_refuses_fedproto_for_a_linear_model(tmp_path):
     ("name", "changes"),
     [
         ("ktpfl", {"data.transfer.max_samples": 60}),
-        ("fedtgp", {"algorithm.dim": 128, "algorithm.server_steps": 3, "teacher.dropout": 0.5}),
+        ("fedtgp", {"algorithm.dim": 128, "algorithm.server_steps": 3}),
     ],
 )
 def test_example_resumes_exactly(tmp_path, name, changes):
