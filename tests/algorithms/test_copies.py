@@ -31,6 +31,7 @@ LIBRARY = {
     "methods",
     "models",
 }
+BOW = {"teacher": "bow", "student": {"model": "bow", "max_steps": 20}}
 TWO_ROUNDS = {"algorithm.rounds": 2}
 LOCAL = TWO_ROUNDS | {"algorithm.epochs": 1}
 CONSENSUS = PUBLIC | TWO_ROUNDS | {"algorithm.digest_epochs": 1, "algorithm.revisit_epochs": 1}
@@ -43,7 +44,10 @@ CASES = {
     "one-shot masked": SYNTHETIC | {"privacy.secure_aggregation": True},
     "anchored": SYNTHETIC | TWO_ROUNDS | {"algorithm.bounded": True},
     "anchored barycenter": PUBLIC | TWO_ROUNDS | {"method.0.objective": "barycenter"},
-    "votes": SYNTHETIC | TWO_ROUNDS | {"privacy.epsilon": 8, "data.source": "generated:digits"},
+    "votes": SYNTHETIC
+    | TWO_ROUNDS
+    | {"privacy.epsilon": 8, "data.source": "generated:moods"}
+    | BOW,
     "consensus dp-sgd": CONSENSUS | DP_SGD,
     "fedmd": CONSENSUS,
     "feddf": CONSENSUS | {"algorithm.clients_per_round": 2},
