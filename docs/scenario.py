@@ -14,6 +14,7 @@ from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
 from fedkd._utils.validation import nested_config_type, valid_keys_at
+from fedkd.app.scenario.algorithm import UnnamedRounds, built_in_algorithms
 from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.methods import METHODS
@@ -45,10 +46,10 @@ BASIC_KEYS = {
     "clients.": "count quorum partition.by partition.alpha",
     "teacher.": "model epochs learning_rate",
     "student.": "model epochs learning_rate batch_size hidden_size validation_fraction",
+    "algorithm.": "name rounds client_fraction",
     "method.": "name",
     "aggregation.": "prior_correction robust",
     "privacy.": "mechanism.name epsilon delta secure_aggregation",
-    "rounds.": "count client_fraction",
     "run.": "backend output_dir baselines",
     "sweep.": "grid",
 }
@@ -57,7 +58,7 @@ BASIC_NOTES = {
     "student.model": "See [models](#models).",
     "method.name": "See [methods](#methods).",
     "privacy.mechanism.name": "See [mechanisms](#mechanisms).",
-    "algorithm.rounds": "The default applies only if there is a `[[algorithm]]` table.",
+    "algorithm.name": "See [algorithms](#algorithms).",
 }
 # Tables whose keys are documented under another table.
 SHARED_WITH = {
@@ -130,6 +131,11 @@ def render() -> str:
         "## Top-level keys",
         _table(_rows(Scenario)),
         *_table_sections(),
+        "## Algorithms",
+        "Keys of `[[algorithm]]`. A table without a `name` takes those of `anchored` and of "
+        "`consensus`. With a `[topics]` table, it takes `rounds` (by default 3), `patience` and "
+        "the keys that sample clients.",
+        *_variant_sections(built_in_algorithms(), "name"),
         "## Methods",
         "Keys of `[[method]]`. A nested `aggregation` table overrides "
         "[`[aggregation]`](#aggregation) for one method.",
@@ -151,7 +157,7 @@ def render() -> str:
 
 
 def _basic_rows() -> dict[str, Row]:
-    rows = _rows(Scenario)
+    rows = _rows(Scenario) | _rows(UnnamedRounds, "algorithm.")
     for role in ("teacher", "student"):
         rows |= _rows(MODELS.built_in()["bow"], f"{role}.")
     for path, cls, _ in _walk(Scenario):

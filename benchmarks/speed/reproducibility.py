@@ -101,9 +101,10 @@ SCENARIOS: dict[str, dict[str, Any]] = {
             *({"name": "knot", "objective": o} for o in ("sum", "mixture", "barycenter")),
             {"name": "knot", "objective": "sum", "weights": "norm"},
             {"name": "knot", "objective": "sum", "weights": "bias"},
-            *({"name": name} for name in ("cross-entropy", "kd", "symmetric-kl", "feddf", "ds-fl")),
+            *({"name": name} for name in ("cross-entropy", "kd", "symmetric-kl")),
         ],
     },
+    "published": {"algorithm": [{"name": "feddf"}, {"name": "ds-fl"}], "method": {}},
     "embeddings": {
         "data": {
             "source": "generated:clusters",

@@ -226,12 +226,9 @@ EXPECTED = {
     # Anchored rounds
     **{f"anchored {name}": [] for name in ("secure", "fraction", "median", "lelp", "deployed")},
     "anchored top-k": [],
-    **{
-        f"anchored {name}": ["algorithm.name"] for name in ("dp-sgd", "server", "slices", "sklearn")
-    },
+    **{f"anchored {name}": ["algorithm.name"] for name in ("dp-sgd", "server", "sklearn")},
     "anchored synthetic statistics-only": ["algorithm.name"],
     "anchored bounded secure": ["algorithm.bounded"],
-    "consensus bounded": ["algorithm.bounded"],
     # Rounds and the server's data
     "consensus subclasses": ["teacher.num_subclasses"],
     "pretraining subclasses": ["teacher.num_subclasses"],
@@ -310,7 +307,6 @@ EXPECTED = {
         f"synthetic table epsilon {name}": ["algorithm.name"]
         for name in (
             "teachers server",
-            "slices",
             "fraction",
         )
     },
@@ -384,6 +380,19 @@ def blamed(case, rules=RULES):
 
 def test_listed_combinations_blame_exactly_the_expected_keys():
     assert {case: blamed(case) for case in EXPECTED} == {c: sorted(k) for c, k in EXPECTED.items()}
+
+
+@pytest.mark.parametrize(
+    ("case", "key"),
+    [
+        ("anchored slices", "samples_per_round"),
+        ("synthetic table epsilon slices", "samples_per_round"),
+        ("consensus bounded", "bounded"),
+    ],
+)
+def test_key_of_another_algorithm_is_refused(case, key):
+    with raises(ScenarioError, key=f"algorithm.{key}", code="unused_key"):
+        build(case)
 
 
 def test_all_other_pairs_of_main_features_and_methods_are_accepted():

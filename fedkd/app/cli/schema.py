@@ -8,6 +8,7 @@ from typing import Any
 from pydantic import BaseModel
 from pydantic.json_schema import models_json_schema
 
+from fedkd.app.scenario.algorithm import UnnamedRounds, built_in_algorithms
 from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.methods import METHODS
@@ -21,6 +22,11 @@ def json_schema() -> dict[str, Any]:
     tables = schema["$defs"]
     models = _models(trainable=True)
     tables["MethodSpec"] = _tagged_union(schema, tables["MethodSpec"], "name", _methods())
+    algorithms = _tagged_union(schema, tables["AlgorithmSpec"], "name", built_in_algorithms())
+    unnamed = UnnamedRounds.model_json_schema()
+    del unnamed["properties"]["name"]
+    algorithms["anyOf"].append(unnamed)
+    tables["AlgorithmSpec"] = algorithms
     tables["MechanismSpec"] = _tagged_union(
         schema, tables["MechanismSpec"], "name", MECHANISMS.built_in()
     )
@@ -32,6 +38,12 @@ def json_schema() -> dict[str, Any]:
     several_sources_given = {"properties": {"data": {**several_sources, "required": ["source"]}}}
     for kind, _ in kinds:
         tables[kind.__name__]["required"].remove("clients")
+        keys = tables[kind.__name__]["properties"]
+        listed = keys["algorithm"]  # A single table is a list of one.
+        keys["algorithm"] = {
+            "description": listed["description"],
+            "anyOf": [listed, listed["items"]],
+        }
     schema |= {
         "anyOf": list(kinds.values()),
         "if": several_sources_given,

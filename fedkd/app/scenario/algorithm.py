@@ -33,6 +33,13 @@ class UnnamedRounds(ConsensusRounds, BoundedRounds):
     name: str = "default"
 
 
+def built_in_algorithms() -> dict[str, type[Algorithm]]:
+    """Return the classes that a table can name without any plugin."""
+    return {
+        name: kind for name, kind in ALGORITHMS.built_in().items() if name not in TOPIC_ALGORITHMS
+    }
+
+
 def parse_algorithm(spec: AlgorithmSpec) -> Algorithm:
     """Return the algorithm that a table names, or else its :class:`UnnamedRounds`.
 
