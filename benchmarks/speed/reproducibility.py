@@ -234,7 +234,8 @@ def record(folder: Path, checkout: Path, only: list[str]) -> None:
         shutil.rmtree(folder / "runs" / name, ignore_errors=True)
         command(checkout, folder, "sweep" if "sweep" in SCENARIOS[name] else "run", file, "--quiet")
         if name == "machines":
-            command(checkout, folder, "deploy", "demo", "deployment", "--scenario", file)
+            options = ("--scenario", file, "--allow-without-dp")
+            command(checkout, folder, "deploy", "demo", "deployment", *options)
     fingerprints = dict(collect_fingerprints(folder))
     (folder / "bits.json").write_text(
         json.dumps(fingerprints, indent=1, sort_keys=True), encoding="utf-8"
