@@ -309,7 +309,7 @@ class Client:
         steps = client_schedule(self.config, self.policy)
         if (self.folder / "private.jsonl").is_file():
             return steps
-        return steps.named([name for name, step in steps.kinds.items() if step.on_teacher])
+        return steps.on_teacher
 
     def describe(self) -> dict[str, Scalar]:
         """Return the client's metadata for the server. An unknown sample count is sent as 0."""

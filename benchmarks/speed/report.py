@@ -101,6 +101,30 @@ def _fit() -> str:
     return table(rows, tuple(rows[0]))
 
 
+def _steps() -> str:
+    """Tabulate FedProto beside HtFLlib, and a long schedule beside a short one."""
+    proto = _read("steps")["fedproto"]
+    empty = _read("steps")["empty_step"]
+    rows = [
+        {
+            "Run": "A round of FedProto, against HtFLlib",
+            "CPU s": proto["cpu_seconds"],
+            "Other": proto["htfllib_cpu_seconds"],
+            "Median ratio": f"{proto['ratio']:.2f}",
+        },
+        {
+            "Run": "An empty step with 2,000 rounds scheduled, against 10",
+            "CPU s": empty["cpu_seconds_2000_rounds"],
+            "Other": empty["cpu_seconds_10_rounds"],
+            "Median ratio": f"{empty['ratio']:.2f}",
+        },
+    ]
+    return (
+        f"{table(rows, tuple(rows[0]))}\n\nThe accuracy by the nearest prototype is "
+        f"{proto['accuracy']:.4f} in fedkd and {proto['htfllib_accuracy']:.4f} in HtFLlib."
+    )
+
+
 def _scaling() -> str:
     """Tabulate the large runs."""
     runs = _read("scale")
@@ -126,6 +150,7 @@ PARTS: dict[str, Callable[[], str]] = {
     "transport": lambda: table(_rows("transport"), (*_TIMES, *_ERRORS, "target", "note")),
     "peers": _peers,
     "fit": _fit,
+    "steps": _steps,
     "scale": _scaling,
 }
 

@@ -119,9 +119,7 @@ def job_schedule(config: ClientConfig) -> Schedule:
         return Schedule()
     kind = ALGORITHMS.require(job.settings["name"], "algorithm.name")
     schedule = _build_schedule(kind, json.dumps(job.settings), job.facts)
-    if job.teachers_only:
-        return Schedule(tuple(step for step in schedule if step.on_teacher))
-    return schedule
+    return schedule.on_teacher if job.teachers_only else schedule
 
 
 def full_job_schedule(config: ClientConfig, policy: PrivacyPolicy) -> Schedule:

@@ -13,15 +13,15 @@ from pydantic import Field
 from scipy.special import softmax
 from torch.nn import functional
 
-from fedkd.algorithms import Algorithm, Batch, Facts, Federation, Input, Site, Step, Sums
+from fedkd.algorithms import Batch, Facts, Federation, Input, MultiRound, Site, Step, Sums
 
 
-class FD(Algorithm):
+class FD(MultiRound):
     """Share per-class mean predictions, which the paper calls logit vectors."""
 
     # The coordinator chooses these values, so bound those that cost a client time.
     name: Literal["fd"] = "fd"
-    rounds: int = Field(10, ge=1, le=1000, description="Number of rounds.")
+    rounds: int = Field(10, ge=1, le=5000, description="Number of rounds.")
     epochs: int = Field(5, ge=1, le=100, description="Local epochs per round.")
     weight: float = Field(1.0, ge=0, description="Weight γ of the distillation loss.")
 
@@ -70,7 +70,7 @@ class FD(Algorithm):
         is_included = np.zeros(len(federation.clients), bool)
         for index in range(1, self.rounds + 1):
             federation.send("total", index, {"means": total, "is_included": is_included})
-            summed = federation.sum("class_means", index)
+            summed = federation.sum("class_means", index, self.sample_clients(federation, index))
             total = summed["means"]
             is_included = np.isin(federation.clients, summed.clients)
         return {"class_means": total / total.sum(axis=1, keepdims=True).clip(min=1)}

@@ -18,11 +18,11 @@ from torch import Tensor
 from torch.nn import functional
 
 from fedkd.algorithms import (
-    Algorithm,
     Batch,
     Facts,
     Federation,
     Input,
+    MultiRound,
     Site,
     Step,
     Sums,
@@ -35,7 +35,7 @@ MAX_NORM = 1000  # of a prototype, which bounds the integers that a client sends
 PRECISION = 2**-8
 
 
-class FedProto(Algorithm):
+class FedProto(MultiRound):
     """Share per-class mean embeddings, which the paper calls prototypes."""
 
     name: Literal["fedproto"] = "fedproto"
@@ -46,7 +46,7 @@ class FedProto(Algorithm):
         description="Width of a prototype. Embeddings of another width are resized by average "
         "pooling. If all models have the same width, set it to that.",
     )
-    rounds: int = Field(10, ge=1, le=1000, description="Number of rounds.")
+    rounds: int = Field(10, ge=1, le=5000, description="Number of rounds.")
     epochs: int = Field(5, ge=1, le=100, description="Local epochs per round.")
     weight: float = Field(1.0, ge=0, description="Weight λ of the distance to the prototypes.")
 
@@ -118,12 +118,13 @@ class FedProto(Algorithm):
         counts = np.zeros(len(prototypes))
         trained: set[str] = set()
         for index in range(1, self.rounds + 1):
-            total = federation.sum("mean_embeddings", index)
+            total = federation.sum("mean_embeddings", index, self.sample_clients(federation, index))
             is_updated = total["clients"] > 0
             counts[is_updated] = total["clients"][is_updated]
             prototypes[is_updated] = total["prototypes"][is_updated] / counts[is_updated, None]
             federation.send("shared", index, {"prototypes": prototypes, "clients": counts})
             trained.update(total.clients)
+            # In the end, the clients of earlier rounds get the final prototypes too.
             recipients = trained if index == self.rounds else total.clients
             federation.sum("adopt_prototypes", index, recipients)
         return {"prototypes": prototypes}

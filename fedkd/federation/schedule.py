@@ -413,6 +413,11 @@ class Schedule:
         return Schedule(tuple(step for step in self if not step.on_teacher))
 
     @cached_property
+    def on_teacher(self) -> Schedule:
+        """The steps that see only the teacher."""
+        return Schedule(tuple(step for step in self if step.on_teacher))
+
+    @cached_property
     def holds_out(self) -> bool:
         """Whether a client keeps samples out of all training and of a generator's statistics."""
         return any(step.holds_out for step in self)

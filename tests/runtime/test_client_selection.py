@@ -107,7 +107,7 @@ def test_fd_teaches_a_client_the_mean_of_the_others(tmp_path_factory, second_rou
     }
     inputs = {}
 
-    def take_step(step, index):
+    def take_step(step, index, among):
         event = second_round if index == 2 else "replies"
         asked = "bc" if event == "is not asked" else "abc"
         replies = {name: algorithm.train(sites[name], inputs) for name in asked}
@@ -117,7 +117,9 @@ def test_fd_teaches_a_client_the_mean_of_the_others(tmp_path_factory, second_rou
     def send(name, index, arrays):
         inputs.update(arrays)
 
-    algorithm.run(SimpleNamespace(facts=Facts(2, 0), clients=list(sites), send=send, sum=take_step))
+    algorithm.run(
+        SimpleNamespace(facts=Facts(2, 0), seed=0, clients=list(sites), send=send, sum=take_step)
+    )
     assert models["a"].target == pytest.approx([0.4, 0.6])
 
 
@@ -134,3 +136,12 @@ def test_simulated_steps_draw_reproducible_numbers_that_differ_between_clients(r
         result = run_with(serve, step, **{"run.output_dir": tmp_path / str(seed)})
         draws.append(result.arrays["x"].tolist())
     assert draws[0] == draws[1] and len(set(draws[0])) == 4
+
+
+@pytest.mark.parametrize("name", ["fd", "fedproto"])
+def test_only_the_sampled_clients_release_anything(tmp_path, name):
+    scenario = toy(tmp_path, name, rounds=4, epochs=1, client_fraction=0.5)
+    result = fedkd.run(scenario)
+    senders = [entry["client"] for entry in result.seeds[0].records("ledger") if entry["arrays"]]
+    assert len(senders) == 4 * 2 and len(set(senders)) > 2
+    assert set(result.seeds[0].client_models()) == set(senders)

@@ -153,7 +153,7 @@ def test_total_size_that_no_peer_signs_cannot_reach_a_secure_sum(root):
 
 @pytest.mark.parametrize("is_secure", [False, True])
 def test_client_with_masks_takes_no_input_of_its_own(root, is_secure):
-    set_policy(root / "clients/a", "allow = ['echo']")
+    set_policy(root / "clients/a", "allow = ['echo.echo', 'echo.greet']")
     server = Server(root, "algorithm.name=echo")
     with raises(PolicyError, key="privacy.secure_aggregation"):
         approve(server.client, forge(server.job, privacy={"secure_aggregation": True}))
