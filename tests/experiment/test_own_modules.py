@@ -80,7 +80,7 @@ X, Y = signals(100, 9)
 QUICK = {"method": "cross-entropy", "run.baselines": False, "algorithm.rounds": 2}
 for role in ("teacher", "student"):
     QUICK |= {f"{role}.max_steps": 25, f"{role}.learning_rate": 0.05}
-ONE_SHOT = QUICK | {"algorithm": {"name": "one-shot", "algorithm": None}}
+ONE_SHOT = QUICK | {"algorithm": {"name": "one-shot", "rounds": None}}
 BASE = {"data": {"source": signals(400, 0), "transfer": signals(100, 1)[0]}, "clients.count": 2}
 DP = ONE_SHOT | {"privacy.epsilon": 8}
 

@@ -179,7 +179,9 @@ def test_plugin_algorithm_runs_with_secure_aggregation(tmp_path):
     }
     del scenario["clients.evaluate_student"]
     scenario |= {"algorithm": {"name": "my-fd", "rounds": 2}, "privacy.secure_aggregation": True}
-    app = App(tmp_path, scenario, policy=ONE_ROUND | {"allow": ["class_means", "exact_statistics"]})
+    app = App(
+        tmp_path, scenario, policy=ONE_ROUND | {"allow": ["my-fd.class_means", "exact_statistics"]}
+    )
     app.change(0, scenario=scenario | {"plugins": [write_my_fd(tmp_path / "other")]})
     assert np.diag(app.run().arrays["class_means"]).min() > 0.7
     assert app.request("query.secagg_unmask")

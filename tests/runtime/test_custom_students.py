@@ -117,11 +117,11 @@ def test_mistakes_of_the_server_function_are_named(teach, lesson, kind, fields):
 @pytest.mark.parametrize(
     ("changes", "key", "code"),
     [
-        ({"algorithm.rounds": 2}, "rounds", "unused_key"),
+        ({"algorithm.rounds": 2}, "algorithm.rounds", "unused_key"),
         ({"aggregation.robust": "median"}, "aggregation", "unused_key"),
         ({"method": [{"name": "kd", "weights": "norm"}]}, "method.0.weights", "unused_key"),
         ({"method": "lelp"}, "method.0.name", "conflict"),
-        ({"method": "fedmd"}, "method.0.name", "conflict"),
+        ({"method": "logit-matching"}, "method.0.name", "conflict"),
         ({"method": "symmetric-kl"}, "method.0.name", "conflict"),
         ({"student": "sklearn"}, "student.model", "conflict"),
     ],
@@ -131,9 +131,9 @@ def test_check_refuses_what_cannot_apply(tmp_path, changes, key, code):
         fedkd.plan(with_student(tmp_path), changes)
 
 
-def test_student_needs_a_method(tmp_path):
-    with raises(ScenarioError, key="method", code="missing_key"):
-        fedkd.plan(toy(tmp_path, "sharpen"))
+def test_student_has_the_default_method(tmp_path):
+    plan = fedkd.plan(toy(tmp_path, "sharpen")).scenario.plan
+    assert [method.name for method in plan.methods] == ["knot"]
 
 
 @pytest.mark.parametrize("changes", [PUBLIC, TEXTS, TEXTS | {"privacy.secure_aggregation": True}])

@@ -59,7 +59,9 @@ algorithm.name = "add"
 run.max_retries = 0
 data = { schema = "schema.json", input_type = "table", label_column = "outcome" }
 """
-EXACT = "allow = ['defaults', 'exact_statistics', 'add', 'count', 'vote']\n"
+STEPS = ["add.add", "count.count", "codistill-once.vote", "codistill-once.learn"]
+EXACT = f"allow = {['defaults', 'exact_statistics', *STEPS]}\n"
+NOISY = "allow = ['defaults', 'count.count']\n"
 SECURE = "privacy.secure_aggregation=true"
 COUNT = ("algorithm.name=count", "privacy.epsilon=2")
 
@@ -288,7 +290,7 @@ def test_client_with_another_history_than_the_signed_one_does_not_mask(root, mon
 
 def approved_job(root, with_dp):
     for name in with_dp:
-        set_policy(root / "clients" / name, "epsilon = 8\nmax_unmasked_epsilon = 40")
+        set_policy(root / "clients" / name, NOISY + "epsilon = 8\nmax_unmasked_epsilon = 40")
     job = submit(root, COUNT[0], SECURE)
     for name in NAMES:
         approve(root / "clients" / name, job)
@@ -359,13 +361,14 @@ def test_review_and_check_list_the_steps_and_their_risk(root):
 @pytest.mark.parametrize(
     ("policy", "overrides", "key"),
     [
-        ("", (), "allow.add"),
-        ("allow = ['defaults', 'exact_statistics', 'count']", (), "allow.add"),
-        ("allow = ['addd']", (), "allow"),
+        ("", (), "allow.add.add"),
+        ("allow = ['defaults', 'exact_statistics', 'count.count']", (), "allow.add.add"),
+        ("allow = ['add.addd']", (), "allow"),
+        ("epsilon = 5", COUNT, "allow.count.count"),
         ("epsilon = 5", (), "privacy.mechanism"),
         (EXACT + "statistics = []", (), "statistics"),
-        ("epsilon = 5\nstatistics = [{ name = 'class_sums' }]", COUNT, "statistics"),
-        ("allow = ['predictions']", (), "allow.add"),
+        (NOISY + "epsilon = 5\nstatistics = [{ name = 'class_sums' }]", COUNT, "statistics"),
+        ("allow = ['predictions']", (), "allow.add.add"),
     ],
 )
 def test_job_that_the_policy_rules_out_is_refused_at_approval(root, policy, overrides, key):
@@ -388,7 +391,7 @@ def test_server_refuses_a_job_whose_own_settings_rule_out_a_step(root):
 
 
 def test_forecast_holds_for_new_approvals_and_second_jobs(root):
-    set_policy(root / "clients/a", "epsilon = 2.5")
+    set_policy(root / "clients/a", NOISY + "epsilon = 2.5")
     server = Server(root, *COUNT)
     forecast = JobPlan(server.client, server.job).epsilon
     assert forecast == pytest.approx(2, rel=1e-3)
@@ -408,7 +411,7 @@ def test_forecast_holds_for_new_approvals_and_second_jobs(root):
 
 @pytest.mark.parametrize("overrides", [COUNT[:1], (*COUNT, SECURE, "seeds=[0, 1]")])
 def test_job_spends_its_forecast_even_if_only_the_client_asks_for_dp(root, overrides):
-    set_policy(root / "clients/a", "epsilon = 4\nmax_unmasked_epsilon = 20")
+    set_policy(root / "clients/a", NOISY + "epsilon = 4\nmax_unmasked_epsilon = 20")
     server = Server(root, *overrides)
     forecast = JobPlan(server.client, server.job).epsilon
     for seed in server.job.runs:
@@ -428,7 +431,7 @@ def test_clients_keep_their_models_and_there_is_no_student_to_fetch(root):
 
 @pytest.mark.parametrize("overrides", [(), (SECURE,)])
 def test_job_sends_its_student_and_has_the_clients_evaluate_the_final_one(root, overrides):
-    policy = "allow = ['defaults', 'exact_statistics', 'label', 'student_evaluation']"
+    policy = "allow = ['defaults', 'exact_statistics', 'sharpen.label', 'student_evaluation']"
     for name in NAMES:
         set_policy(root / "clients" / name, policy)
     student = ("algorithm.name=sharpen", "method=[{name='kd'}]", "data.transfer.max_samples=200")
