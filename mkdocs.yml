@@ -42,6 +42,7 @@ nav:
       - Per-site results and calibration: sites.md
       - Serving and sharing: serving.md
       - Differential privacy: privacy.md
+      - Comparing algorithms: comparing.md
       - Comparing methods: sweep.md
       - Ray, GPUs and memory: cluster.md
       - Your own loop or Flower app: own-code.md

@@ -19,11 +19,12 @@ class MLflowCallback(fedkd.Callback):
         self.run_ids[seed] = run.info.run_id
 
     def on_round_end(self, metrics: fedkd.RoundMetrics) -> None:
-        """Log whether the round was kept, and any validation loss."""
+        """Log the scores that the round has, under the name of its row in the results."""
         run_id = self.run_ids[metrics.seed]
-        self.client.log_metric(run_id, "kept", int(metrics.kept), step=metrics.round)
-        if metrics.val_loss is not None:
-            self.client.log_metric(run_id, "val_loss", metrics.val_loss, step=metrics.round)
+        for key in ("student_accuracy", "client_own_accuracy", "client_all_accuracy", "val_loss"):
+            value = getattr(metrics, key)
+            if value is not None:
+                self.client.log_metric(run_id, f"{metrics.name}/{key}", value, step=metrics.round)
 
     def on_train_end(self, seed: int) -> None:
         """Mark the seed's run as finished."""

@@ -4,35 +4,36 @@ from torch.utils.tensorboard import SummaryWriter
 
 import fedkd
 
+SCALARS = ("student_accuracy", "client_own_accuracy", "client_all_accuracy", "val_loss")
+
 
 class TensorBoardCallback(fedkd.Callback):
-    """Writes one curve per seed."""
+    """Writes one TensorBoard run per seed and row of the results."""
 
     def __init__(self, log_dir: str) -> None:
         self.log_dir = log_dir
-        self.writers: dict[int, SummaryWriter] = {}
-
-    def on_train_begin(self, seed: int) -> None:
-        """Replace any earlier curve, since a resumed run reports all of its rounds again."""
-        self.writers[seed] = SummaryWriter(f"{self.log_dir}/seed-{seed}", purge_step=0)
+        self.writers: dict[int, dict[str, SummaryWriter]] = {}
 
     def on_round_end(self, metrics: fedkd.RoundMetrics) -> None:
-        """Write whether the round was kept, and any validation loss."""
-        writer = self.writers[metrics.seed]
-        writer.add_scalar("kept", int(metrics.kept), metrics.round)
-        if metrics.val_loss is not None:
-            writer.add_scalar("val_loss", metrics.val_loss, metrics.round)
-        writer.flush()
+        """Write the scores that the round has."""
+        writers = self.writers.setdefault(metrics.seed, {})
+        if metrics.name not in writers:
+            # Replace any earlier curve, since a resumed run reports all of its rounds again.
+            folder = f"{self.log_dir}/{metrics.name}/seed-{metrics.seed}"
+            writers[metrics.name] = SummaryWriter(folder, purge_step=0, flush_secs=5)
+        for key in SCALARS:
+            if getattr(metrics, key) is not None:
+                writers[metrics.name].add_scalar(key, getattr(metrics, key), metrics.round)
 
     def on_train_end(self, seed: int) -> None:
-        """Close the seed's file."""
-        self.writers.pop(seed).close()
+        """Close the seed's files."""
+        for writer in self.writers.pop(seed, {}).values():
+            writer.close()
 
 
 scenario = {
-    "name": "clusters",
-    "data": {"source": "generated:clusters", "max_samples": 2000},
+    "data": {"source": "generated:digit-images"},
     "clients": {"count": 3},
-    "run": {"baselines": False},
+    "algorithm": [{"name": "fd", "rounds": 3}, {"name": "fedproto", "rounds": 3}],
 }
-fedkd.run(scenario, callbacks=[TensorBoardCallback("logs/clusters")])
+fedkd.run(scenario, callbacks=[TensorBoardCallback("logs/digits")])

@@ -31,7 +31,7 @@ def plain_average(name: str, **settings: float) -> MethodSpec:
     return MethodSpec.model_validate(table)
 
 
-_BASELINE_NAMES = re.compile(
+RESERVED_NAMES = re.compile(
     "clients/.*|client-models|"
     "teachers?[/-].*|student-(transfer|server)-labels|centralized(-teacher)?|ensemble"
     "|server-model|generator-classifier|local-only|(dp-)?fedavg|fedprox|statistics-alone"
@@ -43,7 +43,7 @@ def check_student_names(keys: Sequence[str]) -> None:
     folders: set[str] = set()
     for index, key in enumerate(keys):
         folder = slugify(key).lower()  # some file systems are case-insensitive
-        if folder in folders or _BASELINE_NAMES.fullmatch(key):
+        if folder in folders or RESERVED_NAMES.fullmatch(key):
             owner = "an earlier method" if folder in folders else "a baseline"
             raise ScenarioError(
                 f"The result name $value of $key is already used by {owner}.",

@@ -336,4 +336,4 @@ def run_algorithm(context: RunContext) -> SeedResult:
         queries = StatisticStore(context).draw_queries(query_source(context))
         generator = protocol_settings(context, queries).generator
     call_algorithm(context, GridFederation(context, algorithm, generator))
-    return SeedResult(context.folder, context.seed, {algorithm.name: {}})
+    return SeedResult(context.folder, context.seed, {algorithm.key: {}})

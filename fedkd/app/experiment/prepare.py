@@ -88,7 +88,7 @@ def experiment_folders(
 def row_names(experiment: AnyScenario) -> list[str]:
     """Return the rows of a classification experiment: its students, or else its algorithm."""
     keys = [method.key for method in parse_methods(experiment.method)]
-    return keys or [experiment.plan.algorithm.name]
+    return keys or [experiment.plan.algorithm.key]
 
 
 def _prepare_experiment(scenario: AnyScenario, seed: int, folder: RunDirectory) -> None:

@@ -6,6 +6,7 @@ import math
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any
 
 import numpy as np
@@ -22,13 +23,20 @@ from fedkd.app.report.summary import (
     SHARED_BASELINES,
     metrics_to_dict,
 )
-from fedkd.app.report.terminal.table import WIDTH, format_table, print_notes, print_table
+from fedkd.app.report.terminal.table import WIDTH, format_table, print_notes
 
 LEGEND = (
     "Test accuracy of the shared model (student), and mean accuracy of the clients’ models on "
     "their own and on all test data. A dash means that there is no such model."
 )
-HEADER = ("", *(metric.title for metric in SCORES.values()), "Rounds", "Upload", "Download", "ε")
+HEADER = (
+    "Name",
+    *(metric.title for metric in SCORES.values()),
+    "Rounds",
+    "Upload",
+    "Download",
+    "ε",
+)
 _COSTS = ("rounds", "upload", "download")
 
 
@@ -69,7 +77,7 @@ def compares_algorithms(results: Sequence[SeedResult]) -> bool:
     if first.num_held_out:  # Nothing has an accuracy.
         return False
     has_client_models = any(name.startswith(CLIENTS_PREFIX) for name in first.other_models)
-    return has_client_models or first.lists_several_algorithms or not first.has_student
+    return has_client_models or len(first.listed_algorithms) > 1 or not first.has_student
 
 
 def build_table(results: Sequence[SeedResult]) -> list[TableRow]:
@@ -115,14 +123,22 @@ def table_to_dict(rows: Sequence[TableRow]) -> dict[str, Any]:
     return content
 
 
-def print_comparison(lines: Sequence[Sequence[str]]) -> None:
-    """Print the ``cells`` of some rows, with as many of their costs as fit in 80 columns."""
+def print_comparison(groups: Mapping[str, Sequence[TableRow]]) -> None:
+    """Print one table, with as many costs as fit in 80 columns, and any title above each group."""
     header = ["", *(metric.short_name for metric in SCORES.values()), *_COSTS, "ε"]
-    table = [header, *map(list, lines)]
-    for title in ("download", "rounds", "upload"):
-        if max(map(len, format_table(header, table[1:], sys.maxsize).splitlines())) > WIDTH:
-            position = header.index(title)
-            for cells in table:
-                del cells[position]
-    print_table(header, table[1:])
-    print_notes("", LEGEND)
+    cells = [row.cells() for rows in groups.values() for row in rows]
+    for cost in ("download", "rounds", "upload"):
+        if max(map(len, format_table(header, cells, sys.maxsize).splitlines())) > WIDTH:
+            position = header.index(cost)
+            for line in (header, *cells):
+                del line[position]
+    # With very long names, the last columns continue in a second block.
+    for block in format_table(header, cells).split("\n\n"):
+        lines = iter(block.splitlines())
+        print(next(lines))
+        for title, rows in groups.items():
+            if title:
+                print_notes("", title)
+            print(*islice(lines, len(rows)), sep="\n")
+        print()
+    print_notes(LEGEND)

@@ -133,14 +133,18 @@ class SeedResult:
     @cached_property
     def row_names(self) -> list[str]:
         """The names of all experiments' students, followed by the algorithms without one."""
-        names = dict.fromkeys([*self.methods, *self._other_experiments])
+        others = self._other_experiments
+        listed = [name for name in self.listed_algorithms if name in others]
+        names = dict.fromkeys([*self.methods, *listed, *others])
         return [name for name in names if not name.startswith(CONTROL_PREFIX)]
 
     @cached_property
-    def lists_several_algorithms(self) -> bool:
-        """Whether the scenario has more than one ``[[algorithm]]``."""
-        listed = read_scenario_values(self.folder.scenario).get("algorithm")
-        return isinstance(listed, list) and len(listed) > 1
+    def listed_algorithms(self) -> list[str]:
+        """The name in the results of each ``[[algorithm]]``, or "" if it has none."""
+        tables = read_scenario_values(self.folder.scenario).get("algorithm")
+        if not isinstance(tables, list):
+            return []
+        return [table.get("display_name") or table.get("name", "") for table in tables]
 
     @cached_property
     def client_scores(self) -> Mapping[str, Mapping[str, Mapping[str, float]]]:

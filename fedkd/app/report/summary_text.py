@@ -292,7 +292,7 @@ def print_results(config_folder: Path) -> None:
         print_notes(f"Out-of-fold scores ({summary.num_folds} folds)")
     is_comparison = compares_algorithms(results)
     if is_comparison:
-        print_comparison([row.cells() for row in build_table(results)])
+        print_comparison({"": build_table(results)})
     if results[0].num_held_out:
         print_metrics(summary)
     elif summary.table_metrics:

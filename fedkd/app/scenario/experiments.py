@@ -22,7 +22,7 @@ from fedkd.errors import FedkdError, ScenarioError
 from fedkd.federation.algorithm import AlgorithmSpec
 from fedkd.federation.plan import Plan
 from fedkd.methods import parse_methods
-from fedkd.methods.spec import MethodSpec
+from fedkd.methods.spec import RESERVED_NAMES, MethodSpec
 
 TablesT = TypeVar("TablesT", bound=ClassificationTables)
 _METHOD_INDEX = re.compile(r"(?<=\bmethod\.)\d+")
@@ -82,9 +82,9 @@ def _split_algorithms(scenario: TablesT) -> list[TablesT]:
 def _check_unique(names: Sequence[str]) -> None:
     folders = [slugify(name).lower() for name in names]  # Some file systems ignore the case.
     for index, name in enumerate(names):
-        if folders[index] in folders[:index]:
+        if folders[index] in folders[:index] or RESERVED_NAMES.fullmatch(name):
             raise ScenarioError(
-                "The result name $value of $key is already used by an earlier algorithm.",
+                "The result name $value of $key belongs to an earlier algorithm or a baseline.",
                 key=f"algorithm.{index}",
                 value=name,
                 hint=f"Set a unique name, such as `display_name = 'my-{name}'`.",

@@ -121,6 +121,8 @@ def read_values(path: str | Path) -> tuple[dict[str, Any], str]:
         raise ScenarioError(message, file=str(file), code="invalid_toml", hint=hint) from error
     if file.with_name("federation.json").is_file():  # the copy in a run's directory
         values = upgrade_stored_values(values)
+    if file != Path(path) and "plugins" in values:  # A bundled example brings its own.
+        values["plugins"] = [str(file.with_name(name)) for name in values["plugins"]]
     return values, text
 
 

@@ -44,7 +44,7 @@ def _deviations(name: str, plan: Plan) -> Iterator[tuple[str, str]]:
     elif plan.teacher_rounds.count > 1 and plan.teacher_rounds.samples_per_round is None:
         yield "subsets", "every round uses all queries (see `algorithm.samples_per_round`)"
     if name == "fedmd":
-        yield "student", "the score is that of a student on the server, not of the clients' models"
+        yield "student", "the server also trains a student, which the paper does not have"
         if not (plan.server and plan.server.pretrain_teachers):
             yield "pretraining", "teachers are not pretrained (see `server.pretrain_teachers`)"
     if plan.sampling:

@@ -67,6 +67,7 @@ def _unsupported_settings(
             reasons["data.labeled"] = "needs labeled clients"
     if not algorithm.has_student:
         reasons |= dict.fromkeys(("method", "data.cv"), "has no global student")
+        reasons.pop("server", None)  # Beside other algorithms, it only sets the same rows aside.
     elif not takes_methods(algorithm) and scenario.method != own_methods(algorithm):
         reasons["method"] = "has its own loss"
     written = scenario.model_dump(by_alias=True, exclude_unset=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Self
 
@@ -30,6 +31,11 @@ class SweepConfig(BaseConfig):
     def _join_keys(cls, table: dict[str, Any]) -> dict[str, Any]:
         """Flatten unquoted dotted keys, which TOML parses as nested tables."""
         return dict(_flatten(table))
+
+    @property
+    def varies_algorithm(self) -> bool:
+        """Whether the grid replaces an algorithm, and not just its settings."""
+        return any(re.fullmatch(r"algorithm(\.\d+)?(\.name)?", key) for key in self.grid)
 
     @model_validator(mode="after")
     def _check_grid(self) -> Self:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 from fedkd.app.scenario.compatibility.base import match_keys
 from fedkd.app.scenario.config import AnyScenario, Scenario
@@ -22,7 +22,7 @@ _TEACHER_KEYS = ("teacher.loss", "teacher.num_subclasses", "release.encoding", "
 _WEIGHTING_KEYS = ("weights", "normalize_weights")
 _BIAS_KEYS = ("release.bias_estimator", "release.num_bias_inputs")
 _STUDENT_KEYS = (
-    *("student", "metrics", "run.baselines", "clients.evaluate_student"),
+    *("student", "server", "metrics", "run.baselines", "clients.evaluate_student"),
     *("labels.geometry", "labels.matrix", "labels.encoder", "labels.pos_label"),
 )
 _TRAINING_KEYS = tuple(
@@ -33,11 +33,14 @@ _TRAINING_KEYS = tuple(
 _NO_TEACHERS = "the clients send statistics or votes, and no teacher's predictions"
 
 
-def check_settings_are_used(scenario: AnyScenario) -> None:
+def check_settings_are_used(scenario: AnyScenario, trials: Sequence[AnyScenario] = ()) -> None:
     """Raise :class:`ScenarioError` for each setting that is written, but has no effect on any row.
 
     A key that only restates its default asks for nothing, and is accepted. The exception is a key
     for a part that no algorithm has at all, such as a student.
+
+    In a sweep over algorithms, one trial may ignore what another reads. Its shared tables are
+    therefore checked only when the sweep passes all of its ``trials``.
     """
     if not isinstance(scenario, Scenario):
         return
@@ -48,6 +51,9 @@ def check_settings_are_used(scenario: AnyScenario) -> None:
             with renumber_tables(scenario, experiment):
                 reasons = dict.fromkeys(_SEVERAL_ROUNDS_KEYS, "the clients predict only once")
                 _refuse(experiment, reasons)
+    if scenario.sweep and scenario.sweep.varies_algorithm and not trials:
+        return
+    experiments += tuple(e for t in trials if isinstance(t, Scenario) for e in t.experiments)
     missing = [_missing_parts(scenario, experiment.plan) for experiment in experiments]
     _refuse(scenario, _common(missing), with_defaults=True)
     unread = [_unread_keys(e.plan) | own for e, own in zip(experiments, missing, strict=True)]
@@ -93,6 +99,8 @@ def _missing_parts(scenario: Scenario, plan: Plan) -> dict[str, str]:
     if not plan.trains_in_steps:
         return {}
     reasons = dict.fromkeys(_TRAINING_KEYS, "decides how the clients' models are trained")
+    if any(baseline.name == "local-only" for baseline in scenario.baseline):  # It has a schedule.
+        reasons = {k: text for k, text in reasons.items() if k.endswith(("loss", "num_subclasses"))}
     teacher_keys = ["aggregation.instance_weights", "method.*.aggregation.instance_weights"]
     if not algorithm.aggregates_predictions:
         method_keys = (f"method.*.{key}" for key in (*_WEIGHTING_KEYS, "aggregation"))

@@ -64,7 +64,7 @@ def _read_scores(scenario: AnyScenario, seed: int, metric_names: Collection[str]
     """Return those of the named metrics that each student of a completed seed has."""
     result = read_result(RunDirectory(scenario.folder(seed)))
     students = {}
-    for key in result.hashes["student"]:
+    for key in result.hashes.get("student", ()):
         scores = {
             name: result.methods[key].get(name.removeprefix("test/")) for name in metric_names
         }

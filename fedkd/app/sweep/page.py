@@ -7,11 +7,14 @@ from pathlib import Path
 from markupsafe import Markup
 
 from fedkd.app.report.charts.html import StripChart, StripRow, interval_marks
+from fedkd.app.report.comparison import HEADER, LEGEND, print_comparison
 from fedkd.app.report.formatting import format_interval, shorten
 from fedkd.app.report.layout import render_page, write_page
+from fedkd.app.report.parts import render_template
+from fedkd.app.report.sections.algorithms import curves_svg
 from fedkd.app.report.terminal.table import print_notes, print_table
 from fedkd.app.sweep.points import short_keys, to_toml
-from fedkd.app.sweep.results import StudentScores, SweepResults
+from fedkd.app.sweep.results import ACCURACY, StudentScores, SweepResults
 
 _MAX_NAME_LENGTH = 70
 _SELECTION_CAVEAT = (
@@ -21,10 +24,13 @@ _SELECTION_CAVEAT = (
 
 
 def print_sweep_table(results: SweepResults) -> None:
-    """Print the plotted metric of each trial's students, in grid order."""
-    header = _header(results)
-    rows = [[str(scores.number), *_cells(results, scores)] for scores in results.student_scores()]
-    print_table(header, rows, left=len(header) - 1)
+    """Print each trial's algorithms, or the plotted metric of its students, in grid order."""
+    if results.comparisons:
+        print_comparison({results.trial(n).name: c.rows for n, c in results.comparisons.items()})
+    if _shows_students(results):
+        header = _header(results)
+        rows = [[str(row.number), *_cells(results, row)] for row in results.student_scores()]
+        print_table(header, rows, left=len(header) - 1)
     print_notes(_SELECTION_CAVEAT)
 
 
@@ -37,12 +43,37 @@ def write_sweep_page(results: SweepResults) -> Path:
         kind="sweep",
         lead=[_SELECTION_CAVEAT],
         facts=[("Trials", str(len(results.trials))), ("Seeds", str(len(results.seeds)))],
-        chart=_compare_trials(results),
+        algorithms=_algorithms_section(results) if results.comparisons else "",
+        chart=_compare_trials(results) if _shows_students(results) else None,
         header=_header(results),
-        rows=[[_link(scores), *_cells(results, scores)] for scores in results.student_scores()],
+        rows=[
+            [_link(results, scores.number), *_cells(results, scores)]
+            for scores in results.student_scores()
+        ],
         errors=[(t.trial.name, t.result.error) for t in results.trials if t.result.error],
     )
     return write_page(results.folder, page)
+
+
+def _shows_students(results: SweepResults) -> bool:
+    """Return whether the plotted metric needs a table, since that of the algorithms lacks it."""
+    return not results.comparisons or results.objective != ACCURACY
+
+
+def _algorithms_section(results: SweepResults) -> str:
+    """Render one table and one plot for the algorithms of all trials."""
+    rows = []
+    for number, comparison in results.comparisons.items():
+        values = [to_toml(results.trial(number).params[key]) for key in results.keys]
+        rows += [[_link(results, number), *values, *row.cells()] for row in comparison.rows]
+    return render_template(
+        "sections/algorithms.html",
+        header=["Trial", *short_keys(results.keys).values(), *HEADER],
+        rows=rows,
+        text_columns=2 + len(results.keys),
+        legend=LEGEND,
+        curves=curves_svg(results.titled_comparisons()),
+    )
 
 
 def _header(results: SweepResults) -> list[str]:
@@ -58,10 +89,10 @@ def _cells(results: SweepResults, scores: StudentScores) -> list[str]:
     return [*values, scores.student, score]
 
 
-def _link(scores: StudentScores) -> str:
+def _link(results: SweepResults, number: int) -> str:
     """Link a trial's number to its own report."""
     link = Markup('<a href="../{}/report.html">{}</a>')
-    return link.format(scores.trial.scenario.config_hash, scores.number)
+    return link.format(results.trial(number).scenario.config_hash, number)
 
 
 def _compare_trials(results: SweepResults) -> StripChart:

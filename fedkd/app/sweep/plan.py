@@ -10,6 +10,7 @@ from fedkd.app.report.metrics import Metric
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.scenario.load import load_scenario
 from fedkd.app.scenario.sweep import SweepConfig
+from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.app.sweep.curves import BudgetRuns, list_trials, plan_budgets
 from fedkd.app.sweep.points import (
     SweepFile,
@@ -132,6 +133,9 @@ def check_sweep(
         trials = source.check(iter_grid(settings.grid))
         check_unique(trials)
     scenarios = [trial.scenario for trial in trials]
+    if settings.varies_algorithm:
+        for trial in trials:
+            check_settings_are_used(trial.scenario, scenarios)
     _check_objective(scenarios, settings.objective)
     metrics = {name: spec for other in scenarios for name, spec in _test_metrics(other).items()}
     if not _draws_curves(scenarios):
@@ -141,7 +145,9 @@ def check_sweep(
 
 
 def _draws_curves(scenarios: Sequence[AnyScenario]) -> bool:
-    """Return whether the trials differ in epsilon, and have test scores to plot against it."""
+    """Return whether the trials differ in epsilon, and have students' test scores to plot."""
+    if not all(part.plan.has_student for scenario in scenarios for part in scenario.experiments):
+        return False
     epsilons = {scenario.plan.privacy.epsilon for scenario in scenarios}
     return len(epsilons) > 1 and all(scenario.data.has_test_scores for scenario in scenarios)
 

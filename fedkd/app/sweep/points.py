@@ -51,6 +51,8 @@ class SweepFile:
         """Create a trial from parameter values; raise :class:`ScenarioError` if it is invalid."""
         changes = [f"{key}={to_toml(value)}" for key, value in values.items()]
         scenario = load_trial(self.file, self.overrides, changes)
+        if scenario.sweep and scenario.sweep.varies_algorithm:  # See `check_settings_are_used`.
+            return Trial(values, scenario)
         return Trial(values, scenario.model_copy(update={"sweep": None}))
 
     def check(self, settings: Iterable[TrialParams], *, data: bool = False) -> tuple[Trial, ...]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from base64 import b64encode
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from html import escape
 from pathlib import Path
 from typing import Any
@@ -14,13 +14,20 @@ import pandas as pd
 from matplotlib.figure import Figure
 
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY
+from fedkd.app.report.comparison import table_to_dict
+from fedkd.app.report.formatting import shorten
+from fedkd.app.report.history import history_frame, load_history
 from fedkd.app.report.metrics import Metric, MetricStats, aggregate_seeds
+from fedkd.app.report.sections.algorithms import Comparison, draw_curves, figure_size
 from fedkd.app.scenario.sharing import PathMask
 from fedkd.app.sweep.curves import PrivacyCurves
 from fedkd.app.sweep.evaluation import TrialResult
 from fedkd.app.sweep.figure import FIGURE_NAME, make_figure
 from fedkd.app.sweep.points import Trial
 from fedkd.errors import ArgumentError
+
+ACCURACY = "test/accuracy"
+_MAX_TITLE_LENGTH = 36
 
 
 @dataclass(frozen=True)
@@ -52,6 +59,8 @@ class SweepResults:
         metrics: The test metrics, by names such as "test/accuracy".
         objective: Name of the plotted metric.
         curves: The privacy-utility curves of a sweep over epsilon.
+        comparisons: If the trials compare algorithms, each completed one's table and rounds, by
+            its number.
     """
 
     scenario: str
@@ -62,6 +71,7 @@ class SweepResults:
     objective: str
     trials: tuple[EvaluatedTrial, ...]
     curves: PrivacyCurves | None = None
+    comparisons: Mapping[int, Comparison] = field(default_factory=dict)
 
     @property
     def report(self) -> Path:
@@ -70,9 +80,18 @@ class SweepResults:
 
     @property
     def table(self) -> pd.DataFrame:
-        """Mean test scores: a row per model and trial, or per model and epsilon if that varies."""
+        """Mean test scores: a row per model and trial, or per model and epsilon if that varies.
+
+        If the trials compare algorithms, the rows and columns are those of each run's ``table``.
+        """
         if self.curves:
             return self.curves.to_frame()
+        if self.comparisons:
+            return pd.DataFrame(
+                {"trial": number, **self.trial(number).params, "name": row.name, **row.means()}
+                for number, comparison in self.comparisons.items()
+                for row in comparison.rows
+            )
         rows = []
         for scores in self.student_scores():
             row = {"trial": scores.number, **scores.trial.params, "model": scores.student}
@@ -81,14 +100,40 @@ class SweepResults:
             rows.append(row)
         return pd.DataFrame(rows)
 
+    @property
+    def history(self) -> pd.DataFrame:
+        """The ``history`` of each completed run, with the number of its ``trial`` in the table."""
+        frames = (
+            history_frame(load_history(entry.trial.folders)).assign(trial=number)
+            for number, entry in enumerate(self.trials, 1)
+            if not entry.result.error
+        )
+        return pd.concat(frames, ignore_index=True)
+
+    def trial(self, number: int) -> Trial:
+        """Return the trial with this ``number``, which counts from 1."""
+        return self.trials[number - 1].trial
+
+    def titled_comparisons(self) -> dict[str, Comparison]:
+        """Return the ``comparisons`` by a short title, for their panels in the plot."""
+        titles = (
+            f"{n}: {shorten(self.trial(n).name, _MAX_TITLE_LENGTH)}" for n in self.comparisons
+        )
+        return dict(zip(titles, self.comparisons.values(), strict=True))
+
     def plot(self) -> Figure:
-        """Return the privacy-utility plot as a matplotlib figure, to restyle or save.
+        """Return the privacy-utility plot, or the algorithms' curves, to restyle or save.
 
         Raises:
-            ArgumentError: If the sweep does not vary epsilon.
+            ArgumentError: If the sweep neither varies epsilon nor compares algorithms.
         """
+        if self.comparisons:
+            comparisons = self.titled_comparisons()
+            figure = Figure(figsize=figure_size(comparisons), layout="constrained")
+            draw_curves(comparisons, figure)
+            return figure
         if self.curves is None:
-            message = "Only a sweep over $key has this plot. See the report for the others."
+            message = "Only a sweep over $key or algorithms has this plot. See the report instead."
             raise ArgumentError(message, key="privacy.epsilon")
         return make_figure(self.curves)
 
@@ -134,6 +179,7 @@ class SweepResults:
             "objective": self.objective,
             "seeds": list(self.seeds),
             "trials": [self._trial_to_dict(entry) for entry in self.trials],
+            "tables": {str(n): table_to_dict(c.rows) for n, c in self.comparisons.items()},
         }
 
     def _trial_to_dict(self, entry: EvaluatedTrial) -> dict[str, Any]:

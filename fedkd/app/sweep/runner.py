@@ -10,14 +10,17 @@ from fedkd._utils.progress import LogFunction, announce
 from fedkd.app.engines.tasks import coordinate
 from fedkd.app.experiment.reuse import describe_reuse
 from fedkd.app.experiment.runner import start_workers
+from fedkd.app.report.comparison import compares_algorithms
 from fedkd.app.report.metrics import Metric
+from fedkd.app.report.results import read_result
+from fedkd.app.report.sections.algorithms import Comparison
 from fedkd.app.sweep.curves import list_statistics, read_curves
 from fedkd.app.sweep.evaluation import run_trial
 from fedkd.app.sweep.page import write_sweep_page
 from fedkd.app.sweep.plan import SweepPlan
 from fedkd.app.sweep.points import Trial
 from fedkd.app.sweep.privacy import write_curves
-from fedkd.app.sweep.results import EvaluatedTrial, SweepResults
+from fedkd.app.sweep.results import ACCURACY, EvaluatedTrial, SweepResults
 from fedkd.errors import DataError
 from fedkd.federation.run_directory import lock_run_directory
 
@@ -37,6 +40,20 @@ def _completed(evaluated: Sequence[EvaluatedTrial]) -> list[Trial]:
     return [entry.trial for entry in evaluated if not entry.result.error]
 
 
+def _read_comparisons(
+    plan: SweepPlan, evaluated: Sequence[EvaluatedTrial]
+) -> dict[int, Comparison]:
+    """Return each completed trial's table by its number, if the sweep compares algorithms."""
+    runs = {
+        number: [read_result(folder) for folder in entry.trial.folders]
+        for number, entry in enumerate(evaluated, 1)
+        if not entry.result.error
+    }
+    if plan.budgets or not any(map(compares_algorithms, runs.values())):
+        return {}
+    return {number: Comparison.of(results) for number, results in runs.items()}
+
+
 def _measured_metrics(plan: SweepPlan, evaluated: Sequence[EvaluatedTrial]) -> dict[str, Metric]:
     """Return the metrics that some student has, or raise ``DataError`` if none can be plotted."""
     if not _completed(evaluated):
@@ -44,6 +61,8 @@ def _measured_metrics(plan: SweepPlan, evaluated: Sequence[EvaluatedTrial]) -> d
         raise DataError(f"No trial succeeded. {error}", code="all_trials_failed")
     seeds = (students for entry in evaluated for students in entry.result.seeds.values())
     measured = {name for students in seeds for scores in students.values() for name in scores}
+    if not all(trial.scenario.plan.has_student for trial in plan.trials):
+        measured.add(ACCURACY)  # that of the clients' models
     objective = plan.settings.objective
     if not measured or (objective and objective not in measured):
         raise DataError(
@@ -84,6 +103,7 @@ def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> Sweep
             metrics=metrics,
             objective=settings.objective or next(iter(metrics)),
             trials=tuple(evaluated),
+            comparisons=_read_comparisons(plan, evaluated),
         )
         if plan.budgets:
             curves = read_curves(plan.budgets, _completed(evaluated), settings.objective)

@@ -258,10 +258,14 @@ def _students(result: SeedResult, scenario: dict[str, Any]) -> Iterator[tuple[st
     """Yield each saved student's name and its ``method`` and ``student`` scenario settings."""
     keys = result.hashes.get("student", {})
     model = {"student": scenario["student"]} if "student" in scenario else {}
-    for key, method in zip(keys, scenario.get("method", ()), strict=False):
+    methods = scenario.get("method", [])
+    for index, key in enumerate(keys):
+        tables = {"method": methods[index : index + 1]}
+        if len(result.listed_algorithms) > 1:  # The students no longer line up with the methods.
+            tables = {"algorithm": scenario["algorithm"], "method": methods}
         is_own = result.experiment(key) is result
-        if is_own and (result.folder.student(key) / README_FILE).is_file():
-            yield key, {"method": [method], **model}
+        if is_own and tables["method"] and (result.folder.student(key) / README_FILE).is_file():
+            yield key, tables | model
 
 
 def find_private_values(result: SeedResult, student: Path) -> dict[str, str]:

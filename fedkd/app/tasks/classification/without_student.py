@@ -16,7 +16,7 @@ from fedkd.app.report.comparison import (
 from fedkd.app.report.epsilon import PrivacyCosts
 from fedkd.app.report.formatting import format_bytes, format_epsilon, format_interval
 from fedkd.app.report.layout import describe_seeds, render_page, write_page
-from fedkd.app.report.metrics import aggregate_seeds
+from fedkd.app.report.metrics import Metric, aggregate_seeds
 from fedkd.app.report.results import SeedResult, client_models_row, load_results, read_result
 from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.app.report.summary import (
@@ -62,8 +62,12 @@ class TaskWithoutStudent(ClassificationTask):
     def print_table(folder: Path) -> None:
         """Print each algorithm's scores, traffic and privacy cost."""
         results = load_results(folder)
-        print_comparison([row.cells() for row in build_table(results)])
+        print_comparison({"": build_table(results)})
         print_notes("", HEADLINE, *describe_leakage(results))
+
+    def sweep_metrics(self, scenario: Scenario) -> dict[str, Metric]:
+        """Return the only metric that the clients' models have."""
+        return {"accuracy": METRICS["accuracy"]}
 
     def load_metrics(self, folder: Path) -> Summary:
         """Summarize the clients' mean scores across completed seeds."""
