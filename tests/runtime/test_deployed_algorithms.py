@@ -425,6 +425,7 @@ def test_clients_keep_their_models_and_there_is_no_student_to_fetch(root):
     run = run_job(root, job)
     model = fedkd.load_student(root / "clients/a/state" / job.id / "0/model")
     assert model.predict_proba(patients(5, 0)).shape == (5, 2)
+    assert not (run.client_scores.exists() or list(run.records("history"))), "nothing scores them"
     with raises(DeployError, code="no_student"):
         download(root / "clients/a", run)
 

@@ -61,8 +61,10 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
         entry for result in results for entry in read_jsonl(result.folder.root / LEDGER_FILE)
     )
     has_custom_labels = results[0].custom_algorithm and "student" in results[0].hashes
+    is_one_of_several = len(results[0].listed_algorithms) > 1
+    subject = f"For {results[0].row_names[0]}, clients" if is_one_of_several else "Clients"
     return (
-        f"Clients sent {format_bytes(sent)} in total, with {privacy}.",
+        f"{subject} sent {format_bytes(sent)} in total, with {privacy}.",
         *_describe_ancestors(results[0]),
         *([describe_collusion(worst)] if worst and guarantee.unit else []),
         *([] if results[0].has_teachers else [NO_TEACHERS]),
