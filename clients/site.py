@@ -77,12 +77,6 @@ class LocalSite:
         assert self.client.config.algorithm is not None
         return self.client.config.algorithm.facts
 
-    @property
-    def index(self) -> int:
-        """The client's position among the clients of the job."""
-        assert self.client.config.algorithm is not None
-        return self.client.config.algorithm.client_index
-
     @cached_property
     def data(self) -> LocalData:
         """The private samples."""

@@ -80,6 +80,8 @@ class ClassifierClient:
         client = self.client
         file = self.client.round_dir / "teacher.json"
         if not file.is_file():
+            if client.round:  # No budget is set aside for a second teacher from scratch.
+                raise ReleaseError("Only co-distillation trains a later $key.", key="teacher")
             # Discard models derived from a previous teacher, which may not have been private.
             (client.folder / PERSONALIZED_LINK).unlink(missing_ok=True)
             for derived in (client.folder / ROUNDS_DIR, client.round_dir / RELEASES_DIR):

@@ -11,7 +11,9 @@ import numpy as np
 from flwr.app import RecordDict
 
 from fedkd._utils.arrays import Float32Array, Float64Array, GenericArray
+from fedkd._utils.cache.keys import digest
 from fedkd._utils.files import write_array
+from fedkd.algorithms import ALGORITHMS
 from fedkd.data.types.base import Inputs
 from fedkd.errors import DataError, ReleaseError
 from fedkd.federation import teacher_functions
@@ -88,7 +90,8 @@ def _probabilities(teacher: ClassifierClient, step: Step) -> GenericArray:
     file = client.folder / "steps" / str(step.round) / step.name / f"{client.teacher_hash}.npy"
     if not file.is_file():
         try:
-            probs = np.asarray(_compute(teacher, step)["probs"], np.float32)
+            dtype = probability_dtype(client.config.encoding)
+            probs = np.asarray(_compute(teacher, step)["probs"], dtype)
             if probs.shape != shape:
                 message = f"$key must have the shape {shape}, not $value."
                 raise ReleaseError(message, key="probs", value=probs.shape)
@@ -96,16 +99,17 @@ def _probabilities(teacher: ClassifierClient, step: Step) -> GenericArray:
         except Exception as error:  # A deployed client does not disclose a `DataError`.
             message = f"The step $value failed: {error!r}."
             raise DataError(message, value=step.name, code="step_failed") from error
-        write_array(file, probs.astype(probability_dtype(client.config.encoding)))
+        write_array(file, probs)
     return np.asarray(np.load(file, mmap_mode="r", allow_pickle=False))
 
 
-@dataclass(frozen=True)
+@dataclass
 class _TeacherView:
     """Implements :class:`fedkd.federation.teachers.Teacher`, which documents it."""
 
     _teacher: ClassifierClient
     _step: Step
+    _has_learned: bool = False
 
     @property
     def name(self) -> str:
@@ -120,32 +124,49 @@ class _TeacherView:
         return self._teacher.client.public_inputs("transfer")
 
     def fit(self) -> Mapping[str, float]:
-        metrics = self._teacher.train()
+        metrics = self._latest.train()
         client = self._teacher.client
         if client.policy.protected_unit:  # DP does not cover the exact size or the epochs.
             return {"num_samples": client.num_teacher_samples or 0}
         return metrics
 
     def probabilities(self, public_set: Literal["transfer", "test"] = "transfer") -> GenericArray:
-        return self._teacher.probabilities(public_set)
+        return self._latest.probabilities(public_set)
 
     def bias(self) -> Float32Array:
-        return self._teacher.bias()
+        return self._latest.bias()
 
     def evaluate(self) -> Mapping[str, float]:
         release = self._step.release
         if not (isinstance(release, Scalars) and release.declared is Evaluation):
             message = "The step $value may not read private test data through $key."
             raise ReleaseError(message, key="evaluate", value=self._step.name)
-        return self._teacher.evaluate()
+        return self._latest.evaluate()
 
     def outputs(self, key: str, compute: Callable[[Classifier], Float64Array]) -> GenericArray:
-        return self._teacher.outputs(key, compute)
+        if self._step.has_own_entry:  # Runs share a cache, and another algorithm may use this key.
+            job = self._teacher.client.config.algorithm
+            assert job is not None
+            key = digest([key, ALGORITHMS.parse(job.settings, "algorithm"), self._inputs_digest()])
+        return self._latest.outputs(key, compute)
 
     def learn(self, samples: Sequence[Any], soft_labels: Float64Array) -> None:
         if not self._step.keeps_state:
             raise ReleaseError("To change the teacher, a step must set $key.", key="keeps_state")
+        if self._has_learned:
+            raise ReleaseError("A step can only call $key once.", key="teacher.learn")
+        self._has_learned = True
+        self._teacher.learn(samples, soft_labels.astype(np.float32), self._inputs_digest())
+
+    @property
+    def _latest(self) -> ClassifierClient:
+        """The last teacher that is trained. Before ``learn``, that is an earlier round's."""
+        client = self._teacher.client
+        if not self._step.changes_teacher:
+            return self._teacher
+        return replace(self._teacher, client=client.at_round(client.round))
+
+    def _inputs_digest(self) -> str:
         client = self._teacher.client
         queries_id = public_fingerprint(client.folder, client.config, "transfer")
-        digest = self._step.digest(partial(input_hash, client), queries_id, 0)
-        self._teacher.learn(samples, soft_labels.astype(np.float32), digest)
+        return self._step.digest(partial(input_hash, client), queries_id, 0)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from fedkd._utils.arrays import softmax
 from fedkd._utils.registry import Registry, parse_config
+from fedkd.errors import PolicyError
 from fedkd.federation.algorithm import (
     Algorithm,
     Federation,
@@ -112,11 +113,18 @@ def job_schedule(config: ClientConfig) -> Schedule:
     """Derive the schedule of a client's job with the algorithm that is installed here.
 
     Raises:
+        PolicyError: If an earlier version of fedkd has approved the job.
         ScenarioError: If there is no such algorithm, or its settings or steps are invalid.
     """
     job = config.algorithm
     if job is None:
         return Schedule()
+    if isinstance(job.settings.get("rounds"), dict) or job.settings.keys() == {"name", "teachers"}:
+        raise PolicyError(
+            "This job was approved with fedkd 0.5.0, whose algorithms had other settings.",
+            code="outdated_job",
+            hint="Submit it again. What it has spent stays in the ledger.",
+        )
     kind = ALGORITHMS.require(job.settings["name"], "algorithm.name")
     schedule = _build_schedule(kind, json.dumps(job.settings), job.facts)
     return schedule.on_teacher if job.teachers_only else schedule

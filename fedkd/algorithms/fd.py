@@ -23,13 +23,14 @@ class FD(MultiRound):
     name: Literal["fd"] = "fd"
     rounds: int = Field(10, ge=1, le=5000, description="Number of rounds.")
     epochs: int = Field(5, ge=1, le=100, description="Local epochs per round.")
-    weight: float = Field(1.0, ge=0, description="Weight γ of the distillation loss.")
+    weight: float = Field(1.0, ge=0, le=100, description="Weight γ of the distillation loss.")
 
     def schedule(self, facts: Facts) -> Iterator[Step]:
         """In each round, a client gets the last total, trains, and releases its class means."""
         shapes = {"means": (facts.num_classes, facts.num_classes)}
-        total_shapes = {**shapes, "is_included": (facts.num_clients,)}
+        total_shapes = {**shapes, "is_included": (1,)}
         for index in range(1, self.rounds + 1):
+            total = Input("total", index, total_shapes, per_client=not facts.secure_aggregation)
             yield Step(
                 "class_means",
                 index,
@@ -37,16 +38,17 @@ class FD(MultiRound):
                 Sums(shapes, max_norm=1),  # A sample adds at most one row of probabilities.
                 reveals="which classes the client has, and its model's mean prediction for each. "
                 "The mean of a small class can reveal a person",
-                inputs={"total": Input("total", index, total_shapes)},
+                inputs={"total": total},
                 keeps_state=True,
                 trains=True,
+                epochs=self.epochs,
             )
 
     def train(self, site: Site, total: Mapping[str, Any]) -> dict[str, Any]:
         """Client step: learn from the labels and from the other clients' means."""
         own_file = site.state_dir / "means.npy"
         # The total lacks this client's means if it missed the last round, or its reply was lost.
-        own = np.load(own_file) if total["is_included"][site.index] else 0
+        own = np.load(own_file) if total["is_included"][0] else 0
         others = (total["means"] - own).clip(min=0)
         # A row sums to the number of other clients with that class. Without any, it stays zero.
         teacher = torch.tensor(others / others.sum(axis=1, keepdims=True).clip(min=1))
@@ -67,10 +69,16 @@ class FD(MultiRound):
         """Server: add the clients' means, and send the total back."""
         num_classes = federation.facts.num_classes
         total = np.zeros((num_classes, num_classes))
-        is_included = np.zeros(len(federation.clients), bool)
+        included: set[str] = set()
         for index in range(1, self.rounds + 1):
-            federation.send("total", index, {"means": total, "is_included": is_included})
-            summed = federation.sum("class_means", index, self.sample_clients(federation, index))
+            clients = self.sample_clients(federation, index)
+            if federation.facts.secure_aggregation:  # A client that misses a sum cannot return.
+                federation.send("total", index, {"means": total, "is_included": [index > 1]})
+            else:
+                for client in clients:
+                    value = {"means": total, "is_included": [client in included]}
+                    federation.send("total", index, value, to=client)
+            summed = federation.sum("class_means", index, clients)
             total = summed["means"]
-            is_included = np.isin(federation.clients, summed.clients)
+            included = set(summed.clients)
         return {"class_means": total / total.sum(axis=1, keepdims=True).clip(min=1)}

@@ -48,7 +48,9 @@ class FedProto(MultiRound):
     )
     rounds: int = Field(10, ge=1, le=5000, description="Number of rounds.")
     epochs: int = Field(5, ge=1, le=100, description="Local epochs per round.")
-    weight: float = Field(1.0, ge=0, description="Weight λ of the distance to the prototypes.")
+    weight: float = Field(
+        1.0, ge=0, le=100, description="Weight λ of the distance to the prototypes."
+    )
 
     def schedule(self, facts: Facts) -> Iterator[Step]:
         """In each round, a client trains, releases its prototypes, and gets the global ones."""
@@ -64,6 +66,7 @@ class FedProto(MultiRound):
                 inputs={"shared": Input("shared", index - 1, shapes)} if index > 1 else {},
                 keeps_state=True,
                 trains=True,
+                epochs=self.epochs,
                 supports=learns_embeddings,
             )
             yield Step(

@@ -99,10 +99,6 @@ class Site(Protocol):
         """The job's public sizes and schema."""
 
     @property
-    def index(self) -> int:
-        """The client's position in ``Federation.clients``, below ``facts.num_clients``."""
-
-    @property
     def data(self) -> LocalData:
         """The private samples."""
 

@@ -143,7 +143,8 @@ class BasePlan:
         """
         num_queries = self.sampling.num_samples if self.sampling else len(transfer)
         facts = Facts.of(class_names, transfer, num_queries)
-        return replace(facts, num_clients=self.clients.count, **sizes)
+        is_masked = self.privacy.secure_aggregation
+        return replace(facts, num_clients=self.clients.count, secure_aggregation=is_masked, **sizes)
 
     def schedule(self, class_names: Sequence[str], transfer: Sized, **sizes: int) -> Schedule:
         """Return the steps of the algorithm, for the arguments of :meth:`facts`."""

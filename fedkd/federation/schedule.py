@@ -50,7 +50,6 @@ from fedkd.federation.releases.steps import (
     Values,
 )
 from fedkd.federation.requests import RequestSpec
-from fedkd.federation.teacher_functions import is_teacher_function
 from fedkd.models import is_trainable
 from fedkd.models.spec import ModelSpec
 
@@ -299,7 +298,7 @@ class Admission:
             message = f"$key is $value, whose ensemble of teachers cannot take {subject}."
             raise PolicyError(message, key="privacy.mechanism", value=mechanism.name)
         is_protected = mechanism.unit is None or mechanism.protection == "dp-training"
-        if step.on_teacher and not (is_protected or is_teacher_function(step.function)):
+        if step.on_teacher and step.has_own_entry and not is_protected:
             # PATE's teacher is not private. Only the noise on its exact votes makes them so.
             raise PolicyError(
                 f"$key is $value, whose teacher is not private, so {subject} may not read it.",

@@ -278,7 +278,9 @@ class ClientModel:
     def embeddings(self, inputs: Any = None) -> Float32Array:
         """Like ``logits``, but return the inputs of the output layer, shape (num_samples, dim)."""
         with self._outside_own_loop():
-            return embeddings.embed(self.classifier, self._featurize(inputs))
+            features = embeddings.embed(self.classifier, self._featurize(inputs))
+        check_divergence(has_finite_outputs=not np.isnan(features).any())
+        return np.nan_to_num(features, posinf=0, neginf=0)
 
     def save(self, folder: Path) -> None:
         """Save to ``folder`` for ``fedkd.load_student``, as the runtime does after each step."""

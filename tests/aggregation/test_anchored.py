@@ -12,6 +12,7 @@ import pytest
 
 from fedkd.aggregation.anchored import anchored_targets, bound_change
 from fedkd.aggregation.ensemble import ArrayEnsemble
+from fedkd.algorithms import Facts
 from fedkd.algorithms.anchored import AnchoredRounds, Roster, _Rounds
 from fedkd.calibration.validation import SCALES, ValidationSums
 from fedkd.methods.knot import KNOT
@@ -71,12 +72,12 @@ def test_client_cannot_escape_the_bound_by_answering_only_once(bounded):
     probs = np.stack([student, np.eye(5)[np.zeros(300, int)]], axis=1)
     view = ArrayEnsemble(300, 5, np.array([9.0, 1.0]), probs=probs)
     start = RoundStudent(Path(), np.log(student))
-    distiller = SimpleNamespace(starts={"independent": view}, method=KNOT(), space=None)
+    first = SimpleNamespace(starts={"independent": view}, method=KNOT(), space=None)
     members = {"0": SimpleNamespace(num_samples=9), "1": SimpleNamespace(num_samples=1)}
-    federation = SimpleNamespace(distiller=distiller, members=members)
+    federation = SimpleNamespace(facts=Facts(5, 300), members=members)
     history = [Round(start, None, "independent")]
     settings = AnchoredRounds(bounded=bounded, rounds=3)
-    rounds = _Rounds(settings, federation, start, Roster({"0": 9}, ["1"]), history)
+    rounds = _Rounds(settings, federation, first, Roster({"0": 9}, ["1"]), history)
     (pull,) = rounds._pulls(["1"], range(300))
     for change in (pull.probs, rounds._with_unheard_clients(student) - student):
         assert (np.abs(change).sum(axis=1).max() <= 0.05 + 1e-9) == bounded

@@ -7,13 +7,15 @@ import tomllib
 
 import pytest
 
+import fedkd
 from fedkd import load_scenario
 from fedkd.app.scenario.bound import lacks_bound_choice
-from fedkd.app.scenario.load import dump_scenario, parse_scenario
+from fedkd.app.scenario.load import dump_scenario, parse_scenario, upgrade_stored_values
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import ScenarioError
-from tests.algorithms.copies import PUBLIC, scenario
+from tests.algorithms.copies import PUBLIC, scenario, settings
 from tests.errors import raises
+from tests.system.small import write_scenario
 
 
 @pytest.mark.parametrize(
@@ -83,3 +85,27 @@ def test_each_anchored_algorithm_of_a_job_states_its_bound(tmp_path):
     stated = [{"bounded": False}, "one-shot"]
     assert not lacks_bound_choice(scenario(tmp_path, {"algorithm": stated}))
     assert lacks_bound_choice(scenario(tmp_path, {"algorithm": [*stated, "anchored"]}))
+
+
+@pytest.mark.slow
+def test_privacy_plot_has_a_curve_for_each_algorithm(tmp_path):
+    changes = PUBLIC | {"privacy.mechanism": {"name": "dp-sgd", "steps": 5}}
+    changes["algorithm"] = ["one-shot", {"name": "fedmd", "rounds": 2}]
+    file = write_scenario(tmp_path / "both.toml", scenario(tmp_path, changes))
+    result = fedkd.sweep(file, {"privacy.epsilon": [2, 8]})
+    points = {(p.model, p.epsilon) for p in result.curves.points if p.kind == "method"}
+    assert points == {(name, epsilon) for name in ("one-shot", "fedmd") for epsilon in (2, 8)}
+
+
+@pytest.mark.parametrize(
+    ("method", "rounds", "algorithm"),
+    [
+        ("kd", {"bounded": True}, "anchored"),
+        ("fedmd", {"count": 2}, "fedmd"),
+        ("fedmd", {"protocol": "one-shot"}, "one-shot"),
+    ],
+)
+def test_job_that_an_earlier_version_stored_keeps_its_student(method, rounds, algorithm, tmp_path):
+    stored = settings(tmp_path) | {"name": "old", "method": [{"name": method}], "rounds": rounds}
+    plan = parse_scenario(upgrade_stored_values(stored)).plan
+    assert (plan.algorithm.name, plan.methods[0].key) == (algorithm, method)

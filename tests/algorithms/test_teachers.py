@@ -6,10 +6,12 @@ import numpy as np
 import pytest
 
 import fedkd
-from fedkd.algorithms import Algorithm, Predictions, Step, teacher_steps
+from fedkd.algorithms import Algorithm, Input, Predictions, Step, softmax, teacher_steps
 from fedkd.algorithms.one_shot import OneShot
+from fedkd.app.report.results import read_result
 from fedkd.errors import FedkdError, ReleaseError, ScenarioError
-from tests.algorithms.copies import PUBLIC, settings
+from fedkd.models.training.trainer import predict_logits
+from tests.algorithms.copies import PUBLIC, ledger_totals, settings, write_copy
 from tests.errors import raises
 
 PLAIN = PUBLIC | {"aggregation": {"instance_weights": "none", "prior_correction": "none"}}
@@ -36,8 +38,8 @@ class Observed(OneShot):
         return {"each": each, "mean": teachers.soft_labels()}
 
 
-def own_class(site):
-    return {"probs": np.eye(site.facts.num_classes)[[min(site.index, 1)] * len(site.queries)]}
+def own_class(site, own):
+    return {"probs": np.tile(own["probs"], (len(site.queries), 1))}
 
 
 class Gathered(Algorithm):
@@ -46,9 +48,12 @@ class Gathered(Algorithm):
 
     def schedule(self, facts):
         rows = Predictions(range(facts.num_queries))
-        yield Step("label", 1, own_class, rows, reveals="nothing", individual=True)
+        inputs = {"own": Input("own", 1, {"probs": (2,)}, per_client=True)}
+        yield Step("label", 1, own_class, rows, reveals="nothing", inputs=inputs, individual=True)
 
     def run(self, federation):
+        for index, client in enumerate(federation.clients):
+            federation.send("own", 1, {"probs": [index == 0, index > 0]}, to=client)
         teachers = federation.students.aggregate(federation.gather("label", 1))
         federation.students.distill(teachers)
         sizes = [member.num_samples for member in federation.members.values()]
@@ -118,3 +123,31 @@ def test_methods_cannot_share_a_run_that_reads_one_of_them(tmp_path):
 
     with raises(ReleaseError, key="depends_on_method"):
         run(tmp_path, Shared, PUBLIC | {"method": ["knot", "cross-entropy"]})
+
+
+def test_algorithms_do_not_share_the_cached_outputs_of_their_own_functions(tmp_path):
+    class Tempered(Observed):
+        temperature: float
+
+        def schedule(self, facts):
+            return teacher_steps(facts, predict=self.predict)
+
+        def predict(self, teacher):
+            def compute(model):
+                return softmax(predict_logits(model, teacher.queries), self.temperature)
+
+            return {"probs": teacher.outputs("tempered", compute)}  # rounded to float16
+
+    flat, sharp = (run(tmp_path, Tempered(temperature=t), PLAIN).arrays["each"] for t in (1e4, 1))
+    assert np.ptp(flat) < 0.01 and np.ptp(sharp) > 0.1
+
+
+def test_reading_the_teacher_before_it_learns_trains_no_second_one(tmp_path):
+    changes = PUBLIC | {"algorithm": {"name": "consensus", "rounds": 2, "revisit_epochs": 0}}
+    changes["privacy"] = {"epsilon": 2, "mechanism": {"name": "dp-sgd", "steps": 5}}
+    reads = "teacher.fit(), teacher.probabilities(), teacher.bias()"
+    copy = write_copy(tmp_path, "consensus", ("teacher.learn(", f"{reads}; teacher.learn("))
+    original = fedkd.run(settings(tmp_path / "original"), changes).seeds[0]
+    reading = fedkd.run(settings(tmp_path / "copy"), changes | copy).seeds[0]
+    assert read_result(reading).hashes == read_result(original).hashes
+    assert ledger_totals(reading) == ledger_totals(original)

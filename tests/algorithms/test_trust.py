@@ -132,3 +132,11 @@ def test_audit_claims_nothing_about_a_copy(tmp_path):
     folder = run(scenario(tmp_path, PUBLIC | write_copy(tmp_path, "one-shot")))
     with raises(DataError, value="my-one-shot"):
         audit_run(folder.root)
+
+
+@pytest.mark.parametrize("is_masked", [False, True])
+def test_fd_cannot_address_one_client_of_a_secure_sum(is_masked):
+    facts = Facts(3, 0, num_clients=7, secure_aggregation=is_masked)
+    for slot in ALGORITHMS.find("fd")().checked_schedule(facts).inputs.values():
+        assert slot.per_client != is_masked
+        assert not any(facts.num_clients in shape for shape in slot.shapes.values())

@@ -63,7 +63,7 @@ def enroll(root: Path, names: Collection[str]) -> dict[str, Client]:
             secure_aggregation=True,
             deployed=True,
             declared_samples=1,
-            algorithm=AlgorithmJob({"name": "one-shot", "teachers": {}}, Facts(2, 1), ModelSpec()),
+            algorithm=AlgorithmJob({"name": "one-shot"}, Facts(2, 1), ModelSpec()),
         )
         config.write(folder)
         write_policy(folder, PrivacyPolicy())

@@ -142,7 +142,7 @@ def test_bound_has_no_default_in_an_export_or_a_job(result):
     with raises(ArgumentError, key="--bounded"):
         cli(f"export {result.folder} other --job", "\n")
     cli(f"export {result.folder} other --job", "yes")
-    assert tomllib.loads(Path("other/job.toml").read_text())["rounds"]["bounded"] is True
+    assert read_scenario("other/job.toml").plan.algorithm.bounded is True
     notices = export_job(result.seeds[0], Path("third"), bounded=True)
     assert details(notices, "differs", "key") == {"algorithm.bounded"}
     with raises(ScenarioError, key="algorithm.bounded"):

@@ -57,18 +57,6 @@ def test_unknown_client_is_refused(run_with):
         run_with(lambda federation: federation.sum("add", 1, ["client-0", "client-9"]).arrays)
 
 
-def test_site_knows_its_position_among_the_clients(run_with):
-    def step(self, site, term):
-        return {"x": [site.index / site.facts.num_clients]}
-
-    def serve(federation):
-        replies = federation.gather("add", 1)
-        return {"x": [replies[name]["x"].item() for name in federation.clients]}
-
-    result = run_with(serve, step, clients={"count": 11})  # "client-10" sorts before "client-2".
-    assert result.arrays["x"] == pytest.approx(np.arange(11) / 11, abs=1e-3)
-
-
 @pytest.mark.parametrize("num_asked", [2, 4])
 def test_run_says_if_its_scores_omit_clients(run_with, num_asked):
     def step(self, site, term):
@@ -102,20 +90,20 @@ def test_fd_teaches_a_client_the_mean_of_the_others(tmp_path_factory, second_rou
     algorithm = ALGORITHMS.parse({"name": "fd", "rounds": 3}, "algorithm")
     models = {name: ConstantModel([p, 1 - p]) for name, p in {"a": 0.9, "b": 0.6, "c": 0.2}.items()}
     sites = {
-        name: SimpleNamespace(index=index, model=model, state_dir=tmp_path_factory.mktemp(name))
-        for index, (name, model) in enumerate(models.items())
+        name: SimpleNamespace(model=model, state_dir=tmp_path_factory.mktemp(name))
+        for name, model in models.items()
     }
     inputs = {}
 
     def take_step(step, index, among):
         event = second_round if index == 2 else "replies"
         asked = "bc" if event == "is not asked" else "abc"
-        replies = {name: algorithm.train(sites[name], inputs) for name in asked}
+        replies = {name: algorithm.train(sites[name], inputs[name]) for name in asked}
         heard = "abc" if event == "replies" else "bc"
         return Total(tuple(heard), [Part((name,), replies[name]) for name in heard])
 
-    def send(name, index, arrays):
-        inputs.update(arrays)
+    def send(name, index, arrays, to):
+        inputs[to] = arrays
 
     algorithm.run(
         SimpleNamespace(facts=Facts(2, 0), seed=0, clients=list(sites), send=send, sum=take_step)

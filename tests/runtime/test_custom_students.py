@@ -102,7 +102,7 @@ def test_clients_receive_the_fitted_student(tmp_path, monkeypatch):
         (lambda s, ones: s.fit(1, ones), ScenarioError, {"code": "distill_once"}),
         (lambda s, ones: [s.distill(ones) for _ in "ab"], ScenarioError, {"code": "distill_once"}),
         (lambda s, ones: [s.fit(1, ones) for _ in "ab"], ReleaseError, {"key": "index"}),
-        (lambda s, ones: s.distill(), ReleaseError, {"code": "wrong_shape"}),
+        (lambda s, ones: s.distill(None), ReleaseError, {"code": "wrong_shape"}),
         (lambda s, ones: s.fit(1, ones.T), ReleaseError, {"code": "wrong_shape"}),
         (lambda s, ones: s.distill(ones.cumsum(0) - 2), ReleaseError, {"code": "invalid_values"}),
         (lambda s, ones: s.distill(0 * ones), ReleaseError, {"code": "invalid_values"}),

@@ -126,7 +126,6 @@ def write_federation(
             scenario,
             seed,
             client.name,
-            index=index,
             class_names=federation.class_names,
             teacher=teachers.for_client(index, client.name),
             num_augmented=federation.num_augmented,
@@ -230,7 +229,6 @@ def build_client_config(
     seed: int,
     name: str,
     *,
-    index: int,
     class_names: tuple[str, ...],
     teacher: ModelSpec,
     public_dir: str,
@@ -247,7 +245,6 @@ def build_client_config(
         scenario: The scenario to run.
         seed: Seed of the run.
         name: Name of the client.
-        index: Its position among all clients.
         class_names: Class names, in the order of the released probabilities.
         teacher: The client's teacher model.
         public_dir: Directory of the public datasets, relative to the client's directory.
@@ -291,11 +288,11 @@ def build_client_config(
     )
     if isinstance(scenario, TopicScenario):
         settings = scenario.plan.algorithm.model_dump(mode="json")
-        return replace(config, algorithm=AlgorithmJob(settings, facts, ModelSpec(), index))
+        return replace(config, algorithm=AlgorithmJob(settings, facts, ModelSpec()))
     secure_plan = scenario.plan.secure_sum
     return replace(
         config,
-        algorithm=_algorithm_job(scenario, facts, total_samples, index),
+        algorithm=_algorithm_job(scenario, facts, total_samples),
         sum_weighting=secure_plan.weighting if secure_plan else SumWeighting(),
         instance_weights=scenario.plan.instance_weights,
         pretrain_teacher=scenario.server is not None and scenario.server.pretrain_teachers,
@@ -303,16 +300,14 @@ def build_client_config(
     )
 
 
-def _algorithm_job(
-    scenario: Scenario, facts: Facts, total_samples: int | None, index: int
-) -> AlgorithmJob:
+def _algorithm_job(scenario: Scenario, facts: Facts, total_samples: int | None) -> AlgorithmJob:
     algorithm = scenario.plan.algorithm
     is_small = total_samples is not None and not can_validate(
         total_samples, scenario.plan.num_folds
     )
     settings = algorithm.model_dump(mode="json")
     teachers_only = is_small and algorithm.validates_student
-    return AlgorithmJob(settings, facts, scenario.student, index, teachers_only)
+    return AlgorithmJob(settings, facts, scenario.student, teachers_only)
 
 
 def _ground_cost(labels: LabelsConfig, federation: Federation) -> tuple[tuple[float, ...], ...]:

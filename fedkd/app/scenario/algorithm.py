@@ -16,6 +16,7 @@ from fedkd.algorithms.consensus import ConsensusRounds
 from fedkd.errors import ScenarioError
 from fedkd.federation.algorithm import Algorithm, AlgorithmSpec
 from fedkd.federation.multi_round import BoundedRounds
+from fedkd.methods import LOSSES_OF_ALGORITHMS
 from fedkd.methods.spec import MethodSpec
 
 DEFAULT_METHOD = {"name": "knot"}
@@ -114,6 +115,21 @@ def translate_rounds(rounds: Mapping[str, Any]) -> dict[str, Any]:
     """Return the ``[[algorithm]]`` table that means the same as a ``[rounds]`` table did."""
     renamed = {"protocol": "name", "count": "rounds"}
     return {renamed.get(key, str(key)): value for key, value in rounds.items()}
+
+
+def upgrade_algorithm(values: dict[str, Any]) -> None:
+    """Translate the ``[rounds]``, and a method such as "fedmd", that fedkd 0.5 stored, in place."""
+    table = translate_rounds(values.pop("rounds")) if isinstance(values.get("rounds"), dict) else {}
+    match values.get("method"):
+        case [{"name": str(name)} as method] if name in LOSSES_OF_ALGORITHMS:
+            if table.get("name", "consensus") == "consensus":
+                table |= method
+                del values["method"]
+            else:  # Another protocol only used its loss.
+                loss = {"display_name": name, **method, "name": LOSSES_OF_ALGORITHMS[name]}
+                values["method"] = [loss]
+    if table:
+        values["algorithm"] = [table]
 
 
 def rounds_table_error(rounds: object) -> ScenarioError:

@@ -17,7 +17,7 @@ import tomli_w
 from fedkd._utils.files import bundled_path, suggest_path
 from fedkd._utils.registry import load_plugins, plugin_hash
 from fedkd._utils.toml_files import _locate, find_line, is_overridden, validate_file
-from fedkd.app.scenario.algorithm import translate_rounds
+from fedkd.app.scenario.algorithm import upgrade_algorithm
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.paths import resolve_paths, unresolve_paths
 from fedkd.errors import ScenarioError, closest, rescope_error_key
@@ -137,8 +137,8 @@ def upgrade_stored_values(values: Mapping[str, Any]) -> dict[str, Any]:
     run = upgraded.get("run")
     if isinstance(run, dict) and run.get("num_workers") == 1:
         del run["num_workers"]
-    if isinstance(upgraded.get("rounds"), dict) and "algorithm" not in upgraded:
-        upgraded["algorithm"] = [translate_rounds(upgraded.pop("rounds"))]
+    if "algorithm" not in upgraded:
+        upgrade_algorithm(upgraded)
     return upgraded
 
 

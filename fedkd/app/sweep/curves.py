@@ -154,7 +154,9 @@ def _with_dp_fedavg(trial: Trial) -> Trial:
 
 
 def _has_votes(trial: Trial) -> bool:
-    return isinstance(trial.scenario.plan, Plan) and trial.scenario.plan.shares_budget
+    """Return whether all students of a trial learn from the same private votes."""
+    plan = trial.scenario.plan
+    return isinstance(plan, Plan) and plan.shares_budget and len(trial.scenario.algorithm) < 2
 
 
 def _common_privacy(trial: Trial) -> dict[str, Any]:
@@ -297,7 +299,9 @@ def _models(
         for trial in (budget.trial, budget.statistics, budget.reference, budget.teachers)
     )
     assert own is not None
-    names = [method.key for method in parse_methods(budget.trial.scenario.method)]
+    plan = budget.trial.scenario.plan
+    assert isinstance(plan, Plan), "only classification has DP"
+    names = [method.key for method in parse_methods(plan.listed_methods)]
     # All methods learn the same soft labels from votes, so the first stands for them.
     for index, name in enumerate([PRIVATE_VOTES] if _has_votes(budget.trial) else names):
         yield name, "method", own.students[index], own.has_teachers

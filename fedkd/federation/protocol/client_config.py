@@ -98,6 +98,7 @@ class Facts:
         num_folds: The number of folds, if cross-validation has replaced the run's own validation.
         has_test_set: If not, the last queries evaluate the students, and no model may learn them.
         queries_are_words: Whether a record's ``query_weights`` are on the words of a vocabulary.
+        secure_aggregation: Whether releases are masked, so that the server only sees their sum.
     """
 
     num_classes: int
@@ -110,6 +111,7 @@ class Facts:
     num_folds: int | None = None
     has_test_set: bool = True
     queries_are_words: bool = False
+    secure_aggregation: bool = False
 
     @classmethod
     def of(cls, class_names: Sequence[str], inputs: object, num_queries: int) -> Self:
@@ -134,7 +136,6 @@ class AlgorithmJob:
         settings: The algorithm's name and settings, as JSON values.
         facts: The public sizes and schema.
         student: Model settings of any student that the server sends.
-        client_index: This client's position among the clients of the job.
         teachers_only: Whether it declines all steps on its samples, because the clients together
             have too few to validate a student.
     """
@@ -142,7 +143,6 @@ class AlgorithmJob:
     settings: dict[str, Any]
     facts: Facts
     student: ModelSpec
-    client_index: int = 0
     teachers_only: bool = False
 
 

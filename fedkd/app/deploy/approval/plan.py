@@ -404,13 +404,10 @@ class JobPlan:
         settings = self.settings
         public = self.job.public[seed]
         names = self.job.clients
-        # A client also sees the jobs from before it was admitted, in which it takes no step.
-        index = names.index(settings.name) if settings.name in names else 0
         config = build_client_config(
             self.scenario,
             seed,
             settings.name,
-            index=index,
             class_names=public.class_names,
             teacher=settings.teacher,
             public_dir=TEXTS_DIR,
