@@ -18,6 +18,7 @@ from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.ensemble import smooth_probs
 from fedkd.aggregation.priors import prior_correction_factors
 from fedkd.aggregation.weights import bias_vector
+from fedkd.data.types.spec import InputSpec
 from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.metric_noise import noisy_sums
@@ -149,6 +150,7 @@ class ClassifierClient:
                 teacher = train_on_soft_labels(client, inputs, targets)
             if teacher is not None:
                 teacher.save(client.round_dir / "teacher", client.config.class_names)
+            self._save_input_spec()
             return {"num_samples": len(targets)}
 
         must_change = must_change_teacher(client)
@@ -276,7 +278,14 @@ class ClassifierClient:
     def _fit(self) -> Metrics:
         metrics = self._fit_teacher()
         train_open_set(self.client)
+        if self.client.config.rounds and get_pretrained_teacher(self.client) is None:
+            self._save_input_spec()
         return metrics
+
+    def _save_input_spec(self) -> None:
+        """Let ``fedkd.load_student`` read a co-distilled teacher, which the client keeps."""
+        inputs = self.client.load_private_data("private")["inputs"]
+        InputSpec.of(inputs).save(self.client.round_dir / "teacher")
 
     def _fit_teacher(self) -> Metrics:
         """Train and save the teacher, through the privacy mechanism if it handles training."""

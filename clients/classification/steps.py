@@ -70,6 +70,8 @@ def _check_teachers_round(client: Client, step: Step, fields: Fields) -> None:
 
 def _compute(teacher: ClassifierClient, step: Step) -> dict[str, Any]:
     assert step.compute is not None, "the schedule requires it"
+    for slot in step.inputs.values():
+        input_hash(teacher.client, slot)  # It raises if the input has not arrived.
     inputs = {name: load_input(teacher.client, slot) for name, slot in step.inputs.items()}
     return dict(step.compute(_TeacherView(teacher, step), **inputs) or {})
 

@@ -524,7 +524,7 @@ class Schedule:
         first = self.kinds[step.name]
         is_ledger_kind = step is first and not isinstance(release, _DECLARED_KINDS)
         if is_ledger_kind and (step.name in RESERVED_NAMES or STATISTICS.find(step.name)):
-            yield "has the name of another request or release"
+            yield "needs another name, since ledgers use this one for a release of the runtime"
         if step.compute is None:
             yield "has no function"
         if not all(0 <= index < MAX_STEPS for index in (step.round, *(s.round for s in slots))):

@@ -43,7 +43,10 @@ class Teacher(Protocol):
         """Train it unless it is saved, and return its metrics. Under DP, they are public ones."""
 
     def probabilities(self, public_set: Literal["transfer", "test"] = "transfer") -> GenericArray:
-        """Predict all queries, or another ``public_set``, shape (num_samples, num_classes)."""
+        """Predict all queries, or another ``public_set``, shape (num_samples, num_classes).
+
+        The values are rounded as the job sends them, by default to float16.
+        """
 
     def bias(self) -> Float32Array:
         """Return its mean prediction on random inputs, KNOT's b_k, shape (num_classes,)."""

@@ -32,6 +32,11 @@ def without_student(name, out):
     return parse_scenario({"name": name} | toy(out, name, rounds=2, epochs=1))
 
 
+def published(name, out):
+    algorithm = {"name": name, "rounds": 2, "digest_epochs": 1, "revisit_epochs": 1}
+    return small(out, public=True, method=[], algorithm=algorithm)
+
+
 # Each scenario, and the checks that apply to it besides "ledger" and "resumed"
 BUILT_IN = [
     (partial(small, public=True, **PLAIN_MEAN), {"masked"}),
@@ -41,6 +46,9 @@ BUILT_IN = [
     (partial(small, privacy={"epsilon": 8}, **ONE_METHOD, **TWO_ROUNDS), {"bound"}),
     (partial(small_topics, **TWO_ROUNDS), set()),
     (small_word_queries, {"masked"}),
+    (partial(published, "fedmd"), set()),
+    (partial(published, "feddf"), set()),
+    (partial(published, "ds-fl"), {"masked"}),
     (partial(without_student, "fd"), {"masked"}),
     (partial(without_student, "fedproto"), {"masked"}),
 ]

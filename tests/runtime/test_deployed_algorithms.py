@@ -59,7 +59,14 @@ algorithm.name = "add"
 run.max_retries = 0
 data = { schema = "schema.json", input_type = "table", label_column = "outcome" }
 """
-STEPS = ["add.add", "count.count", "codistill-once.vote", "codistill-once.learn"]
+STEPS = [
+    "add.add",
+    "count.count",
+    "codistill-once.vote",
+    "codistill-once.learn",
+    "weigh-locally.weigh",
+    "read-statistic.add",
+]
 EXACT = f"allow = {['defaults', 'exact_statistics', *STEPS]}\n"
 NOISY = "allow = ['defaults', 'count.count']\n"
 SECURE = "privacy.secure_aggregation=true"

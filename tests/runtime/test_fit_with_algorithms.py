@@ -8,6 +8,7 @@ import pytest
 from torch import nn
 
 import fedkd
+from fedkd.algorithms.fedmd import FedMD
 from fedkd.errors import StructuredError
 from tests.errors import raises
 from tests.runtime.toy import EXAMPLES
@@ -73,3 +74,15 @@ def test_fit_gives_an_algorithm_on_tensors_the_default_method(tmp_path):
 def test_fit_refuses_an_argument_that_the_algorithm_never_reads(tmp_path, key, value):
     with raises(StructuredError, key=key, code="unused_key"):
         fit(tmp_path, "table", {"name": "fd"}, **{key: value})
+
+
+@pytest.mark.parametrize("algorithm", ["fedmd", FedMD(rounds=2)], ids=["name", "instance"])
+def test_fit_takes_an_algorithm_whose_clients_keep_usable_models(tmp_path, algorithm):
+    inputs, labels = DATA["table"]
+    sites = [(inputs[start::2], labels[start::2]) for start in (0, 1)]
+    overrides = {"run": {"output_dir": str(tmp_path), "baselines": False}}
+    overrides |= {"algorithm.rounds": 2, "data.transfer.max_samples": 200}
+    result = fedkd.fit(sites, algorithm=algorithm, overrides=overrides)
+    assert list(result.table.index) == ["fedmd"]
+    kept = fedkd.load_student(result.seeds[0].client(0) / "personal")
+    assert np.mean(np.asarray(kept.predict(inputs), int) == labels) > 0.8

@@ -88,7 +88,7 @@ def test_run_resumed_in_second_round_matches_uninterrupted_run(
 def test_clients_are_sampled_per_round_from_seed(tmp_path: Path) -> None:
     rounds = {"rounds": 3, "clients_per_round": 2}
     folder = run(tmp_path, rounds)
-    sampled = [set(sample_names(NAMES, 2, 0, index)) for index in range(3)]
+    sampled = [frozenset(sample_names(NAMES, 2, 0, index)) for index in range(3)]
     assert len(set(sampled)) > 1, "the test needs different clients in different rounds"
     history = read_json(folder.result)["rounds"]
     for index, metrics in enumerate(history):
@@ -245,7 +245,7 @@ def test_planned_upload_scales_with_rounds_per_client(tmp_path: Path) -> None:
     plan = make_plan(small_topics(tmp_path, algorithm={"rounds": 3, "clients_per_round": 2}))
     assert "rounds" in dict(plan.releases)
     single_round = make_plan(small_topics(tmp_path)).clients
-    sampled = [set(sample_names(NAMES, 2, 0, index)) for index in range(3)]
+    sampled = [frozenset(sample_names(NAMES, 2, 0, index)) for index in range(3)]
     for client, baseline in zip(plan.clients, single_round, strict=True):
         assert client.sent_bytes == baseline.sent_bytes * sum(
             client.name in names for names in sampled

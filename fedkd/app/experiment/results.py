@@ -151,7 +151,9 @@ class RunResults:
         result = read_result(self.seeds[0])
         if name not in result.row_names:
             hint = f"Use one of {', '.join(result.row_names)}."
-            raise ArgumentError("No row has the $key $value.", key="name", value=name, hint=hint)
+            raise ArgumentError(
+                "No algorithm's row has the $key $value.", key="name", value=name, hint=hint
+            )
         folder = result.experiment(name).folder
         return RunResults(folder.root.parent, (folder,), self.report)
 

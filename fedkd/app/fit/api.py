@@ -213,6 +213,7 @@ def _suit_algorithm(settings: dict[str, Any], changes: dict[str, Any]) -> None:
     tables = as_table_list(changes.get("algorithm"))
     if not any(table.get("name") for table in tables):
         return
+    settings.pop("method", None)  # It is the default anyway, for the algorithms that take one.
     resolve_plugins(changes, import_plugins=True)
     names = [table.get("name", "anchored") for table in tables]
     kinds = [name if isinstance(name, type) else ALGORITHMS.find(str(name)) for name in names]

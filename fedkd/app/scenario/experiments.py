@@ -151,8 +151,9 @@ def _releases(plan: Plan) -> object:
 
 def position(table: ExtensibleConfig, tables: Sequence[ExtensibleConfig]) -> int | None:
     """Return the index at which the user wrote an experiment's algorithm or method, if at all."""
-    if table in tables:
-        return tables.index(table)
+    for index, other in enumerate(tables):
+        if other is table:
+            return index
     return next((i for i, other in enumerate(tables) if _unnamed(other) == _unnamed(table)), None)
 
 

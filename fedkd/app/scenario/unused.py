@@ -143,14 +143,14 @@ def _unread_weights(scenario: Scenario) -> Iterator[str]:
     """Yield the keys with which a method weights teachers that none of its experiments has."""
     if scenario.server and scenario.server.use_as_teacher:
         return
-    weighted = {
-        position(spec, scenario.method)
+    weighted = [
+        spec
         for experiment in scenario.experiments
         if experiment.plan.has_teachers or experiment.plan.algorithm.aggregates_predictions
         for spec in experiment.method
-    }
+    ]
     for index, method in enumerate(parse_methods(scenario.method)):
-        if index not in weighted:
+        if position(scenario.method[index], weighted) is None:
             for key in method.model_dump(include=set(_WEIGHTING_KEYS), exclude_defaults=True):
                 yield f"method.{index}.{key}"
 

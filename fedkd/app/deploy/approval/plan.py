@@ -403,7 +403,6 @@ class JobPlan:
     def _plan_seed(self, seed: int, setup: ClientSetup[AnyScenario]) -> SeedPlan:
         settings = self.settings
         public = self.job.public[seed]
-        names = self.job.clients
         config = build_client_config(
             self.scenario,
             seed,
