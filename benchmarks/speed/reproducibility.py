@@ -104,7 +104,11 @@ SCENARIOS: dict[str, dict[str, Any]] = {
             *({"name": name} for name in ("cross-entropy", "kd", "symmetric-kl")),
         ],
     },
-    "published": {"algorithm": [{"name": "feddf"}, {"name": "ds-fl"}], "method": {}},
+    "published": {
+        "teacher": BOW | {"override": [{"clients": [1], "hidden_size": 8}]},
+        "algorithm": [{"name": "feddf"}, {"name": "ds-fl"}],
+        "method": {},
+    },
     "embeddings": {
         "data": {
             "source": "generated:clusters",

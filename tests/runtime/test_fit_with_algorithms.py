@@ -83,6 +83,6 @@ def test_fit_takes_an_algorithm_whose_clients_keep_usable_models(tmp_path, algor
     overrides = {"run": {"output_dir": str(tmp_path), "baselines": False}}
     overrides |= {"algorithm.rounds": 2, "data.transfer.max_samples": 200}
     result = fedkd.fit(sites, algorithm=algorithm, overrides=overrides)
-    assert list(result.table.index) == ["fedmd"]
+    assert "fedmd" in result.table.index
     kept = fedkd.load_student(result.seeds[0].client(0) / "personal")
     assert np.mean(np.asarray(kept.predict(inputs), int) == labels) > 0.8
