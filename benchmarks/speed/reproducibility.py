@@ -15,6 +15,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -211,9 +212,11 @@ def collect_fingerprints(folder: Path) -> Iterator[tuple[str, dict[str, Any]]]:
     for file in sorted(folder.rglob("result.json")):
         result = json.loads(file.read_text(encoding="utf-8"))
         fields = {key: result[key] for key in ("hashes", "methods", "baselines")}
-        *parents, configuration, seed = file.parent.relative_to(folder).parts
+        parts = file.parent.relative_to(folder).parts
         yield (
-            "/".join([*parents, str(points.get(configuration, 0)), seed]),
+            "/".join(
+                str(points.get(p, 0)) if re.fullmatch("[0-9a-f]{12,}", p) else p for p in parts
+            ),
             fields | {"ledger": ledger_totals(file.with_name("ledger.jsonl"))},
         )
 

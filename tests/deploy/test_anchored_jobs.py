@@ -41,7 +41,7 @@ def test_consenting_clients_run_rounds_that_are_bounded_unless_they_are_masked(t
     assert anchoring_clients(run) == set(hospitals.NAMES)
     assert None not in held_out_losses(run)
     assert not events(run, event="unusable reply")
-    assert bool(read_scenario(run.scenario).plan.student_rounds.bounded) != secure
+    assert bool(read_scenario(run.scenario).plan.algorithm.bounded) != secure
 
 
 @pytest.mark.parametrize("agreed_size", [40, 5000])
@@ -71,7 +71,7 @@ def test_small_deployment_that_forbids_independent_teachers_gives_no_student(tmp
 def test_more_rounds_than_the_default_are_never_approved_automatically(tmp_path, consent):
     root = hospitals.deploy(tmp_path, f"{consent}approval.automatic = true\n")
     for count, is_approved in ((5, True), (6, False)):
-        job = submit(root, f"algorithm.algorithm={count}")
+        job = submit(root, f"algorithm.rounds={count}")
         assert receive_job(root / "clients/a", job.to_bytes()) == is_approved
 
 

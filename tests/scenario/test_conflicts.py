@@ -189,7 +189,7 @@ EXPECTED = {
     "backdoor synthetic": [],
     "backdoor table": ["adversary.0.trigger"],
     "backdoor synthetic encoder": ["adversary.0.trigger"],
-    "secure one-round": [],
+    "secure one-round": ["algorithm.clients_per_round"],
     "secure slices": [],
     "secure fraction": ["algorithm.client_fraction"],
     "secure one-sampled": ["algorithm.clients_per_round"],

@@ -61,7 +61,7 @@ def scores(folder, name):
 )
 def test_plan_says_which_estimators_predict_once(tmp_path, checkerboard, changes, count, chosen):
     plan = federation(tmp_path, checkerboard, **changes).plan
-    assert (plan.student_rounds and plan.student_rounds.count) == count
+    assert (plan.algorithm.rounds if plan.algorithm.validates_student else None) == count
     keys = {choice.key for choice in plan.choices}
     assert keys & {"algorithm.rounds", "teachers", "some teachers"} == chosen
 

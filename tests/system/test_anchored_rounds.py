@@ -99,7 +99,7 @@ def test_too_little_validation_data_gives_the_one_shot_student(tmp_path, privacy
     scenario = skewed(tmp_path, **tables)
     one_shot = skewed(tmp_path, algorithm={"name": "one-shot"}, **tables)
     forecast = make_plan(scenario)
-    assert [c.value for c in forecast.choices if c.key.startswith("rounds.")] == ["one-shot"]
+    assert [c.value for c in forecast.choices if c.key.startswith("algorithm.")] == ["one-shot"]
     assert forecast.releases == make_plan(one_shot).releases
     folder = run(scenario)
     assert warned(folder, "too_little_validation")

@@ -13,7 +13,6 @@ from fedkd._utils.files import read_arrays, read_json, write_json
 from fedkd.app.experiment.prepare import prepare_run
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.tasks.task_type import make_plan
-from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DataError
 from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
 from fedkd.federation.privacy.config import PrivacyPolicy
@@ -40,8 +39,7 @@ def random_texts(seed: int, count: int = 30) -> list[str]:
 def released_counts(folder: Path) -> dict[str, int]:
     """Return the word counts that a client releases."""
     client = load_client(folder)
-    public_id = fingerprint(client.public_inputs("transfer"))
-    arrays = load_topic_client(client).release_word_counts(public_id).arrays
+    arrays = load_topic_client(client).count_words()
     return dict(zip(unpack_words(arrays["words"]), arrays["frequencies"].tolist(), strict=True))
 
 
