@@ -217,14 +217,14 @@ def test_inflated_word_counts_do_not_change_vocabulary(tmp_path, monkeypatch):
     for out in ("honest", "inflated"):
         folder = run_scenario(small_topics(tmp_path / out)).seeds[0]
         vocabulary.append(read_json(folder.topics_checkpoint(0))["vocabulary"])
-        original = TopicClient.release_word_counts
+        original = TopicClient.count_words
 
-        def inflate(client, fields, original=original):
-            release = original(client, fields)
+        def inflate(client, original=original):
+            arrays = original(client)
             malicious = client.client.config.name == "client-1"
             return (
-                map_arrays(release, frequencies=lambda a: a * 0 + 10**9) if malicious else release
+                arrays | {"frequencies": arrays["frequencies"] * 0 + 10**9} if malicious else arrays
             )
 
-        monkeypatch.setattr(TopicClient, "release_word_counts", inflate)
+        monkeypatch.setattr(TopicClient, "count_words", inflate)
     assert vocabulary[0] == vocabulary[1]
