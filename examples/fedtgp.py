@@ -27,6 +27,8 @@ from fedkd.algorithms import (
 class FedTGP(Algorithm):
     """Trainable global prototypes with an adaptive margin."""
 
+    replaces_head = True
+
     name: Literal["fedtgp"] = "fedtgp"
     dim: int = Field(ge=1, le=4096, description="Input size of every client's output layer.")
     rounds: int = Field(10, ge=1, le=1000, description="Number of rounds.")

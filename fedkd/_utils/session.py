@@ -15,7 +15,7 @@ SESSION_MODULE = "__session__"  # pseudo-module in `teacher.function`
 
 @dataclass
 class Session:
-    """Teacher functions, module factories, methods and a partitioner that exist only in memory."""
+    """Teacher functions, module factories, classes and a partitioner that exist only in memory."""
 
     functions: dict[str, Callable[..., Any]] = field(default_factory=dict)
     modules: RunFunctions = field(default_factory=RunFunctions)

@@ -38,6 +38,8 @@ PRECISION = 2**-8
 class FedProto(MultiRound):
     """Share per-class mean embeddings, which the paper calls prototypes."""
 
+    replaces_head = True
+
     name: Literal["fedproto"] = "fedproto"
     dim: int = Field(
         512,

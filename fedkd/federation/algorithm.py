@@ -417,6 +417,8 @@ class Algorithm(BaseConfig):
             needs enough samples, and rules out DP and labeled data on the server.
         shares_budget: Whether it improves on the generator's classifier with noisy steps, which
             declare a ``statistics_share``. They are skipped if the budget is too small to divide.
+        replaces_head: Whether a step calls ``site.model.predict_with``, for which each client's
+            own module must end in a linear layer.
         explains_declined_steps: Whether it tells the user itself which clients declined a step.
     """
 
@@ -427,6 +429,7 @@ class Algorithm(BaseConfig):
     depends_on_method: ClassVar[bool] = True
     validates_student: ClassVar[bool] = False
     shares_budget: ClassVar[bool] = False
+    replaces_head: ClassVar[bool] = False
     explains_declined_steps: ClassVar[bool] = False
 
     name: str

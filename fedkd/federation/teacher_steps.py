@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import partial
 
+from fedkd.errors import ScenarioError
 from fedkd.federation import teacher_functions
 from fedkd.federation.protocol.client_config import Facts
 from fedkd.federation.releases import ARRAY_RELEASES
@@ -48,11 +49,22 @@ def teacher_steps(
         predict: Returns "probs" for all queries, shape (num_queries, num_classes). Pass your own
             function to change them before they leave the client. A row of zeros abstains.
 
+    Raises:
+        ScenarioError: If you pass ``predict``, but the clients train no teachers.
+
     Example:
         >>> [(step.name, step.num_queries) for step in teacher_steps(Facts(3, 50))]
         [('train', 0), ('predict_transfer', 50)]
     """
     requests = facts.teachers
+    if requests is None and predict is not teacher_functions.predict_queries:
+        raise ScenarioError(
+            "The algorithm has its own function on the teachers, but under these $key settings "
+            "the clients send statistics instead of training any.",
+            key="privacy",
+            code="conflict",
+            hint="Set `privacy.mechanism.name = 'dp-sgd'`, without `privacy.statistics_only`.",
+        )
     if requests is None:
         return
     rows = range(facts.num_queries) if rows is None else rows

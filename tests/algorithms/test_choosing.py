@@ -6,13 +6,14 @@ import re
 import tomllib
 
 import pytest
+from torch import nn
 
 import fedkd
 from fedkd import load_scenario
 from fedkd.app.scenario.bound import lacks_bound_choice
 from fedkd.app.scenario.load import dump_scenario, parse_scenario, upgrade_stored_values
 from fedkd.app.tasks.task_type import make_plan
-from fedkd.errors import ScenarioError
+from fedkd.errors import ModelError, ScenarioError
 from tests.algorithms.copies import PUBLIC, scenario, settings
 from tests.errors import raises
 from tests.system.small import write_scenario
@@ -112,3 +113,15 @@ def test_job_that_an_earlier_version_stored_keeps_its_student(method, rounds, al
     stored = settings(tmp_path) | {"name": "old", "method": [{"name": method}], "rounds": rounds}
     plan = parse_scenario(upgrade_stored_values(stored)).plan
     assert (plan.algorithm.name, plan.methods[0].key) == (algorithm, method)
+
+
+@pytest.mark.parametrize("ending", ["no bias", "activation"])
+def test_check_refuses_a_module_whose_head_fedproto_cannot_replace(ending, tmp_path):
+    def network(num_features, num_classes):
+        head = nn.Linear(8, num_classes, bias=ending != "no bias")
+        last = [nn.Tanh()] if ending == "activation" else []
+        return nn.Sequential(nn.Linear(num_features, 8), nn.ReLU(), head, *last)
+
+    fedkd.plan(settings(tmp_path), {"algorithm": "fd"}, teachers=network)
+    with raises(ModelError, code="no_linear_head"):
+        fedkd.plan(settings(tmp_path), {"algorithm": "fedproto"}, teachers=network)

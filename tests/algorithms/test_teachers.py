@@ -151,3 +151,22 @@ def test_reading_the_teacher_before_it_learns_trains_no_second_one(tmp_path):
     reading = fedkd.run(settings(tmp_path / "copy"), changes | copy).seeds[0]
     assert read_result(reading).hashes == read_result(original).hashes
     assert ledger_totals(reading) == ledger_totals(original)
+
+
+def test_check_refuses_an_own_function_that_would_never_run(tmp_path):
+    changes = PUBLIC | {"privacy.statistics_only": True}
+    fedkd.plan(settings(tmp_path), changes | {"algorithm": Observed()})
+    with raises(ScenarioError, key="privacy", code="conflict"):
+        fedkd.plan(settings(tmp_path), changes | {"algorithm": Observed(votes=True)})
+
+
+@pytest.mark.slow
+def test_instance_of_an_algorithm_runs_on_ray(tmp_path):
+    class Local(OneShot):
+        def schedule(self, facts):
+            return teacher_steps(facts, predict=lambda t: {"probs": t.probabilities()[:, ::-1]})
+
+    backends = ("inline", "ray")
+    results = [run(tmp_path / name, Local(), PUBLIC | {"run.backend": name}) for name in backends]
+    inline, on_ray = (read_result(result.seeds[0]).hashes for result in results)
+    assert inline == on_ray

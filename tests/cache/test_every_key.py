@@ -20,6 +20,7 @@ from pydantic import BaseModel
 from clients.classification import stages
 from docs.scenario import is_list
 from fedkd._utils.validation import nested_config_type
+from fedkd.app.scenario.algorithm import UnnamedRounds
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import FedkdError
@@ -142,7 +143,7 @@ EXEMPT = {
     "tested with two classes": "labels.pos_label",
     "tested with a continuous target": "labels.bins",
     "tested with a synthetic transfer set": "privacy.statistics_only",
-    "tested with a plugin": "data.transfer.generator algorithm.name",
+    "tested with a plugin": "data.transfer.generator algorithm.name algorithm.0.name",
     "tested with a pretrained teacher": "data.labeled",
     "they have no other valid value": "topics:method.0.name student.loss student.*classes",
 }
@@ -159,6 +160,7 @@ def schema_keys(table: type[BaseModel], prefix: str = "") -> Iterator[tuple[str,
 
 TABLES = {
     "": Scenario,
+    "algorithm.": UnnamedRounds,
     "topics.": TopicsConfig,
     "teacher.": MODELS.find("bow"),
     "student.": MODELS.find("bow"),

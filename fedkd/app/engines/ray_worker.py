@@ -37,6 +37,7 @@ from fedkd._utils.progress import disable_progress
 from fedkd._utils.registry import load_plugins
 from fedkd._utils.remote_files import MIRROR, Mirror, fetch, publish, wait_for
 from fedkd._utils.runtime import current_runtime
+from fedkd._utils.session import open_session
 from fedkd.app.engines.tasks import Task
 from fedkd.errors import EngineError, FedkdError
 
@@ -164,9 +165,10 @@ def execute(task_id: str, driver: DriverInfo, plugins: tuple[str, ...], payload:
     node = ray.get_runtime_context().get_node_id()
     try:
         _check_code(driver.code_hash)
-        with _driver_files(driver, node), disable_progress():
+        with _driver_files(driver, node), disable_progress(), open_session() as session:
             load_plugins(plugins)
             task, cache, offloads = pickle.loads(payload)
+            session.classes.update(task.classes)
             OFFLOAD.set(partial(_embed_on_gpu, driver, task_id, cache) if offloads else None)
             os.environ[CACHE_VARIABLE] = cache if cache in ("", "off") else str(_load_path(cache))
             for path in task.writes:

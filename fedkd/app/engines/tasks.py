@@ -42,6 +42,7 @@ class Task(Generic[Result]):
         key: Tasks with equal keys do not overlap on Ray, so that they can share cached stages.
         runtime: Hardware settings, by default those of the code that creates the task.
         modules: The run's module factories and training steps, which travel with the task.
+        classes: Likewise, its algorithms and methods that exist only in memory.
     """
 
     function: Callable[..., Result]
@@ -55,6 +56,7 @@ class Task(Generic[Result]):
     key: Hashable = None
     runtime: RuntimeConfig | None = field(default_factory=RUNTIME.get)
     modules: RunFunctions = field(default_factory=lambda: current_session().modules)
+    classes: Mapping[str, type] = field(default_factory=lambda: current_session().classes)
 
     def run(self) -> Result:
         """Call the function in this process."""

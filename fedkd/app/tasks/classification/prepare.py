@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -52,7 +52,7 @@ from fedkd.methods.feature_distillation import FeatureMethod
 from fedkd.models import MODELS, ModelConfig, TrainableModel, parse_model, parse_teachers
 from fedkd.models.base import EstimatorModel
 from fedkd.models.hf.hub import local_model_files
-from fedkd.models.modules.model import ModuleModel
+from fedkd.models.modules.model import LinearHeadClassifier, ModuleModel
 from fedkd.models.shallow import DenseClassifier
 from fedkd.models.spec import TeacherSpec
 from fedkd.models.teachers.base import (
@@ -189,6 +189,8 @@ def build_federation(scenario: Scenario, seed: int, split: Federation | None = N
             private[model] = mechanism.name
     cache_dir = shared_cache_dir(scenario.folder().parents[1])
     notes = _check_models(models, inputs, num_classes, private, cache_dir)
+    if scenario.plan.algorithm.replaces_head:
+        _check_heads(dict.fromkeys(trainable.values()), longest_samples(inputs), num_classes)
     for estimator in {repr(t): t for t in teachers if isinstance(t, EstimatorModel)}.values():
         estimator.check_inputs(inputs, "teacher.model")
         with rescope_error_key("model", "teacher"):
@@ -288,6 +290,22 @@ def check_student_module(
                 key="student",
                 value=short_name(student.factory),
                 hint="Pass a function with a `num_classes` argument that returns the module.",
+            )
+
+
+def _check_heads(teachers: Iterable[TrainableModel], samples: Inputs, num_classes: int) -> None:
+    """Refuse a client's own module whose output layer an algorithm could not replace."""
+    for teacher in teachers:
+        if not isinstance(teacher, ModuleModel):
+            continue
+        classifier = teacher.build(num_classes, seed=0, public_inputs=samples)
+        if not isinstance(classifier, LinearHeadClassifier):
+            raise ModelError(
+                "The algorithm replaces the output layer, but the $key $value has no suitable one.",
+                key="teacher",
+                value=short_name(teacher.factory),
+                code="no_linear_head",
+                hint="Return the outputs of a trainable float32 `nn.Linear` that has a bias.",
             )
 
 
