@@ -76,6 +76,7 @@ def check_algorithm(
     models. For built-in rounds that end in soft labels, it is those; for topic models, the topics.
     "masked" compares a custom algorithm's soft labels in place of its students. With independent
     teachers, turn off instance weights and prior correction, which differ in secure aggregation.
+    So does the calibration of uniformly weighted teachers, unless the clients have equal sizes.
 
     Args:
         scenario: A small scenario with a custom or built-in algorithm, as for ``fedkd.run``.

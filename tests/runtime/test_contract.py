@@ -34,7 +34,9 @@ def without_student(name, out):
 
 def published(name, out):
     algorithm = {"name": name, "rounds": 2, "digest_epochs": 1, "revisit_epochs": 1}
-    return small(out, public=True, method=[], algorithm=algorithm)
+    # Calibration weights the teachers by size, which an unweighted masked sum only can if all are
+    # equally large.
+    return small(out, public=True, method=[], algorithm=algorithm, clients={"count": 4})
 
 
 # Each scenario, and the checks that apply to it besides "ledger" and "resumed"

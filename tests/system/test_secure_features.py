@@ -51,10 +51,9 @@ def soft_labels(monkeypatch, unlimited_mean_weights):
     """Return a function that runs a scenario and returns the soft labels of each round."""
     distill, labels = ClassificationServer.distill, []
 
-    def record(*arguments, **options):
-        outcome = distill(*arguments, **options)
-        labels.append(outcome.soft_labels())
-        return outcome
+    def record(server, teachers):
+        distill(server, teachers)
+        labels.append(teachers.method.ensemble(teachers.view, teachers.space))
 
     def run_and_record(scenario, **options):
         labels.clear()
