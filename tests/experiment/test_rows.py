@@ -24,7 +24,7 @@ from tests.system.small import PowerCutError, power_cut, run, small
 KNOT = {"name": "knot", "display_name": "knot"}
 BARYCENTER = KNOT | {"objective": "barycenter"}
 PLAIN = {"name": "cross-entropy"}
-FEDDF = {"name": "logit-average"}
+LOGITS = {"name": "logit-average"}
 LELP = {"name": "lelp", "display_name": "lelp", "num_subclasses": 2, "temperature": 2}
 MODEL = {"model": "bow", "hidden_size": 12, "max_steps": 8}
 ROUNDS = {"algorithm": {"rounds": 2}}
@@ -40,9 +40,9 @@ def tiny(out, methods, **changes):
 @pytest.mark.parametrize(
     ("changes", "methods", "algorithms"),
     [
-        (ROUNDS, [KNOT, FEDDF, PLAIN], ["anchored", "consensus", "anchored"]),
-        ({"public": True}, [LELP, FEDDF, KNOT], ["one-shot"] * 3),
-        (VOTES, [KNOT, LELP, FEDDF], ["votes"] * 3),
+        (ROUNDS, [KNOT, LOGITS, PLAIN], ["anchored"] * 3),
+        ({"public": True}, [LELP, LOGITS, KNOT], ["one-shot"] * 3),
+        (VOTES, [KNOT, LELP, LOGITS], ["votes"] * 3),
     ],
 )
 def test_row_equals_the_run_of_its_method_alone(tmp_path, changes, methods, algorithms):
