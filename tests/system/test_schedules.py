@@ -23,6 +23,7 @@ from fedkd.federation.faults import FaultKind, FaultsConfig
 from fedkd.federation.misbehavior import Misbehavior
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.pipeline.queries import Queries
+from server.classification.collector import RoundCollector
 from server.classification.replies import ClientReplies
 from server.classification.run import protocol_settings
 from server.requests import RequestDispatcher
@@ -51,12 +52,13 @@ def collect_replies(
     """Collect the clients' predictions without training students."""
     grid = InlineGrid(app, 4, {"seed": 0, "run-folder": str(folder.root.resolve())})
     context = RunContext(grid, plan.plan, 0, folder)
-    settings = protocol_settings(context, Queries(context.transfer.inputs))
+    queries = Queries(context.transfer.inputs)
+    settings = protocol_settings(context, queries)
     context.dispatcher = RequestDispatcher(grid, folder, retries, timeout)
-    algorithm = plan.plan.algorithm
-    replies = algorithm.independent_teachers(GridFederation(context, algorithm, {})).predict()
-    sizes = dict.fromkeys(replies.clients, 1)
-    return settings.read(folder, sizes, {})
+    federation = GridFederation(context, plan.plan.algorithm, {})
+    teachers = RoundCollector(context, federation, folder, settings, queries, (), None)
+    teachers.predict()
+    return teachers.received
 
 
 @pytest.fixture(scope="module")
