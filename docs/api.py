@@ -40,6 +40,14 @@ def render() -> str:
     for package in SUBPACKAGES:
         for name in package.__all__:
             value = getattr(package, name)
+            if value is algorithms.Values:  # A type alias has no docstring of its own.
+                lines += [
+                    f"## {name}",
+                    "",
+                    "The type of a mapping from names to float64 arrays.",
+                    "",
+                ]
+                continue
             lines += [f"## {name}", "", _signature(f"{package.__name__}.{name}", value)]
             lines += ["", _docstring(value), "", *_members(value), ""]
     return re.sub(r"\n{3,}", "\n\n", "\n".join(lines)).rstrip() + "\n"

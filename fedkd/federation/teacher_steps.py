@@ -34,7 +34,7 @@ def teacher_steps(
     index: int = 0,
     rows: range | None = None,
     *,
-    predict: Callable[[Teacher], Arrays] = teacher_functions.predict_queries,
+    predict: Callable[[Teacher], Arrays] | None = None,
 ) -> Iterator[Step]:
     """Yield the steps that ``federation.teachers`` takes in one round.
 
@@ -57,7 +57,7 @@ def teacher_steps(
         [('train', 0), ('predict_transfer', 50)]
     """
     requests = facts.teachers
-    if requests is None and predict is not teacher_functions.predict_queries:
+    if requests is None and predict is not None:
         raise ScenarioError(
             "The algorithm has its own function on the teachers, but under these $key settings "
             "the clients send statistics instead of training any.",
@@ -79,7 +79,7 @@ def teacher_steps(
     )
     yield step(
         PREDICT,
-        compute=predict,
+        compute=predict or teacher_functions.predict_queries,
         release=TeacherProbabilities(rows),
         reveals=Probabilities.reveals,
         consent=("predictions",),
