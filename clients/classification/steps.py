@@ -156,7 +156,7 @@ class _TeacherView:
         if not self._step.keeps_state:
             raise ReleaseError("To change the teacher, a step must set $key.", key="keeps_state")
         if self._has_learned:
-            raise ReleaseError("A step can only call $key once.", key="teacher.learn")
+            raise ReleaseError("A step can only call $key once.", key="learn")
         self._has_learned = True
         self._teacher.learn(samples, soft_labels.astype(np.float32), self._inputs_digest())
 

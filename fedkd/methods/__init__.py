@@ -55,6 +55,7 @@ def parse_methods(specs: Sequence[MethodSpec]) -> tuple[Method, ...]:
                 "$key is $value, which is an algorithm.",
                 key=f"{path}.name",
                 value=spec.name,
+                code="conflict",
                 hint=f"Name it in [[algorithm]] instead. Its loss alone is the method {loss!r}.",
             )
         methods.append(METHODS.parse(spec.model_dump(), path))

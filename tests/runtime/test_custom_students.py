@@ -121,7 +121,7 @@ def test_mistakes_of_the_server_function_are_named(teach, lesson, kind, fields):
         ({"aggregation.robust": "median"}, "aggregation", "unused_key"),
         ({"method": [{"name": "kd", "weights": "norm"}]}, "method.0.weights", "unused_key"),
         ({"method": "lelp"}, "method.0.name", "conflict"),
-        ({"method": "logit-matching"}, "method.0.name", "conflict"),
+        ({"method": "fedmd"}, "method.0.name", "conflict"),
         ({"method": "symmetric-kl"}, "method.0.name", "conflict"),
         ({"student": "sklearn"}, "student.model", "conflict"),
     ],
