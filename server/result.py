@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -11,8 +12,13 @@ from fedkd._utils.files import read_json_or_none, slugify
 from fedkd.app.report.results import SeedResult, read_result
 from fedkd.app.report.seed_warnings import revise_choices, warning_code
 from fedkd.data.samples import format_truncated
+from fedkd.data.types import to_inputs
+from fedkd.data.types.spec import InputSpec
 from fedkd.errors import Notice
+from fedkd.federation.plan import Plan
 from fedkd.federation.privacy.budget_split import BudgetSplit
+from fedkd.federation.privacy.contents import released_contents
+from fedkd.federation.releases.steps import Sums
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.trust import ships_with_fedkd
 
@@ -38,6 +44,7 @@ def write_result(result: SeedResult, context: AnyContext) -> None:
     warnings = [*result.warnings, *_warnings_of_other_experiments(result), *folder.warnings()]
     planned = revise_choices(context.plan.choices, warnings)
     choices = [*planned, *([split.describe()] if split.reason else [])]
+    inputs = InputSpec.of(to_inputs(context.transfer.inputs))
     replace(
         result,
         scenario=context.plan.name,
@@ -59,11 +66,23 @@ def write_result(result: SeedResult, context: AnyContext) -> None:
         },
         rounds=[{**r, "bytes": size} for r, size in zip(result.rounds, traffic, strict=True)],
         bytes=traffic_totals(folder),
+        contents=_released_contents(context),
+        has_drafted_schema=inputs.schema_origin == "drafted",
         seconds=stage_seconds(folder),
         devices={stage: ", ".join(d for s, d in used if s == stage) for stage, _ in used},
         warnings=[*manifest.warnings, *warnings],
         warning_codes={**manifest.warning_codes, **{w: warning_code(w) for w in warnings}},
     ).write()
+
+
+def _released_contents(context: AnyContext) -> Sequence[str]:
+    """Name the kinds of content in the run's ledger."""
+    plan = context.plan
+    steps = plan.schedule(context.manifest.class_names, context.transfer.inputs)
+    sums = {step.name: step.release.content for step in steps if isinstance(step.release, Sums)}
+    is_weighted = isinstance(plan, Plan) and plan.has_teachers and plan.instance_weights
+    entries = context.folder.records("ledger")
+    return released_contents(entries, sums, has_instance_weights=is_weighted)
 
 
 def _warnings_of_other_experiments(result: SeedResult) -> list[Notice]:

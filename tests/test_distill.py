@@ -58,7 +58,9 @@ def test_soft_labels_function_matches_targets_of_a_full_run(aggregation, tmp_pat
     small = {"data.max_samples": 400, "data.transfer.max_samples": 100, "method": "knot"}
     small |= {"student.epochs": 1, "baseline": None, "run.baselines": False}
     small |= {"data.transfer.from": "train", "algorithm.name": "one-shot"}
-    fedkd.run("quickstart", {**small, "aggregation": aggregation, "run.output_dir": str(tmp_path)})
+    fedkd.run(
+        "no-public-data", {**small, "aggregation": aggregation, "run.output_dir": str(tmp_path)}
+    )
     stored, targets = next(pair for pair in seen if pair[0].num_samples == 100)
     probs = [stored.read(index, slice(0, 100)) for index in range(stored.num_teachers)]
     options = aggregation | {"odds": stored.odds.T, "class_counts": stored.class_counts}

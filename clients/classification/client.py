@@ -324,7 +324,7 @@ class ClassifierClient:
             is_new = no_subclasses and setup.init_from is None
             if is_new and fit_single_class(teacher, label):
                 teacher.save(client.round_dir / "teacher", config.class_names)
-                return {"epochs": 0, "num_samples": len(label)}
+                return {"num_samples": len(label)}
             loss = (
                 teacher_loss(model, label, config.ground_cost)
                 if no_subclasses
@@ -344,7 +344,7 @@ class ClassifierClient:
             logging.getLogger(__name__).warning("Teacher %s: %s", config.name, warning)
         final = teacher if no_subclasses else MarginalizedClassifier(num_classes, teacher, layout)
         final.save(client.round_dir / "teacher", config.class_names)
-        return {"epochs": len(history.val_loss) - 1, "num_samples": len(label)}
+        return {"num_samples": len(label)}
 
     def _probabilities(self, name: str, inputs: Sequence[Any]) -> GenericArray:
         """Return predictions of shape (num_samples, num_classes), cached under ``name``."""

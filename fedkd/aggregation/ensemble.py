@@ -97,6 +97,7 @@ class Ensemble(ABC):
         soft_labels: The result of anchored rounds, shape (num_samples, num_classes), if any. Every
             teacher is then read as predicting these, so that any method can distill them.
         is_calibrated: Whether a student should match those, instead of the class frequencies.
+        is_validated: Whether the clients' labels have checked the confidence of those.
     """
 
     num_samples: int
@@ -119,6 +120,7 @@ class Ensemble(ABC):
     statistics: dict[str, dict[str, Float64Array]] = field(default_factory=dict)
     soft_labels: Float32Array | None = None
     is_calibrated: bool = True
+    is_validated: bool = True
 
     @property
     def num_teachers(self) -> int:

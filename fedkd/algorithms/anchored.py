@@ -13,6 +13,8 @@ The method combines the teachers of each round, and distills the final student f
 that result. After cross-validation, clients hold nothing out, and the folds say when to stop.
 Bounded rounds do not stop early, because one client could cause that by reporting a high loss. The
 exception is a rule that follows the majority, such as the median, which outvotes that client.
+
+A job that allows only probabilities has no validation. Every round is then taken and kept.
 """
 
 from __future__ import annotations
@@ -164,6 +166,8 @@ class AnchoredRounds(BoundedRounds):
     def schedule(self, facts: Facts) -> Iterator[Step]:
         """Validate each student and, if there are several rounds, teach from all but the last."""
         yield from teacher_steps(facts)
+        validates = not facts.skips_validation
+        consent = ("anchored_rounds", "validation") if validates else ("unvalidated_rounds",)
         sums = Sums(
             ValidationSums.shapes(facts.num_classes),
             max_norm=math.hypot(1, MAX_LOSS * len(SCALES)),
@@ -172,17 +176,18 @@ class AnchoredRounds(BoundedRounds):
         )
         for index in range(1, self.rounds + 2):
             student = Input("student", index)
-            yield Step(
-                VALIDATION,
-                index,
-                validate,
-                sums,
-                reveals=_VALIDATION_REVEALS,
-                inputs={"student": student, "first": Input("student", 1)},
-                required=False,
-                holds_out=not facts.num_folds,
-                consent=("validation",),
-            )
+            if validates:
+                yield Step(
+                    VALIDATION,
+                    index,
+                    validate,
+                    sums,
+                    reveals=_VALIDATION_REVEALS,
+                    inputs={"student": student, "first": Input("student", 1)},
+                    required=False,
+                    holds_out=not facts.num_folds,
+                    consent=("validation",),
+                )
             if self.rounds > 1 and index <= self.rounds:
                 yield Step(
                     TEACHING,
@@ -194,7 +199,7 @@ class AnchoredRounds(BoundedRounds):
                     required=False,
                     weighted=True,
                     trains=True,
-                    consent=("anchored_rounds", "validation"),
+                    consent=consent,
                     supports=can_anchor,
                 )
 
@@ -217,7 +222,7 @@ class AnchoredRounds(BoundedRounds):
         roster = _roster(facts, members)
         cap = aggregation.max_client_weight
         notices = tuple(explain_roster(roster, cap, has_rounds=self.rounds > 1))
-        if not roster.can_judge or roster.is_capped(cap):
+        if not roster.can_run_rounds or roster.is_capped(cap):
             return Opening(asks_teachers=True, runs=False, notices=notices)
         all_continue = self.rounds > 1 and not (roster.others or roster.has_corrections)
         is_needed = facts.teachers is not None and facts.teachers.must_be_independent
@@ -252,6 +257,8 @@ class AnchoredRounds(BoundedRounds):
     def improve(self, federation: Federation, first: Aggregate) -> RoundsResult:
         """Distill the first students, and improve the last while the held-out loss falls."""
         state = _Refit if federation.facts.num_folds else _Rounds
+        if federation.facts.skips_validation:
+            state = _Unvalidated
         rounds = state(self, federation, first, _roster(federation.facts, federation.members))
         may_continue = rounds.begin()
         if len(first.starts) > 1:
@@ -268,7 +275,8 @@ class AnchoredRounds(BoundedRounds):
 
 def _roster(facts: Facts, members: Mapping[str, Member]) -> Roster:
     """Sort the clients by the steps that they take."""
-    teachers = {n: m for n, m in members.items() if {VALIDATION, TEACHING} <= set(m.steps)}
+    steps = {TEACHING} if facts.skips_validation else {VALIDATION, TEACHING}
+    teachers = {n: m for n, m in members.items() if steps <= set(m.steps)}
     others = {name: member for name, member in members.items() if name not in teachers}
     return Roster(
         {name: member.num_samples for name, member in teachers.items()},
@@ -277,6 +285,7 @@ def _roster(facts: Facts, members: Mapping[str, Member]) -> Roster:
         other_validators={n: m.num_samples for n, m in others.items() if VALIDATION in m.steps},
         is_small=not can_validate(sum(m.num_samples for m in members.values()), facts.num_folds),
         num_folds=facts.num_folds,
+        skips_validation=facts.skips_validation,
     )
 
 
@@ -300,7 +309,7 @@ class _Rounds:
 
     @property
     def last(self) -> int:
-        """The number of the last possible round. Without validation, none is anchored."""
+        """The number of the last possible round. If validation fails, none is anchored."""
         num_starts = len(self.first.starts)
         return num_starts - 1 + (self._num_anchored if self.first_sums else 0)
 
@@ -345,7 +354,7 @@ class _Rounds:
             self.federation.report(RoundMetrics(self.index, self.last, kept=False, note=UNANSWERED))
             self._interrupt(self.best)
             return None
-        pulls = self._pulls(self.roster.other_validators, self._rows)
+        pulls = self._pulls(self.roster.fixed_teachers, self._rows)
         return self._rule.combine(self._anchor(self._rows), chain([first], changes, pulls))
 
     def distill(self, change: Float64Array) -> RoundStudent:
@@ -602,3 +611,33 @@ class _Refit(_Rounds):
     def _score(self, sums: Validation) -> tuple[float | None, Sequence[float]]:
         selection = self._selection
         return selection.loss if self.index == selection.best else None, selection.scales
+
+
+class _Unvalidated(_Rounds):
+    """Rounds in which clients release only probabilities, so nothing tells when to stop."""
+
+    @property
+    def last(self) -> int:
+        """The number of the last round."""
+        return len(self.first.starts) - 1 + self._num_anchored
+
+    def begin(self) -> bool:
+        """Distill student 0."""
+        for notice in self._rule.check_majority():
+            self.federation.report(notice)
+        teachers, view = next(iter(self.first.starts.items()))
+        return self.judge(self.first.refit(0, view, None, None), teachers, asked=())
+
+    def aggregate(self, teachers: Collection[str]) -> Float64Array | None:
+        """Send the student, which no validation has delivered, and combine the changes to it."""
+        self.federation.send("student", self.index, self._student)
+        return super().aggregate(teachers)
+
+    def judge(
+        self, student: RoundStudent, teachers: TeacherKind, *, asked: Collection[str]
+    ) -> bool:
+        """Keep every student, and go on."""
+        self.best = self.index
+        self.history.append(Round(student, None, teachers))
+        self._report("")
+        return True

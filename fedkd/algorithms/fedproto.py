@@ -62,7 +62,7 @@ class FedProto(MultiRound):
                 "mean_embeddings",
                 index,
                 self.train,
-                Sums(shapes, max_norm=MAX_NORM + 1, precision=PRECISION),
+                Sums(shapes, max_norm=MAX_NORM + 1, precision=PRECISION, content="embeddings"),
                 reveals="which classes the client has, and its model's mean embedding of each. "
                 "The mean of a small class can reveal a person",
                 inputs={"shared": Input("shared", index - 1, shapes)} if index > 1 else {},

@@ -140,7 +140,7 @@ class PrivateVotes(BoundedRounds):
                 VOTES,
                 index,
                 vote,
-                ClippedSums({VOTES: shape}, max_norm=1),
+                ClippedSums({VOTES: shape}, max_norm=1, content="gradients"),
                 reveals=_REVEALS,
                 inputs={"model": Input("model", index, {"scores": shape})},
                 required=False,

@@ -17,7 +17,7 @@ from fedkd._utils.seeds import make_rng
 from fedkd.data.readers.tables import ColumnNames, Table
 from fedkd.data.types.text import Texts
 
-SPLIT_SIZES = {"train": 4000, "test": 1000}
+SPLIT_SIZES = {"train": 4000, "test": 1000, "transfer": 2000}
 # Tuned so that a linear n-gram model trained on 2,000 samples reaches about 75% accuracy.
 NEIGHBOR_SCALE = 0.37  # larger values use more words of nearby emotions
 NEGATION_RATE = 0.2
@@ -29,7 +29,7 @@ CumulativeProbs = tuple[float, ...]
 def generate_moods(
     columns: ColumnNames, seed: int = 0
 ) -> tuple[dict[str, Table], tuple[str, ...], dict[str, tuple[float, ...]]]:
-    """Generate 4,000 training and 1,000 test sentences without duplicates.
+    """Generate 4,000 training, 1,000 test and 2,000 public sentences without duplicates.
 
     Returns:
         The tables by split, the seven class names, and each class's (valence, arousal) point.

@@ -15,6 +15,7 @@ from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.server_config import ServerConfig
 from fedkd.federation.algorithm import Algorithm, AlgorithmSpec
+from fedkd.federation.privacy.allow_list import skips_validation
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy, sends_only_statistics
 from fedkd.federation.privacy.secure_aggregation.plan import (
     SecureAggregationPlan,
@@ -233,7 +234,13 @@ class Plan(BasePlan):
             num_folds=self.num_folds,
             has_test_set=self.data.has_test_scores,
             queries_are_words=self.queries_are_words,
+            skips_validation=self.skips_validation,
         )
+
+    @property
+    def skips_validation(self) -> bool:
+        """Whether ``privacy.allow`` keeps the algorithm's rounds, but not their validation."""
+        return self.algorithm.validates_student and skips_validation(self.privacy.allow)
 
     @property
     def has_student(self) -> bool:
@@ -305,4 +312,5 @@ class Plan(BasePlan):
             # DP, further rounds and the server's data each regularize in their own way.
             may_shrink=not (self.privacy.uses_dp or self.teacher_rounds.count > 1 or self.server),
             num_folds=self.num_folds,
+            skips_validation=self.skips_validation,
         )

@@ -151,6 +151,8 @@ def fit_calibration(
     predictions = population.predictions
     if predictions.soft_labels is not None and predictions.is_calibrated and not keep_temperature:
         fitted = fit_to_labels(probs, predictions.soft_labels[population.rows])
+        if not predictions.is_validated:
+            return replace(fitted, prior_source="estimated", temperature_source="none")
         return replace(fitted, prior_source="validation", temperature_source="validation")
     if method.requirements.predictions == "individual":
         # Such a loss departs from the teachers' mean on purpose, for example to outvote a biased

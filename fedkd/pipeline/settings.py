@@ -27,6 +27,7 @@ class PipelineSettings:
         kept_student: The directory of those rounds' student, if the main method trained it.
         may_shrink: Whether the teachers of a small federation are blended with the generator.
         num_folds: The number of folds that cross-validate the run, if any.
+        skips_validation: Whether any rounds run without the clients' held-out loss.
     """
 
     methods: Sequence[Method]
@@ -38,3 +39,4 @@ class PipelineSettings:
     kept_student: Path | None = None
     may_shrink: bool = False
     num_folds: int | None = None
+    skips_validation: bool = False

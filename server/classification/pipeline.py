@@ -156,11 +156,14 @@ class RoundAggregate:
         if rounds is not None and rounds.history:
             kept = rounds.history[rounds.best].student.folder
         inherited = None
-        if parent is not None and kept is None:  # No validation has weighed it against new data.
+        if parent is not None and (kept is None or settings.skips_validation):
+            # No validation has weighed the parent against the new data.
             targets = {
                 m.key: parent.pool(queries, m, targets[m.key], spaces[m.key]) for m in methods
             }
             inherited = parent.warm_start(setup)
+        if settings.skips_validation:
+            targets = {key: replace(view, is_validated=False) for key, view in targets.items()}
 
         asked = [q for m in methods for q in follow_up_queries(m, targets[m.key], spaces[m.key])]
         if asked and rounds is not None and not settings.has_teachers:

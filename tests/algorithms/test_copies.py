@@ -44,6 +44,9 @@ CASES = {
     "one-shot masked": SYNTHETIC | {"privacy.secure_aggregation": True},
     "anchored": SYNTHETIC | TWO_ROUNDS | {"algorithm.bounded": True},
     "anchored barycenter": PUBLIC | TWO_ROUNDS | {"method.0.objective": "barycenter"},
+    "anchored unvalidated": PUBLIC
+    | TWO_ROUNDS
+    | {"privacy.allow": ["defaults", "-validation", "unvalidated_rounds"]},
     "votes": SYNTHETIC
     | TWO_ROUNDS
     | {"privacy.epsilon": 8, "data.source": "generated:moods"}

@@ -101,6 +101,6 @@ def test_tuning_ignores_test_labels():
 @pytest.mark.parametrize("changes", [[], ["privacy.epsilon=1", "student.model=transformer"]])
 def test_baseline_is_refused_without_a_budget_or_a_small_network(changes):
     public = "data.transfer={from='train', max_samples=1000}"
-    scenario = load_scenario("quickstart", [public, "baseline.1.name=dp-fedavg", *changes])
+    scenario = load_scenario("no-public-data", [public, "baseline.1.name=dp-fedavg", *changes])
     with raises(ScenarioError, key="baseline", value="dp-fedavg"):
         get_task(scenario).check(scenario)

@@ -229,7 +229,11 @@ def test_client_that_declines_statistics_still_predicts(tmp_path):
     with raises(PolicyError, key="privacy.override.0.allow.exact_statistics"):
         make_plan(hospitals(tmp_path, **declines, **{"privacy.secure_aggregation": True}))
     with raises(PolicyError, code="no_statistics"):
-        make_plan(hospitals(tmp_path, **{"privacy.allow": ["defaults", "-exact_statistics"]}))
+        keys = {
+            "privacy.allow": ["defaults", "-exact_statistics"],
+            "data.transfer.from": "synthetic",
+        }
+        make_plan(hospitals(tmp_path, **keys))
 
 
 def test_secure_run_survives_synthetic_rows_that_equal_test_rows(tmp_path):

@@ -155,7 +155,7 @@ def test_bound_has_no_default_in_an_export_or_a_job(result):
 @pytest.mark.parametrize("overrides", [[], ["algorithm.rounds=1"], ["privacy.epsilon=8"]])
 def test_algorithm_does_not_depend_on_the_backend(overrides):
     inline, remote = (
-        read_scenario("quickstart", [*overrides, f"run.backend={backend}"]).plan.algorithm
+        read_scenario("no-public-data", [*overrides, f"run.backend={backend}"]).plan.algorithm
         for backend in ("inline", "remote")
     )
     assert inline == remote

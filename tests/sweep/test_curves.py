@@ -101,7 +101,7 @@ def test_votes_are_one_curve_and_methods_are_compared_on_dp_teachers(scenario):
 def test_statistics_alone_get_the_whole_budget_and_the_same_trust():
     changes = ["privacy.mechanism.name=dp-sgd", "privacy.delta=1e-6", "privacy.epsilon=1"]
     changes += ["data.transfer={from='train', max_samples=1000}"]
-    plan = plan_sweep("quickstart", changes, grid=["privacy.epsilon=[1, 8]"])
+    plan = plan_sweep("no-public-data", changes, grid=["privacy.epsilon=[1, 8]"])
     for epsilon, budget in zip((1, 8), plan.budgets, strict=True):
         assert budget.trial.scenario.plan.has_teachers
         alone = budget.statistics.scenario.plan
@@ -137,7 +137,7 @@ def test_python_sweep_warns_of_a_failed_trial_and_prints_the_others(tmp_path, mo
     results = replace(results, trials=(results.trials[0], failed))
     monkeypatch.setattr("fedkd.app.sweep.api.run_sweep", lambda plan: results)
     with pytest.warns(RuntimeWarning, match="the cause"):
-        fedkd.sweep("quickstart", {"algorithm.rounds": [1, 2]}, {"run.output_dir": tmp_path})
+        fedkd.sweep("no-public-data", {"algorithm.rounds": [1, 2]}, {"run.output_dir": tmp_path})
     assert "0.875" in repr(results) and len(repr(results)) < 1000
 
 

@@ -144,6 +144,7 @@ def test_interrupted_run_adds_the_charged_noise_once_and_gives_the_same_students
 def test_run_can_be_reported_and_redistilled(forced):
     scenario, folder = forced
     result = read_result(folder)
+    assert result.contents == ["statistics", "gradients"]
     assert {"noisy_votes", "dp_rounds"} <= set(codes(describe_leakage([result])))
     assert render_report([result], summarize([result]))
     again = read_result(RunDirectory(redistill_run([folder], scenario, ()).folder / "0"))

@@ -40,7 +40,7 @@ def set_private_umask() -> None:
 def demo(
     folder: NewFolder,
     scenario: Annotated[
-        Path | None, typer.Option(help="Scenario file or example. Default: quickstart with DP.")
+        Path | None, typer.Option(help="Scenario file or example. Default: no-public-data with DP.")
     ] = None,
     allow_without_dp: Annotated[
         bool, typer.Option("--allow-without-dp", help="Let the clients accept a job without DP.")

@@ -120,7 +120,7 @@ def run_demo(
 
     Args:
         root: New directory for the server and the clients.
-        file: The scenario, or None for the quickstart with distributed DP.
+        file: The scenario, or None for the example "no-public-data" with distributed DP.
         log: Called with progress messages and each client's review of the job.
         allow_without_dp: Whether clients without a privacy budget consent to the job.
 
@@ -129,7 +129,7 @@ def run_demo(
     """
     overrides = [] if file else [DEMO_PRIVACY]
     output = f"run.output_dir={root / 'data'}"
-    file = file or Path("quickstart")
+    file = file or Path("no-public-data")
     scenario = read_scenario(file, [*overrides, output])
     if lacks_bound_choice(scenario):  # All clients are this machine's, as in a simulation.
         scenario = read_scenario(file, [*overrides, output, "algorithm.bounded=false"])

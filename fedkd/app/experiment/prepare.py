@@ -306,7 +306,7 @@ def _algorithm_job(scenario: Scenario, facts: Facts, total_samples: int | None) 
         total_samples, scenario.plan.num_folds
     )
     settings = algorithm.model_dump(mode="json")
-    teachers_only = is_small and algorithm.validates_student
+    teachers_only = is_small and algorithm.validates_student and not facts.skips_validation
     return AlgorithmJob(settings, facts, scenario.student, teachers_only)
 
 

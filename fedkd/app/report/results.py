@@ -47,6 +47,8 @@ class SeedResult:
         baselines: The same for teachers and baselines.
         clients: Dataset statistics and self-reported metrics of each client.
         bytes: Traffic of each client, "up" and "down".
+        contents: What the ledger says left the clients, such as "probabilities" or "statistics".
+        has_drafted_schema: Whether a table's ranges and categories come from private rows.
         seconds: Duration of each stage.
         hashes: Hashes of the stored predictions and, under "student", of each student.
         warning_codes: The code of each of the ``warnings``, by its text.
@@ -86,6 +88,8 @@ class SeedResult:
     num_transfer: int | None = None
     clients: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     bytes: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
+    contents: Sequence[str] = ()
+    has_drafted_schema: bool = False
     seconds: Mapping[str, float] = field(default_factory=dict)
     devices: Mapping[str, str] = field(default_factory=dict)
     hashes: Mapping[str, Any] = field(default_factory=dict)
@@ -192,6 +196,11 @@ class SeedResult:
     def has_anchored_rounds(self) -> bool:
         """Whether ``rounds`` describes anchored rounds, rather than rounds on a consensus."""
         return any("held_out_loss" in record for record in self.rounds)
+
+    @property
+    def has_validated_rounds(self) -> bool:
+        """Whether clients reported their held-out loss in any of those rounds."""
+        return any(record.get("scales") for record in self.rounds)
 
     @property
     def is_refit(self) -> bool:

@@ -185,6 +185,8 @@ def describe_kept_rounds(results: Sequence[SeedResult]) -> tuple[str, ...]:
     if not runs:
         return ()
     by_seed = ", by seed" if len(runs) > 1 else ""
+    if not any(result.has_validated_rounds for result in results):
+        return ("No client validated the rounds, so the student is that of the last one.",)
     if results[0].is_refit:
         kept = ", ".join(str(kept_round(records)) for records in runs)
         text = f"Validation within the folds selected round {kept}{by_seed}."

@@ -115,7 +115,7 @@ def _choose_client_evaluation(draft: Draft[ClassificationTables]) -> None:
     tables = draft.tables
     is_open = "evaluate_student" not in tables.clients.model_fields_set
     is_needed = tables.run.backend == "remote" and not tables.data.has_test_set
-    if not (is_open and is_needed):
+    if not (is_open and is_needed and draft.privacy.any_client_allows("student_evaluation")):
         return
     if not keys_ruling_out(features.CLIENT_EVALUATION, tables, deployed=True):
         draft.choose("clients.evaluate_student", True, "the server has no test set")

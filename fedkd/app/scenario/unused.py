@@ -7,9 +7,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from fedkd.app.scenario.compatibility.base import match_keys
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.experiments import position, renumber_tables
-from fedkd.errors import ScenarioError
+from fedkd.errors import PolicyError, ScenarioError
 from fedkd.federation.multi_round import count_rounds
 from fedkd.federation.plan import Plan
+from fedkd.federation.privacy.allow_list import UNVALIDATED_ROUNDS
 from fedkd.methods import needs_bias, parse_methods
 from fedkd.models.base import SCHEDULE_KEYS
 
@@ -47,6 +48,7 @@ def check_settings_are_used(scenario: AnyScenario, trials: Sequence[AnyScenario]
     experiments = scenario.experiments
     for experiment in experiments:
         plan = experiment.plan
+        _check_optional_releases(experiment)
         if count_rounds(plan.algorithm) == 1 and not plan.trains_in_steps:
             with renumber_tables(scenario, experiment):
                 reasons = dict.fromkeys(_SEVERAL_ROUNDS_KEYS, "the clients predict only once")
@@ -170,3 +172,40 @@ def _unread_knot_keys(scenario: Scenario) -> Iterator[tuple[str, str]]:
         for key, reason in reasons.items():
             if changed.get(key):  # A `ce_weight` of 0 is that objective's default.
                 yield f"method.{index}.{key}", reason
+
+
+def _check_optional_releases(scenario: Scenario) -> None:
+    """Refuse a setting that would do nothing, because no client may send what it needs.
+
+    A single client may decline such a release, and the run then goes on with the others.
+    """
+    plan = scenario.plan
+    has_anchored_rounds = plan.algorithm.validates_student and count_rounds(plan.algorithm) > 1
+    needs = {}
+    table = scenario.algorithm[0] if scenario.algorithm else None
+    if table is not None and (table.name or "rounds" in table.settings):
+        key = "algorithm.name" if table.name else "algorithm.rounds"
+        if has_anchored_rounds:
+            needs[key] = UNVALIDATED_ROUNDS  # Consent to validated rounds includes it.
+        elif plan.algorithm.teacher_rounds.count > 1:
+            needs[key] = "codistillation"
+    if has_anchored_rounds and "anchored_rounds" in plan.privacy.allow:
+        needs["anchored_rounds"] = UNVALIDATED_ROUNDS
+    if scenario.aggregation.model_dump(exclude_unset=True).get("instance_weights") == "open-set":
+        needs["aggregation.instance_weights"] = "instance_weights"
+    if scenario.clients.evaluate_student:
+        needs["clients.evaluate_student"] = "student_evaluation"
+    if scenario.server is not None and scenario.server.pretrain_teachers:
+        needs["server.pretrain_teachers"] = "pretraining"
+    for key, entry in needs.items():
+        if not plan.privacy.any_client_allows(entry):
+            other = (
+                " (or 'anchored_rounds' and 'validation')" if entry == UNVALIDATED_ROUNDS else ""
+            )
+            raise PolicyError(
+                f"`{key}` needs the release $value, which $key lacks.",
+                key="privacy.allow",
+                value=entry,
+                code="conflict",
+                hint=f"Add {entry!r}{other} to `privacy.allow`, or remove `{key}`.",
+            )

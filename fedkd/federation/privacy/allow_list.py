@@ -15,6 +15,10 @@ AllowList = tuple[str, ...]
 
 DEFAULTS = "defaults"
 NOISY_STATISTICS = "noisy_statistics"
+VALIDATED_ROUNDS = ("anchored_rounds", "validation")
+# Rounds without validation have their own entry. A list with only "anchored_rounds" has always
+# meant one round, and an upgrade must not turn it into consent to several.
+UNVALIDATED_ROUNDS = "unvalidated_rounds"
 # What "defaults" stands for in a deployment. In a scenario, it stands for everything.
 DEFAULT_ENTRIES = (
     "predictions",
@@ -47,15 +51,33 @@ def is_allowed(entries: Collection[str], name: str, *, deployed: bool) -> bool:
         >>> is_allowed(["defaults", "-bias"], "validation", deployed=False)
         True
     """
+    if f"-{name}" in entries:
+        return False
+    if name == UNVALIDATED_ROUNDS:
+        # They release a part of what validated rounds do, so consent to those covers them, and an
+        # exclusion of anchored rounds applies to both kinds.
+        is_covered = all(is_allowed(entries, e, deployed=deployed) for e in VALIDATED_ROUNDS)
+        return (is_covered or name in entries) and "-anchored_rounds" not in entries
     is_default = DEFAULTS in entries and (name in DEFAULT_ENTRIES or not deployed)
-    return (is_default or name in entries) and f"-{name}" not in entries
+    return is_default or name in entries
+
+
+def skips_validation(entries: Collection[str]) -> bool:
+    """Return whether a scenario's list asks for anchored rounds without validation.
+
+    Example:
+        >>> skips_validation(["predictions", "unvalidated_rounds"]), skips_validation(["defaults"])
+        (True, False)
+    """
+    has_rounds = is_allowed(entries, UNVALIDATED_ROUNDS, deployed=False)
+    return has_rounds and not all(is_allowed(entries, e, deployed=False) for e in VALIDATED_ROUNDS)
 
 
 def intersect(own: AllowList, job: AllowList) -> AllowList:
     """Return the list of a deployed client for a job, which can only narrow its own."""
-    allowed = _included(own)
-    if DEFAULTS not in job:
-        allowed = [name for name in _included(job) if is_allowed(own, name, deployed=True)]
+    allowed = [name for name in _included(job) if is_allowed(own, name, deployed=True)]
+    if DEFAULTS in job:
+        allowed = [*_included(own), *allowed]
     return _join(allowed, [*_excluded(own), *_excluded(job)])
 
 

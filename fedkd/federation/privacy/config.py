@@ -388,6 +388,11 @@ class PrivacyConfig(PrivacyPolicy, BasePrivacyConfig):
         tables: list[PrivacyPolicy | PrivacyOverride] = [self, *self.override]
         return any(t.epsilon or (t.mechanism and t.mechanism.resolve().unit) for t in tables)
 
+    def any_client_allows(self, entry: str) -> bool:
+        """Return whether the scenario's ``allow``, or any override of it, covers an entry."""
+        own = (inherit(self.allow, table.allow) for table in self.override if table.allow)
+        return any(is_allowed(entries, entry, deployed=False) for entries in (self.allow, *own))
+
     def with_statistics(self, names: Sequence[str]) -> Self:
         """Return a copy that also releases these statistics, with their default settings."""
         listed = {spec.name for spec in self.statistics}

@@ -99,6 +99,7 @@ class Facts:
         has_test_set: If not, the last queries evaluate the students, and no model may learn them.
         queries_are_words: Whether a record's ``query_weights`` are on the words of a vocabulary.
         secure_aggregation: Whether releases are masked, so that the server only sees their sum.
+        skips_validation: Whether the job allows rounds, but not the release of held-out losses.
     """
 
     num_classes: int
@@ -112,6 +113,7 @@ class Facts:
     has_test_set: bool = True
     queries_are_words: bool = False
     secure_aggregation: bool = False
+    skips_validation: bool = False
 
     @classmethod
     def of(cls, class_names: Sequence[str], inputs: object, num_queries: int) -> Self:

@@ -16,6 +16,7 @@ from fedkd.federation.protocol.release import Release, RowRange, check_field, ch
 
 Protection = Literal["dp-training", "noisy-labels", "noisy-sums", "heuristic"]
 Protections = frozenset[Protection | None]  # None stands for no privacy mechanism.
+Content = Literal["probabilities", "embeddings", "statistics", "gradients"]
 Arrays = Mapping[str, GenericArray]
 
 ANY_PROTECTION: Protections = frozenset({None, *get_args(Protection)})
@@ -71,6 +72,7 @@ class ArrayRelease(Declaration):
 
     Attributes:
         kind: Name in messages and ledgers.
+        content: What a run's summary calls the arrays.
         specs: The arrays, by name.
         max_sizes: Upper bounds of the axes that the sender may choose.
         min_size: Lower bound of these axes.
@@ -83,6 +85,7 @@ class ArrayRelease(Declaration):
     """
 
     kind: str
+    content: ClassVar[Content] = "statistics"
     specs: Mapping[str, ArraySpec]
     max_sizes: ClassVar[Mapping[str, int]] = {}
     min_size: ClassVar[int] = 1

@@ -29,6 +29,7 @@ class Probabilities(ArrayRelease):
     """
 
     kind = "probabilities"
+    content = "probabilities"
     reveals = "class probabilities for public samples"
     protected_by = frozenset({None, "heuristic", "dp-training", "noisy-labels"})
     specs: Mapping[str, ArraySpec] = {
@@ -83,6 +84,7 @@ class Subclasses(ArrayRelease):
     """For each class, a distribution over its LELP pseudo-subclasses."""
 
     kind = "subclasses"
+    content = "probabilities"
     reveals = "subclass probabilities for public samples"
     protected_by = _WITH_TEACHER_LAYERS
     specs: Mapping[str, ArraySpec] = {
@@ -96,6 +98,7 @@ class Embeddings(ArrayRelease):
     """The input of the teacher's last layer, with its class probabilities."""
 
     kind = "embeddings"
+    content = "embeddings"
     reveals = "embeddings of public samples"
     protected_by = _WITH_TEACHER_LAYERS
     max_sizes: ClassVar[Mapping[str, int]] = {"dim": MAX_EMBEDDING_DIM}
@@ -119,6 +122,7 @@ class MaskedPredictions(ArrayRelease):
     """Weighted class probabilities in fixed point, with the weight in an additional column."""
 
     kind = "masked"
+    content = "probabilities"
     reveals = "weighted class probabilities for public samples, masked for secure aggregation"
     protected_by = Probabilities.protected_by
     additive = True

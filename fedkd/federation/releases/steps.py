@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass
-from typing import Literal
+from typing import Literal, get_args
 
 import numpy as np
 from pydantic import InstanceOf
@@ -22,6 +22,7 @@ from fedkd.federation.releases.base import (
     WITHOUT_MECHANISM,
     ArrayRelease,
     Arrays,
+    Content,
     Declaration,
     Protections,
 )
@@ -177,9 +178,12 @@ class Sums(StepRelease):
         precision: The values are rounded to multiples of this; by default, ``max_norm`` / 4096.
         check: Takes received arrays and the numbers of samples and clients behind them, and raises
             ``ReleaseError`` if they are impossible.
+        content: What a run's summary calls them: "statistics", "embeddings" or "gradients". They
+            are sums over private samples, so they never count as probabilities on the queries.
 
     Raises:
-        ArgumentError: If there is no array, or ``max_norm`` or ``precision`` is not positive.
+        ArgumentError: If there is no array, ``max_norm`` or ``precision`` is not positive, or
+            ``content`` is unknown.
 
     Example:
         >>> Sums({"class_sizes": (3,)}, max_norm=1).num_values
@@ -195,8 +199,12 @@ class Sums(StepRelease):
     max_norm: float
     precision: float | None = None
     check: Callable[[Values, int, int], None] | None = None
+    content: Content = "statistics"
 
     def __post_init__(self) -> None:
+        if self.content not in set(get_args(Content)) - {"probabilities"}:
+            message = "$key must be 'statistics', 'embeddings' or 'gradients', got $value."
+            raise ArgumentError(message, key="content", value=self.content)
         for key, value in (("max_norm", self.max_norm), ("precision", self.precision)):
             if value is not None and not 0 < value < math.inf:
                 raise ArgumentError("$key must be positive, got $value.", key=key, value=value)

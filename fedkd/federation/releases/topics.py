@@ -104,6 +104,7 @@ class TopicOutputs(ArrayRelease):
     """
 
     kind = "topics"
+    content = "probabilities"
     reveals = "topic proportions and word distributions of public documents"
     protected_by = WITHOUT_MECHANISM
     simplex_tolerance = _SIMPLEX_TOLERANCE

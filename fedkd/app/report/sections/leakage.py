@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from statistics import fmean
 
 from fedkd._utils.files import read_jsonl
-from fedkd.app.report.formatting import format_bytes
+from fedkd.app.report.formatting import format_bytes, join_words
 from fedkd.app.report.results import SeedResult, mean_bytes_sent, seed_guarantee
 from fedkd.errors import Notice
 from fedkd.federation.ancestors import read_ancestors
@@ -65,6 +65,7 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
     subject = f"For {results[0].row_names[0]}, clients" if is_one_of_several else "Clients"
     return (
         f"{subject} sent {format_bytes(sent)} in total, with {privacy}.",
+        *describe_contents(results),
         *_describe_ancestors(results[0]),
         *([describe_collusion(worst)] if worst and guarantee.unit else []),
         *([] if results[0].has_teachers else [NO_TEACHERS]),
@@ -75,6 +76,36 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
         *_describe_split(results),
         *describe_audit(results),
     )
+
+
+def describe_contents(results: Sequence[SeedResult]) -> Iterator[Notice]:
+    """Say what left the clients, with one line for each group of rows that released the same."""
+    groups: dict[tuple[str, ...], list[str]] = {}
+    for name in results[0].row_names:
+        sent = (content for result in results for content in result.experiment(name).contents)
+        groups.setdefault(tuple(dict.fromkeys(sent)), []).append(name)
+    for contents, names in groups.items():
+        if not contents:
+            continue
+        rows = f" for {join_words(names)}" if len(groups) > 1 else ""
+        text = (
+            f"What left the clients{rows}: {join_words(contents)}, besides each one’s name, size "
+            "and model type."
+        )
+        yield Notice(text, code="released", contents=list(contents), rows=names)
+    exact = [
+        run
+        for run in map(results[0].experiment, results[0].row_names)
+        if list(run.contents) == ["probabilities"] and not seed_guarantee(run.folder).unit
+    ]
+    if exact:
+        risk = "they can reveal a client’s classes, and who is in its data"
+        if any(run.num_rounds > 1 for run in exact):
+            risk = "in rounds, they can reveal as much as a model update"
+        yield Notice(f"Probabilities are no privacy guarantee: {risk}.", code="probabilities_leak")
+    if results[0].has_drafted_schema:
+        text = "The schema, which all parties see, was drafted from private rows."
+        yield Notice(text, code="schema_from_private_rows")
 
 
 def _describe_ancestors(result: SeedResult) -> list[str]:

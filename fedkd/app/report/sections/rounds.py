@@ -136,7 +136,8 @@ def _anchored_section(results: Sequence[SeedResult], metric: str) -> str:
         scores: Record = next(iter(record["students"].values()), {})
         return scores.get(metric)
 
-    columns: Columns = {"held-out loss": lambda r: r["held_out_loss"]}
+    is_validated = any(result.has_validated_rounds for result in results)
+    columns: Columns = {"held-out loss": lambda r: r["held_out_loss"]} if is_validated else {}
     if any(record["students"] for records in runs.values() for record in records):
         columns = {**columns, f"test {metric}": test_score}
     rows = [
@@ -154,6 +155,7 @@ def _anchored_section(results: Sequence[SeedResult], metric: str) -> str:
     scores = map(str.capitalize, columns)
     return render_template(
         "sections/anchored_rounds.html",
+        is_validated=is_validated,
         is_refit=results[0].is_refit,
         header=["Seed", "Round", "Learned from", "Student", *scores, "Sent and received"],
         rows=rows,

@@ -7,6 +7,7 @@ from fedkd.app.scenario.choices.draft import Draft
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.tables import ClassificationTables
 from fedkd.federation.multi_round import BoundedRounds, count_rounds
+from fedkd.federation.privacy.allow_list import skips_validation
 from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.methods import parse_methods
 from fedkd.models import can_anchor
@@ -76,7 +77,9 @@ def choose_rounds(draft: Draft[ClassificationTables]) -> None:
         num_rounds = 1
         draft.choose("algorithm.rounds", 1, f"each teacher is {_CANNOT_ANCHOR}")
     reason = f"up to {num_rounds} rounds can correct the student's errors"
-    if num_rounds == 1:
+    if skips_validation(draft.privacy.allow):
+        reason = f"`privacy.allow` asks for {num_rounds} round(s) without validation"
+    elif num_rounds == 1:
         reason = "the clients' held-out loss can calibrate the student of one round"
     draft.choose("algorithm.name", "anchored", reason, "algorithm.rounds")
     if num_rounds > 1 and (key := key_for_independent_teachers(tables)):

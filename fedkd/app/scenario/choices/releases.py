@@ -7,7 +7,8 @@ from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.generators import choose_generator, input_type
 from fedkd.app.scenario.tables import ClassificationTables, TopicTables
 from fedkd.data.config import SAMPLED_ORIGINS
-from fedkd.errors import ScenarioError
+from fedkd.errors import PolicyError, ScenarioError
+from fedkd.federation.privacy.allow_list import NOISY_STATISTICS
 from fedkd.federation.privacy.config import MechanismSpec, sends_only_statistics
 from fedkd.federation.privacy.mechanisms.base import SharesBudget
 from fedkd.federation.releases import CLASS_SUMS, TOPIC_STATISTICS, WORD_ANSWERS, WORDS
@@ -22,6 +23,14 @@ def choose_transfer_set(draft: Draft[ClassificationTables]) -> None:
     if transfer.from_ is None and (transfer.source or not data.labeled):
         draft.set("data.transfer.from_", "train")  # the only split of those samples
     if draft.tables.data.transfer.from_ not in (None, "synthetic"):
+        return
+    statistics = NOISY_STATISTICS if draft.privacy.uses_dp else "exact_statistics"
+    # An override can give DP to some clients only, while the others send exact statistics.
+    has_exact_ones = bool(draft.privacy.override) and draft.privacy.any_client_allows(
+        "exact_statistics"
+    )
+    if not (draft.privacy.any_client_allows(statistics) or has_exact_ones):
+        _choose_without_statistics(draft, statistics)
         return
     kind = choose_generator(data, tables.teacher, tables.student, draft.privacy)
     if transfer.from_ is None:
@@ -40,6 +49,26 @@ def choose_transfer_set(draft: Draft[ClassificationTables]) -> None:
             "`data.transfer.max_samples` training samples as public. Text pairs need real samples, "
             "as do images without a frozen backbone and fine-tuning under DP.",
         )
+
+
+def _choose_without_statistics(draft: Draft[ClassificationTables], missing: str) -> None:
+    """Draw a table's queries from its schema, since no client may send statistics."""
+    data = draft.tables.data
+    is_table = input_type(data, draft.tables.student) == "table"
+    if is_table and not (data.transfer.from_ or data.transfer.generator):
+        reason = f"no public samples are given, and `privacy.allow` lacks {missing!r}"
+        draft.choose("data.transfer.from_", "schema", reason, "privacy.allow")
+        return
+    remedy = "Provide public samples in `data.transfer.source`"
+    if is_table:
+        remedy = "Remove `data.transfer.from` and `.generator` to draw rows from the schema"
+    raise PolicyError(
+        "The queries would be generated from the clients' statistics, but $key lacks $value.",
+        key="privacy.allow",
+        value=missing,
+        code="no_statistics",
+        hint=f"{remedy}, or add {missing!r} to `privacy.allow`.",
+    )
 
 
 def check_listed_statistics(draft: Draft[ClassificationTables]) -> None:

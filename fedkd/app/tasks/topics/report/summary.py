@@ -10,7 +10,7 @@ from pathlib import Path
 from fedkd.app.report.formatting import format_interval, join_words
 from fedkd.app.report.metrics import Metric
 from fedkd.app.report.results import SeedResult, load_results
-from fedkd.app.report.sections.leakage import describe_disclosed
+from fedkd.app.report.sections.leakage import describe_contents, describe_disclosed
 from fedkd.app.report.summary import TEACHER_PREFIX, Summary, SummaryRow, summarize_metrics
 from fedkd.app.report.summary_text import print_metrics
 from fedkd.app.report.terminal.table import print_notes
@@ -102,4 +102,4 @@ def print_topic_table(folder: Path) -> None:
     repeats = (BEST_TEACHERS, MEAN_TEACHERS) if len(summary.teachers) == 1 else ()
     baselines = tuple(row for row in summary.baselines if row.name not in repeats)
     print_metrics(replace(summary, titles=titles, baselines=baselines))
-    print_notes("", *headline(summary), *describe_disclosed(results))
+    print_notes("", *headline(summary), *describe_contents(results), *describe_disclosed(results))
