@@ -17,6 +17,7 @@ from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 from fedkd._utils.cache.memory import bypass_memory_caches
+from fedkd._utils.files import unsynced_writes
 from fedkd._utils.heartbeat import ACTIVITY
 from fedkd._utils.runtime import use_runtime
 from fedkd.app.deploy.approval.ledger_entries import record_request_refusal
@@ -142,6 +143,8 @@ def _handle(handler: Handler, client: Client, fields: Fields) -> Release | Recor
     with (
         bypass_memory_caches() if hides_timing else nullcontext(),
         tolerate_divergence() if client.config.deployed else nullcontext(),
+        # A deployed client must remember what it has pinned, even after a power failure.
+        nullcontext() if client.config.deployed else unsynced_writes(),
         use_runtime(client.config.runtime),
         only_log_changed_outputs(enabled=client.config.deployed),
         checkpointing(client.folder, inputs),

@@ -22,6 +22,7 @@ from fedkd._utils.files import (
     read_arrays,
     write_arrays,
 )
+from fedkd._utils.remote_files import fetch
 from fedkd._utils.seeds import derive_seed, seed_material, teacher_seed
 from fedkd.algorithms import client_schedule, full_job_schedule
 from fedkd.data.types.base import Inputs
@@ -77,7 +78,7 @@ class Client:
     @property
     def round_dir(self) -> Path:
         """Directory that contains this round's teacher."""
-        return self.folder / ROUNDS_DIR / str(self.round) if self.round else self.teacher_dir
+        return fetch(self.folder / ROUNDS_DIR / str(self.round)) if self.round else self.teacher_dir
 
     @property
     def teacher_dir(self) -> Path:
@@ -90,9 +91,9 @@ class Client:
         return replace(self, serves_statistics=True) if self.policy.shared_mechanism else self
 
     def at_round(self, number: int) -> Client:
-        """Return a copy of this client set to its latest trained round, at most ``number``."""
+        """Return this client, set to its latest trained round, at most ``number``."""
         if not (self.teacher_dir / "teacher.json").is_file():  # Later teachers depend on the first.
-            return replace(self, round=0)
+            return replace(self, round=0) if self.round else self  # A copy would lose its caches.
         last = 0 if self.config.rounds is None else self.config.rounds.count - 1
         rounds = (replace(self, round=earlier) for earlier in range(min(number, last), 0, -1))
         trained = (client for client in rounds if (client.round_dir / "teacher.json").is_file())

@@ -58,9 +58,12 @@ class Download:
         if existing is None:
             if not 0 < size <= max_bytes:
                 raise ReleaseError(f"$key must be 1 to {max_bytes} bytes.", key="size", value=size)
-            self._write_chunk(chunk, start, size)
-            if start + len(chunk) == size:
-                self._complete(sha256, accept)
+            if start == 0 and len(chunk) == size:
+                self._complete(chunk, sha256, accept)
+            else:
+                self._write_chunk(chunk, start, size)
+                if start + len(chunk) == size:
+                    self._complete(self._part.read_bytes(), sha256, accept)
         elif existing["sha256"] != sha256:
             message = "This client accepts only one $key per seed, configuration and round."
             raise PolicyError(message, key=self.name)
@@ -81,14 +84,17 @@ class Download:
             part.truncate()
             part.write(chunk)
 
-    def _complete(self, sha256: str, accept: Callable[[bytes], Mapping[str, object]]) -> None:
-        data = self._part.read_bytes()
+    def _complete(
+        self, data: bytes, sha256: str, accept: Callable[[bytes], Mapping[str, object]]
+    ) -> None:
+        self.folder.mkdir(parents=True, exist_ok=True)
         try:
             if hashlib.sha256(data).hexdigest() != sha256:
                 raise ReleaseError(f"The {self.name} does not match its hash.", key="sha256")
             write_json(self.record, {"sha256": sha256, **accept(data)})
         except Exception as error:
             if not is_disk_error(error):
-                self._part.unlink()
+                self._part.unlink(missing_ok=True)
             raise
-        self._part.unlink()  # Only the final chunk is sent again after a crash or a full disk.
+        # Only the final chunk is sent again after a crash or a full disk.
+        self._part.unlink(missing_ok=True)

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from fedkd._utils.files import atomic_open, read_json_or_none
+from pathlib import Path
+
+from fedkd._utils.files import atomic_open, read_json_or_none, write_json
+from fedkd._utils.remote_files import fetch
 from fedkd.algorithms import client_admission
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.algorithm import ReceivedStudent
 from fedkd.federation.protocol.fields import GENERATOR_FIELD, Fields
 from fedkd.federation.protocol.messages import Metrics
 from fedkd.federation.releases.steps import Values
+from fedkd.federation.run_directory import INPUTS_DIR
 from fedkd.federation.schedule import Input
 from fedkd.federation.statistic_steps import (
     FINAL_STUDENT,
@@ -20,9 +24,8 @@ from .classification.student import STUDENT_DIR, receive_student, store_student_
 from .client import Client
 from .downloads import Download
 
-# Not below `rounds`, which a new teacher deletes: the server could then send a second value.
-INPUTS_DIR = "inputs"
 _ARRAYS_FILE = "arrays.bin"
+_FIRST_STUDENT_FILE = "first_student.json"
 
 
 def receive_input(client: Client, fields: Fields) -> Metrics:
@@ -45,9 +48,7 @@ def receive_input(client: Client, fields: Fields) -> Metrics:
         )
     download = _download(client, slot)
     if slot.is_student:
-        earlier = next((client.folder / INPUTS_DIR).glob(f"*/*/{STUDENT_DIR}"), None)
-        model = _student_settings(client)
-        return receive_student(client, fields, download.folder, model, dict, template=earlier)
+        return _receive_student(client, fields, download.folder)
 
     def store(data: bytes) -> dict[str, object]:
         arrays = slot.decode(data)
@@ -81,8 +82,20 @@ def load_input(client: Client, slot: Input) -> Values | ReceivedStudent:
 
 
 def _download(client: Client, slot: Input) -> Download:
-    folder = client.folder / INPUTS_DIR / str(slot.round) / slot.name
+    folder = fetch(client.folder / INPUTS_DIR / str(slot.round) / slot.name)
     return Download(folder, STUDENT_DIR if slot.is_student else slot.name)
+
+
+def _receive_student(client: Client, fields: Fields, folder: Path) -> Metrics:
+    """Store a chunk of a round's student. The first one is the template of all later ones."""
+    record = fetch(client.folder / INPUTS_DIR / _FIRST_STUDENT_FILE)
+    first = read_json_or_none(record)
+    template = fetch(client.folder / first) / STUDENT_DIR if first else None
+    model = _student_settings(client)
+    reply = receive_student(client, fields, folder, model, dict, template=template)
+    if not first and (folder / STUDENT_DIR).is_dir():
+        write_json(record, str(folder.relative_to(client.folder)))
+    return reply
 
 
 def _student_settings(client: Client) -> TrainableModel:

@@ -58,8 +58,8 @@ def check_refusals(client: Client, step: str = "") -> None:
 
 
 def step_id(client: Client, message: Message) -> str:
-    """Identify the step that a request asks for, among all runs. Other requests give ""."""
-    if message.metadata.message_type != STEP:
+    """Identify the step that a deployed client is asked for, among all runs, or return ""."""
+    if not client.config.deployed or message.metadata.message_type != STEP:
         return ""
     fields = CheckedFields(parse_request(message.content))
     return fingerprint([str(client.run_name), str(fields["step"]), str(int(fields.get(ROUND, 0)))])

@@ -21,6 +21,7 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.files import read_json, write_secret
+from fedkd._utils.remote_files import fetch
 from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.secure_aggregation import masking
@@ -32,6 +33,7 @@ from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.protocol.roster import read_roster
 from fedkd.federation.protocol.signatures import NODE_KEY_FILE, PEERS_DIR, sign, verify_signature
+from fedkd.federation.run_directory import SECURE_DIR
 
 from .client import Client
 
@@ -202,7 +204,7 @@ class SecureAggregationClient:
         folder = self.client.folder
         if per_job and self.client.config.deployed:
             folder = folder.resolve().parent
-        file = folder / "secure" / ("" if per_job else self.terms.session) / f"{name}.json"
+        file = fetch((folder / SECURE_DIR if per_job else self._folder) / f"{name}.json")
         if not file.is_file():
             if create is None:
                 raise ReleaseError("Secure aggregation step $key has not been run yet.", key=name)
@@ -239,6 +241,10 @@ class SecureAggregationClient:
         if not config.sum_weighting.allows_absentees:
             return "members"
         return f"members-{config.seed}-{self.terms.session.partition('-round-')[2] or 0}"
+
+    @cached_property
+    def _folder(self) -> Path:
+        return fetch(self.client.folder / SECURE_DIR / self.terms.session)
 
     @cached_property
     def _peers_dir(self) -> Path:
@@ -284,7 +290,7 @@ class SecureAggregationClient:
 
         Terms thus never recur, so this client cannot confirm two lists under the same ones.
         """
-        folder = self.client.folder / "secure" / self.terms.session
+        folder = self._folder
         is_committed = any((folder / f"{n}.json").is_file() for n in ("uploaded", "survivors"))
         if is_committed or not set(self.terms.members) < set(self._roster["members"]):
             raise ReleaseError("The $key of a secure aggregation cannot change.", key="terms")

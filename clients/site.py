@@ -16,6 +16,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.disk import is_disk_error
 from fedkd._utils.files import read_arrays, read_json, write_array, write_arrays, write_json
+from fedkd._utils.remote_files import fetch
 from fedkd._utils.seeds import derive_seed
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
@@ -31,7 +32,7 @@ from fedkd.federation.releases.base import Arrays
 from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.releases.statistic import PrivateData
 from fedkd.federation.releases.steps import ClippedSums, Predictions, Sums
-from fedkd.federation.run_directory import MODEL_DIR
+from fedkd.federation.run_directory import MODEL_DIR, STEPS_DIR
 from fedkd.federation.schedule import Input, Step
 from fedkd.generators.query_weights import QueryWeights, query_weights
 from fedkd.models import parse_teacher
@@ -46,7 +47,7 @@ from .client import Client
 from .inputs import input_hash, load_input
 from .public_sets import public_fingerprint, read_template
 from .refusals import ERROR_LOG_FILE, log_error
-from .state import STATE_DIR, STEPS_DIR, VALUES_FILE, StepState, publish_model, step_dir
+from .state import STATE_DIR, VALUES_FILE, StepState, publish_model, step_dir
 
 if TYPE_CHECKING:
     from .topics.client import TopicClient
@@ -151,7 +152,7 @@ class LocalSite:
         """Compute an array once per key, version of the data and rule for rare features."""
         client = self.client
         name = fingerprint([key, client.data_hash, str(client.min_document_frequency)])
-        file = client.folder / STEPS_DIR / "cached" / f"{name}.npy"
+        file = fetch(client.folder / STEPS_DIR / "cached" / f"{name}.npy")
         if not file.is_file():
             write_array(file, compute())
         return np.asarray(np.load(file, allow_pickle=False))
@@ -194,7 +195,7 @@ class LocalSite:
     def check_ready(self) -> None:
         """Raise ``ReleaseError`` if the step comes too early, or its inputs do not fit together."""
         step = self.step
-        if step.after and not (self._folder.with_name(step.after) / VALUES_FILE).is_file():
+        if step.after and not fetch(self._folder.with_name(step.after) / VALUES_FILE).is_file():
             message = "This client must first take the step $value."
             raise ReleaseError(message, key="step", value=step.after, code="out_of_order")
         if step.check:

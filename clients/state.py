@@ -13,14 +13,14 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from fedkd._utils.files import read_json, write_json
+from fedkd._utils.remote_files import fetch
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy.secure_aggregation.terms import NO_HISTORY, extend_history
-from fedkd.federation.run_directory import MODEL_DIR
+from fedkd.federation.run_directory import MODEL_DIR, STEPS_DIR
 from fedkd.federation.schedule import Step
 
 from .client import Client
 
-STEPS_DIR = "steps"
 STATE_DIR = "state"
 VALUES_FILE = "values.npy"  # It is written last, and so marks a finished step.
 _LATEST_FILE = "latest.json"
@@ -29,7 +29,7 @@ _HISTORY_FILE = "history.json"
 
 def step_dir(client: Client, step: Step) -> Path:
     """Return the directory with a step's request, result and state."""
-    return client.folder.joinpath(STEPS_DIR, str(step.round), step.name)
+    return fetch(client.folder.joinpath(STEPS_DIR, str(step.round), step.name))
 
 
 @dataclass(frozen=True)
@@ -90,7 +90,8 @@ class StepState:
             shutil.rmtree(folder / leftover, ignore_errors=True)
         inherited = self._root / parent / STATE_DIR
         if parent:
-            publish_model(self.client, self._root / parent)  # A crash may have prevented that.
+            # A crash may have kept that step from publishing its model.
+            publish_model(self.client, fetch(self._root / parent))
         if parent and inherited.is_dir():  # Ray copies no empty directory.
             shutil.copytree(inherited, folder / STATE_DIR)
         (folder / STATE_DIR).mkdir(parents=True, exist_ok=True)
@@ -102,18 +103,18 @@ class StepState:
         return self.client.folder / STEPS_DIR
 
     def _read_latest(self) -> _Latest:
-        file = self._root / _LATEST_FILE
+        file = fetch(self._root / _LATEST_FILE)
         if file.is_file():
             return _Latest(**read_json(file))
         # Starting over would let the server ask for the steps in another order.
-        if any(self._root.glob(f"*/*/{STATE_DIR}")):
+        if any(fetch(self._root).glob(f"*/*/{STATE_DIR}")):
             message = "This client's steps were begun by an earlier version of fedkd."
             raise PolicyError(message, code="outdated_job", hint="Start a new run or job.")
         return _Latest()
 
     def _last_finished(self, latest: _Latest) -> tuple[str, str]:
         """Return the directory of the last finished step, or "", and the history including it."""
-        if latest.folder and (self._root / latest.folder / VALUES_FILE).is_file():
+        if latest.folder and (fetch(self._root / latest.folder) / VALUES_FILE).is_file():
             return latest.folder, extend_history(latest.history, latest.digest)
         return latest.parent, latest.history
 

@@ -41,7 +41,7 @@ from fedkd.federation.protocol.messages import ROUND, parse_request
 from fedkd.federation.releases.statistic import Query
 from fedkd.federation.releases.steps import ClippedSums, IntegerSums
 from fedkd.federation.requests import STEP
-from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.run_directory import MODEL_DIR, RunDirectory
 from fedkd.federation.schedule import Step
 from fedkd.models.classifier import load_classifier
 from fedkd.models.training.trainer import predict_proba
@@ -222,7 +222,7 @@ def _read_result(run: RunDirectory, *, exact: bool) -> dict[str, AnyArray]:
         model, words = load_topic_model(run.root / "student")
         return {"words": np.array(words), "topics": topic_word_scores(model)}
     result = read_arrays(run.arrays) if run.arrays.is_file() else {}
-    if read_result(run).custom_algorithm and not exact:
+    if read_result(run).trains_in_steps and not exact:
         # A student's training can amplify the last bit of its soft labels beyond any tolerance.
         for file in run.transfer_predictions.glob("*/probs.npy"):
             result["soft labels"] = np.load(file)
@@ -230,7 +230,7 @@ def _read_result(run: RunDirectory, *, exact: bool) -> dict[str, AnyArray]:
         for file in run.students.glob("*/predictions.npz"):
             result[f"the student {file.parent.name}"] = read_arrays(file)["test"]
     test = run.public_inputs("test")
-    models = run.client_models() if test else {}
+    models = run.find_client_models([MODEL_DIR]) if test else {}
     return result | {
         f"the model of {name}": predict_proba(load_classifier(folder), test)
         for name, folder in models.items()

@@ -56,8 +56,9 @@ def write_result(result: SeedResult, context: AnyContext) -> None:
         has_teachers=context.plan.has_teachers
         or bool(split.num_rounds)
         or context.plan.trains_in_steps,
-        custom_algorithm=algorithm.name if context.plan.trains_in_steps else "",
-        plugin="" if ships_with_fedkd(type(algorithm)) else algorithm.name,
+        algorithm_name=algorithm.name,
+        trains_in_steps=context.plan.trains_in_steps,
+        is_plugin=not ships_with_fedkd(type(algorithm)),
         statistics_share=split.statistics_share,
         clients={
             name: {**info, **result.clients.get(name, {}), **pretrained.get(name, {})}

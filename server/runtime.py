@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from copy import copy
 from dataclasses import asdict
-from functools import cached_property, partial, reduce
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -112,6 +112,7 @@ class GridFederation:
         self._journal = context.folder.root / ROUNDS_DIR
         # For the digest of each step that changed the sites' state, the hash of all up to it
         self._history: dict[str, str] = {}
+        self._teacher_histories: list[str] = []  # by round
         self._asked: dict[tuple[str, int], list[str]] = {}  # the clients, by step and round
 
     @property
@@ -359,10 +360,8 @@ class GridFederation:
             context, step, {c: known[c] for c in clients if c in known}, self.quorum
         )
         if isinstance(step.release, TeacherProbabilities):
-            signed = self._schedule.teacher_changes if self._is_secure else ()
-            lessons = (lesson for lesson in signed if lesson.round <= step.round)
-            digests = map(self._outbox.digest, lessons)
-            return asked.probabilities(step.release, reduce(extend_history, digests, ""))
+            history = self._teacher_history(step.round) if self._is_secure else ""
+            return asked.probabilities(step.release, history)
         self._outbox.check_sent(step, clients)
         for slot in step.inputs.values():
             clients = self._outbox.deliver(slot.name, slot.round, clients, {})
@@ -371,6 +370,17 @@ class GridFederation:
         assert isinstance(step.release, Scalars), "the schedule allows no other release"
         is_first = step.trains and not step.changes_teacher
         return asked.scalars(step.release, clients, self._outbox.generator if is_first else {})
+
+    def _teacher_history(self, last_round: int) -> str:
+        """Return the hash of all steps that change the teachers up to a round. Each counts once."""
+        histories = self._teacher_histories
+        for index in range(len(histories), last_round + 1):
+            history = histories[-1] if histories else ""
+            for rounds in self._schedule.by_name.values():
+                if index in rounds and rounds[index].changes_teacher:
+                    history = extend_history(history, self._outbox.digest(rounds[index]))
+            histories.append(history)
+        return histories[last_round]
 
     def _ask_sites(
         self,

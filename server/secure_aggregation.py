@@ -12,12 +12,12 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 
 from fedkd._utils.arrays import UInt32Array
-from fedkd._utils.files import read_json, write_array, write_json
+from fedkd._utils.files import read_json, read_json_or_none, write_array, write_json
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice, QuorumError
 from fedkd.federation.privacy.config import PrivacyPolicy
@@ -39,6 +39,11 @@ from fedkd.federation.run_directory import RunDirectory
 from .requests import Request, RequestDispatcher, require_quorum
 from .secure_protocol import SecureProtocol, checkpoint, require_survivors
 from .store import PublicSet, ReleaseStore
+
+# Teachers' predictions on one of the public sets, or another sum without or with DP noise
+SumKind = Literal["transfer", "test", "exact", "noisy"]
+_OPENED_FILE = "opened.json"
+_INDEX_FILE = "secure/first_sums.json"
 
 
 @dataclass(frozen=True)
@@ -111,7 +116,9 @@ class SecureAggregationServer:
         """
         kind = self.statistic or MaskedPredictions.kind
         store = MaskedStore(self._folder / "masked", self.public, label_id, width, kind)
-        survivors = checkpoint(self._folder, "opened", lambda: self._aggregate(store))["clients"]
+        if not (self._folder / _OPENED_FILE).is_file():
+            record_unmasked(self._folder, self._aggregate(store))
+        survivors = read_json(self._folder / _OPENED_FILE)["clients"]
         shutil.rmtree(store.folder, ignore_errors=True)
         return np.load(self._folder / "sum.npy"), survivors
 
@@ -129,12 +136,12 @@ class SecureAggregationServer:
     def _requires_all(self) -> bool:
         """Whether every member must survive, because the job has already unmasked another sum."""
         may_differ = self.is_noisy or self.allows_absentees
-        return not may_differ and any(unmasked_sums(self.dispatcher.folder))
+        return not may_differ and bool(first_sums(self.dispatcher.folder))
 
     @cached_property
     def _num_spare(self) -> int:
         """A job that has spent budget goes on without spare clients, rather than waste it."""
-        return 0 if any(unmasked_sums(self.dispatcher.folder)) else self.num_spare
+        return 0 if first_sums(self.dispatcher.folder) else self.num_spare
 
     def _invite(self) -> dict[str, Any]:
         terms = self._propose(self.members)
@@ -267,13 +274,58 @@ class _NoSpareError(Exception):
 def unmasked_sums(folder: RunDirectory) -> Iterator[tuple[Path, dict[str, Any]]]:
     """Yield the directory and summary of each sum that a run, or its deployed job, has opened.
 
-    They are sorted by directory and read on demand, since a step usually needs only the first.
+    This reads them all, so a step uses :func:`first_sums`.
     """
-    runs = folder.root.parent.glob("*") if folder.deployment.is_file() else [folder.root]
-    for run in sorted(runs):
-        for session in sorted(run.glob("secure/*"), key=lambda path: path.name):
-            if (session / "opened.json").is_file():
-                yield session, read_json(session / "opened.json")
+    for run in _runs_of_job(folder):
+        yield from _read_unmasked(run)
+
+
+def first_sums(folder: RunDirectory) -> dict[SumKind, Path]:
+    """Return the directory of one of :func:`unmasked_sums` per kind: the first by seed and name."""
+    sums: dict[SumKind, Path] = {}
+    for run in _runs_of_job(folder):
+        for kind, name in _read_index(run).items():
+            sums.setdefault(kind, run / "secure" / name)
+    return sums
+
+
+def record_unmasked(session: Path, summary: Mapping[str, Any]) -> None:
+    """Mark the sum in the directory ``session`` as opened, and update its run's index."""
+    run = session.parents[1]
+    index = _read_index(run)
+    kind = _kind_of(session, summary)
+    index[kind] = min(session.name, index.get(kind, session.name))
+    # A crash must leave no index rather than a stale one, which would hide this sum's members.
+    (run / _INDEX_FILE).unlink(missing_ok=True)
+    write_json(session / _OPENED_FILE, summary)
+    write_json(run / _INDEX_FILE, index)
+
+
+def _read_index(run: Path) -> dict[SumKind, str]:
+    """Return the name of a run's first opened sum of each kind. Without an index, read them all."""
+    index: dict[SumKind, str] = read_json_or_none(run / _INDEX_FILE) or {}
+    if not index:
+        for session, summary in _read_unmasked(run):
+            index.setdefault(_kind_of(session, summary), session.name)
+    return index
+
+
+def _kind_of(session: Path, summary: Mapping[str, Any]) -> SumKind:
+    if session.name.startswith("transfer-"):
+        return "transfer"
+    if session.name.startswith("test-"):
+        return "test"
+    return "noisy" if summary.get("noisy") else "exact"
+
+
+def _runs_of_job(folder: RunDirectory) -> list[Path]:
+    """Return the seeds whose sums could be subtracted. Simulated seeds are independent."""
+    return sorted(folder.root.parent.glob("*")) if folder.deployment.is_file() else [folder.root]
+
+
+def _read_unmasked(run: Path) -> Iterator[tuple[Path, dict[str, Any]]]:
+    for file in sorted(run.glob(f"secure/*/{_OPENED_FILE}")):
+        yield file.parent, read_json(file)
 
 
 def pin_clients(dispatcher: RequestDispatcher, sizes: Mapping[str, int]) -> dict[str, int]:

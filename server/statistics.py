@@ -203,7 +203,7 @@ class _Replies:
 
     def cap_factor(self, client: str) -> float:
         """Return the factor of at most 1 that scales a client's values to its agreed size."""
-        if self.statistic.is_modular:
+        if self.statistic.is_modular or self.sizes[client] == self._reported_size(client):
             return 1.0
         agreed = _num_units(self.context, client, self.sizes[client])
         return agreed / _num_units(self.context, client, self._reported_size(client))

@@ -31,7 +31,7 @@ def measure(teachers: str, public: bool, seed: int) -> Record:
     tables |= TEACHERS[teachers] | ({} if public else NO_PUBLIC_DATA)
     metrics = fedkd.run(tables).metrics[["own_accuracy", "accuracy"]]
     # Without public texts, teachers that copy the student are never trained alone.
-    pattern = "local-only" if "local-only" in metrics.index else "teacher/"
+    pattern = "local-only" if "clients/local-only" in metrics.index else "teacher/"
     alone = metrics.filter(like=pattern, axis="index").mean()
     rows = (alone, metrics.iloc[0], metrics.loc["client-models"], metrics.loc["centralized"])
     return {name: row.round(4).tolist() for name, row in zip(COLUMNS, rows, strict=True)}

@@ -14,6 +14,7 @@ import numpy as np
 
 from fedkd._utils.arrays import Float32Array, Float64Array, GenericArray
 from fedkd._utils.files import read_json, write_json
+from fedkd._utils.remote_files import fetch
 from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.ensemble import smooth_probs
 from fedkd.aggregation.priors import prior_correction_factors
@@ -85,7 +86,7 @@ class ClassifierClient:
                 raise ReleaseError("Only co-distillation trains a later $key.", key="teacher")
             # Discard models derived from a previous teacher, which may not have been private.
             (client.folder / PERSONALIZED_LINK).unlink(missing_ok=True)
-            for derived in (client.folder / ROUNDS_DIR, client.round_dir / RELEASES_DIR):
+            for derived in (fetch(client.folder / ROUNDS_DIR), client.round_dir / RELEASES_DIR):
                 if derived.exists():
                     shutil.rmtree(derived)
             metrics = cached_teacher(client, self._fit)

@@ -31,6 +31,7 @@ from ..client import Client
 from ..inputs import input_hash, load_input
 from ..outputs import is_masked, release_chunk, requested_rows
 from ..public_sets import public_fingerprint
+from ..state import step_dir
 from .client import ClassifierClient
 from .secure_aggregation import mask_probabilities
 
@@ -89,7 +90,7 @@ def _probabilities(teacher: ClassifierClient, step: Step) -> GenericArray:
         return np.asarray(_compute(teacher, step)["probs"])
     client = teacher.client
     shape = teacher.probabilities().shape
-    file = client.folder / "steps" / str(step.round) / step.name / f"{client.teacher_hash}.npy"
+    file = step_dir(client, step) / f"{client.teacher_hash}.npy"
     if not file.is_file():
         try:
             dtype = probability_dtype(client.config.encoding)

@@ -15,6 +15,7 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import lru_cache
 from itertools import islice
 from pathlib import Path
@@ -29,6 +30,8 @@ from fedkd.errors import FedkdError, closest
 MAX_NAME_LENGTH = 100  # below the usual limit of 255 bytes, since callers add prefixes and suffixes
 ROW_CHUNK_SIZE = 1000  # lines parsed per json.loads call
 BUNDLED_DIR = Path(__file__).resolve().parents[1] / "_apps"  # only exists in an installed wheel
+_BLOCK_BYTES = 2**16
+_SYNCS_WRITES = ContextVar("syncs_writes", default=True)
 
 
 def bundled_path(name: str) -> Path:
@@ -106,7 +109,7 @@ def _cached_hash(path: Path, mtime_ns: int, size: int) -> str:
 @contextmanager
 def atomic_open(path: Path, permissions: int = 0o666) -> Iterator[IO[bytes]]:
     """Yield a temporary file that replaces ``path`` if the block succeeds."""
-    path.parent.mkdir(parents=True, exist_ok=True)
+    _make_parent(path)
     temporary = path.with_name(f".{path.name}.{os.getpid()}.partial")
     flags = os.O_RDWR | os.O_CREAT | os.O_TRUNC
     try:
@@ -118,10 +121,30 @@ def atomic_open(path: Path, permissions: int = 0o666) -> Iterator[IO[bytes]]:
         raise
 
 
+def _make_parent(path: Path) -> None:
+    parent = path.parent
+    if not parent.is_dir():  # It usually exists, and `mkdir` is slow to find that out.
+        parent.mkdir(parents=True, exist_ok=True)
+
+
 def _write_and_sync(file: IO[bytes], data: bytes) -> None:
     file.write(data)
-    file.flush()
-    os.fsync(file.fileno())
+    if _SYNCS_WRITES.get():
+        file.flush()
+        os.fsync(file.fileno())
+
+
+@contextmanager
+def unsynced_writes() -> Iterator[None]:
+    """Write text files like arrays, without waiting for the disk, which costs a millisecond each.
+
+    They still survive a killed process. After a power failure, they may have to be computed again.
+    """
+    token = _SYNCS_WRITES.set(False)
+    try:
+        yield
+    finally:
+        _SYNCS_WRITES.reset(token)
 
 
 def fsync(path: Path) -> None:
@@ -172,7 +195,7 @@ def write_json(path: Path, value: Any) -> None:
 
 def read_json(path: Path) -> Any:
     """Read a JSON file."""
-    return json.loads(path.read_text(encoding="utf-8"))
+    return json.loads(path.read_bytes().decode())
 
 
 def read_json_or_none(path: Path) -> Any:
@@ -198,7 +221,7 @@ def file_lock(path: Path, *, wait: bool = True) -> Iterator[None]:
     The lock is released if the process dies. If it is taken and ``wait`` is false, this raises
     ``BlockingIOError`` with the owner's process ID and command line.
     """
-    path.parent.mkdir(parents=True, exist_ok=True)
+    _make_parent(path)
     while True:
         with path.open("a+", encoding="utf-8") as file:
             try:
@@ -209,7 +232,8 @@ def file_lock(path: Path, *, wait: bool = True) -> Iterator[None]:
                 raise BlockingIOError(error.errno, owner) from None
             if not _is_same_file(file, path):
                 continue  # the previous owner deleted the file while we were waiting
-            file.truncate(0)
+            if os.fstat(file.fileno()).st_size:  # On ext4, closing a truncated file flushes it.
+                file.truncate(0)
             owner = f"process {os.getpid()}: {' '.join(sys.argv)[:200]}\n"
             with suppress(OSError):  # A full disk must not prevent locking.
                 os.write(file.fileno(), owner.encode(errors="replace"))
@@ -263,7 +287,7 @@ def write_array(path: Path, array: AnyArray) -> None:
 
 def append_jsonl(path: Path, record: Mapping[str, Any]) -> None:
     """Append a record to a JSON Lines file, first terminating any line truncated by a crash."""
-    path.parent.mkdir(parents=True, exist_ok=True)
+    _make_parent(path)
     line = json.dumps(dict(record), ensure_ascii=False).encode() + b"\n"
     with path.open("ab+") as file:
         if file.tell():
@@ -301,8 +325,13 @@ def write_rows(path: Path, columns: Mapping[str, Sequence[Any]]) -> None:
 
 def count_rows(path: Path) -> int:
     """Count the rows of a JSON Lines file without parsing them."""
-    with path.open("rb") as file:
-        return sum(1 for _ in file)
+    count = 0
+    is_terminated = True
+    with path.open("rb", buffering=0) as file:
+        while block := file.read(_BLOCK_BYTES):
+            count += block.count(b"\n")
+            is_terminated = block.endswith(b"\n")
+    return count if is_terminated else count + 1
 
 
 def read_rows(path: Path, *, missing_ok: bool = False) -> dict[str, list[Any]]:

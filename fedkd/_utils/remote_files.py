@@ -10,7 +10,7 @@ import shutil
 import threading
 import time
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -27,15 +27,21 @@ Version = tuple[int, int]  # modification time in nanoseconds, and size
 Changes = dict[str, tuple[os.stat_result, list[Any] | Path] | None]  # chunks, link or deletion
 
 
-def list_versions(root: Path) -> dict[str, Version]:
-    """Return the version of each file and internal link at or below ``root``, by relative path."""
-    files = [root]
+def list_versions(
+    root: Path, skip: Collection[str] = (), include: Collection[str] = ()
+) -> dict[str, Version]:
+    """Return the version of each file and internal link at or below ``root``, by relative path.
+
+    The relative paths in ``skip`` are not entered, apart from their parts in ``include``.
+    """
+    skipped = {root / name for name in skip}
+    files = [root, *(root / name for name in include)]
     versions = {}
     for file in files:
         with suppress(FileNotFoundError, NotADirectoryError):
             is_link = _is_internal_link(file, root)
             if not is_link and file.is_dir():
-                files += file.iterdir()
+                files += (child for child in file.iterdir() if child not in skipped)
             elif file.suffix not in (".lock", ".partial"):
                 stat = file.stat(follow_symlinks=not is_link)
                 versions[str(file.relative_to(root))] = stat.st_mtime_ns, stat.st_size
@@ -47,11 +53,23 @@ def _is_internal_link(path: Path, root: Path) -> bool:
     return path != root and path.is_symlink() and {"/", ".."}.isdisjoint(path.readlink().parts)
 
 
-def read_changes(root: Path, known: Mapping[str, Version]) -> Changes:
-    """Return the files at or below ``root`` that differ from the ``known`` versions."""
+def read_changes(
+    root: Path,
+    known: Mapping[str, Version],
+    skip: Collection[str] = (),
+    include: Collection[str] = (),
+) -> Changes:
+    """Return the files at or below ``root`` that differ from the ``known`` versions.
+
+    Args:
+        root: A file or directory.
+        known: The other side's result of :func:`list_versions`.
+        skip: Relative paths to leave out.
+        include: Parts of those to compare nevertheless.
+    """
     import ray  # noqa: PLC0415  # only needed on a cluster
 
-    current = list_versions(root)
+    current = list_versions(root, skip, include)
     changes: Changes = dict.fromkeys(known.keys() - current.keys())
     # Oldest first, since the file that marks a stage as complete is written last.
     for name in sorted((n for n in current if current[n] != known.get(n)), key=current.__getitem__):
@@ -160,12 +178,14 @@ class Mirror:
         service: Handle of the :class:`DriverService`.
         working_dir: The driver's working directory.
         home: The driver's home directory.
+        on_demand: Local directories that are left out when their parent is fetched.
     """
 
     root: Path
     service: Any
     working_dir: Path
     home: Path
+    on_demand: set[Path] = field(default_factory=set)
     _fetched: set[Path] = field(default_factory=set)
     _synced: dict[Path, Version] = field(default_factory=dict)
 
@@ -188,15 +208,27 @@ class Mirror:
     def fetch(self, path: Path, *, read_only: bool = False) -> Path:
         """Update the copy of ``path``, once per task, and return its location."""
         local = self.to_local(path)
-        if self._fetched.isdisjoint([local, *local.parents]):
-            if read_only:
-                self._link_shared(local)
-            else:
-                apply_changes(local, self.call(read_changes, local, list_versions(local)))
-                _unlink_from_shared(local)
-            self._synced |= {local / name: v for name, v in list_versions(local).items()}
-            self._fetched.add(local)
+        if self._is_fetched(local):
+            return local
+        skip = []
+        if read_only:
+            self._link_shared(local)
+        else:
+            # The task may have changed the parts that it has fetched before.
+            skip = _names_below(local, self.on_demand | self._fetched)
+            apply_changes(local, self.call(read_changes, local, list_versions(local, skip), skip))
+            _unlink_from_shared(local, _names_below(local, self.on_demand))
+        self._synced |= {local / name: v for name, v in list_versions(local, skip).items()}
+        self._fetched.add(local)
         return local
+
+    def _is_fetched(self, local: Path) -> bool:
+        for path in (local, *local.parents):
+            if path in self._fetched:
+                return True
+            if path in self.on_demand:
+                break
+        return False
 
     def _link_shared(self, local: Path) -> None:
         """Update the node's shared copy of a path, and link its files to ``local``."""
@@ -217,14 +249,20 @@ class Mirror:
         local = self.to_local(path)
         below = [file for file in self._synced if file.is_relative_to(local)]
         known = {str(file.relative_to(local)): self._synced.pop(file) for file in below}
-        if changes := read_changes(local, known):
+        skip = _names_below(local, self.on_demand | self._fetched)
+        include = _names_below(local, self._fetched)
+        if changes := read_changes(local, known, skip, include):
             self.call(apply_changes, local, changes)
-        self._synced |= {local / name: v for name, v in list_versions(local).items()}
+        self._synced |= {local / n: v for n, v in list_versions(local, skip, include).items()}
 
 
-def _unlink_from_shared(root: Path) -> None:
+def _names_below(root: Path, paths: Collection[Path]) -> list[str]:
+    return [str(path.relative_to(root)) for path in paths if root in path.parents]
+
+
+def _unlink_from_shared(root: Path, skip: Collection[str]) -> None:
     """Replace hard links with copies, so that writing in place does not affect other tasks."""
-    for name in list_versions(root):
+    for name in list_versions(root, skip):
         file = root / name
         if not file.is_symlink() and file.stat().st_nlink > 1:
             copy = file.with_name(f".{uuid.uuid4().hex}.partial")
@@ -242,6 +280,13 @@ def fetch(path: str | Path, *, read_only: bool = False) -> Path:
     """
     mirror = MIRROR.get()
     return mirror.fetch(Path(path), read_only=read_only) if mirror else Path(path)
+
+
+def fetch_on_demand(folder: Path) -> None:
+    """Leave a directory out of its parent's copy. The task must fetch each part that it uses."""
+    mirror = MIRROR.get()
+    if mirror is not None:
+        mirror.on_demand.add(mirror.to_local(folder))
 
 
 def publish(path: Path) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import re
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -33,10 +33,18 @@ logger = logging.getLogger(__name__)
 _DONE = "DONE"
 PRIVATE_LOG = "private_details"  # messages that may quote cells and paths, for the terminal
 ROUNDS_DIR = "rounds"
+STEPS_DIR = "steps"
+# Not below `rounds`, which a new teacher deletes: the server could then send a second value.
+INPUTS_DIR = "inputs"
+SECURE_DIR = "secure"
+# A client adds to these in every round. On another Ray node, it has only the parts that it fetches.
+GROWING_CLIENT_DIRS = (ROUNDS_DIR, STEPS_DIR, INPUTS_DIR, SECURE_DIR)
 FOLDS_DIR = "folds"
 EXPERIMENTS_DIR = "experiments"
 MODEL_DIR = "model"  # a client's own model, after the last step that used it
 PERSONALIZED_LINK = "personal"  # the best teacher of a client that has trained several
+FIRST_TEACHER_DIR = "teacher"
+KEPT_MODEL_DIRS = (MODEL_DIR, PERSONALIZED_LINK, FIRST_TEACHER_DIR)  # by precedence
 _FOLD = rf"/{FOLDS_DIR}/fold-\d+"
 _EXPERIMENT = rf"/{EXPERIMENTS_DIR}/[^/]+/(fold-)?\d+"
 _RUN_PATH = re.compile(rf"(.*/)[^/]+/[0-9a-f]{{12,16}}/\d+({_FOLD})?({_EXPERIMENT})?")
@@ -336,10 +344,23 @@ class RunDirectory:
         return self.clients / f"{index:04d}"
 
     def client_models(self) -> dict[str, Path]:
-        """Return the directory of each model that an algorithm left at a simulated client."""
-        names = self.read_manifest().clients
-        folders = {name: self.client(index) / MODEL_DIR for index, name in enumerate(names)}
-        return {name: folder for name, folder in folders.items() if folder.is_dir()}
+        """Return the directory of each model that an algorithm left at a simulated client.
+
+        It is the model of its steps, or else its best teacher if rounds trained teachers further.
+        """
+        clients = map(self.client, range(len(self.read_manifest().clients)))
+        has_new_teachers = any((client / PERSONALIZED_LINK).is_dir() for client in clients)
+        return self.find_client_models(KEPT_MODEL_DIRS if has_new_teachers else [MODEL_DIR])
+
+    def find_client_models(self, directories: Collection[str]) -> dict[str, Path]:
+        """Return the first of these directories in which each client has a saved model, if any."""
+        models: dict[str, Path] = {}
+        for index, name in enumerate(self.read_manifest().clients):
+            for directory in directories:
+                path = self.client(index) / directory
+                if (path / "fedkd.json").is_file():
+                    models.setdefault(name, path.resolve())
+        return models
 
     def require_student(self) -> None:
         """Raise :class:`ModelError` if this finished run has no global student."""

@@ -78,11 +78,25 @@ def save_classifier(
     if len(names) != model.num_classes:
         message = f"$key must name each of the {model.num_classes} outputs, got $value."
         raise ModelError(message, key="class_names", value=names)
-    header = {VERSION_KEY: FORMAT_VERSION, "kind": kind, "labels": names}
-    write_json(folder / METADATA_FILE, header | values)
+    write_classifier_metadata(folder, names, kind, values)
     write_classifier_readme(folder, names)
     if weights is not None:
         write_weights(folder, weights)
+
+
+def write_classifier_metadata(
+    folder: Path, class_names: Sequence[str], kind: str, values: Mapping[str, Any]
+) -> None:
+    """Write only the ``fedkd.json`` of :func:`save_classifier`.
+
+    Args:
+        folder: The output directory.
+        class_names: One name per output, in order.
+        kind: The registered model type.
+        values: JSON values that its ``load`` method needs.
+    """
+    header = {VERSION_KEY: FORMAT_VERSION, "kind": kind, "labels": list(class_names)}
+    write_json(folder / METADATA_FILE, {**header, **values})
 
 
 def write_classifier_readme(folder: Path, class_names: Sequence[str]) -> None:

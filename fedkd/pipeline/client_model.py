@@ -292,7 +292,7 @@ class ClientModel:
                 undo.callback(swap_head, layer, training_head)
                 write_arrays(folder / TRAINING_HEAD_FILE, training_head._asdict())
             if isinstance(classifier, FactoryClassifier) and self._uses_snapshots:
-                classifier.save(folder, self.class_names, with_outputs=False)
+                classifier.save(folder, self.class_names, is_snapshot=True)
             else:
                 classifier.save(folder, self.class_names)
         InputSpec.of(self.data.inputs).save(folder)

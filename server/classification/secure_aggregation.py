@@ -30,7 +30,7 @@ from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.pipeline.targets import SecureSum
 
-from ..secure_aggregation import SecureAggregationServer, unmasked_sums
+from ..secure_aggregation import SecureAggregationServer, first_sums
 from ..task import RunContext
 from .store import PredictionStore, store_aggregate
 
@@ -171,7 +171,7 @@ def eligible_members(
     Raises:
         QuorumError: If a member of the first aggregate is missing and the job needs it.
     """
-    first = _first_sum(folder) or _first_statistic(folder)
+    first = _first_sum(folder) or first_sums(folder).get("exact")
     members = list(sizes) if first is None else read_json(first / "opened.json")["clients"]
     missing = sorted(set(members) - set(sizes))
     if missing and not allows_absentees:
@@ -187,19 +187,8 @@ def eligible_members(
 
 def _first_sum(folder: RunDirectory) -> Path | None:
     """Return the directory of an unmasked sum whose clients and weights this one must keep."""
-    if folder.deployment.is_file():
-        files = folder.root.parent.glob("*/secure/transfer-*/opened.json")
-    elif folder.round:
-        files = folder.root.glob("secure/transfer-*/opened.json")
-    else:
-        return None
-    return min((file.parent for file in files), default=None)
-
-
-def _first_statistic(folder: RunDirectory) -> Path | None:
-    """Return the directory of an unmasked statistic whose clients this sum must keep."""
-    sums = (path for path, summary in unmasked_sums(folder) if not summary.get("noisy"))
-    return next((s for s in sums if not s.name.startswith(("transfer-", "test-"))), None)
+    can_follow_one = folder.deployment.is_file() or folder.round
+    return first_sums(folder).get("transfer") if can_follow_one else None
 
 
 def _remember_sizes(folder: RunDirectory, sizes: Mapping[str, int]) -> dict[str, int]:

@@ -6,8 +6,9 @@ import pytest
 
 from fedkd._utils.files import hash_directory
 from fedkd.app.deploy.approval.decisions import check_client, receive_job, review_job
-from fedkd.app.deploy.demo import demo_policy, run_demo
+from fedkd.app.deploy.demo import demo_job, demo_policy, run_demo
 from fedkd.app.experiment.prepare import prepare_run
+from fedkd.app.scenario.bound import check_bound_choice
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, PolicyError
 from fedkd.federation.protocol.client_config import write_agreement
@@ -122,3 +123,18 @@ def test_demo_consents_only_to_what_its_job_needs(tmp_path):
     with raises(PolicyError, key="privacy.epsilon"):
         run_demo(tmp_path / "demo", write_scenario(tmp_path / "a.toml", exposed), print)
     assert not (tmp_path / "demo").exists()
+
+
+@pytest.mark.parametrize(
+    ("tables", "bounded"),
+    [
+        ([{"rounds": 2}], False),
+        ([{"name": "fd"}, {"name": "anchored"}], False),
+        ([{"name": "anchored", "bounded": True}, {"name": "anchored", "display_name": "b"}], True),
+    ],
+)
+def test_demo_states_the_bound_of_the_algorithm_that_it_deploys(tmp_path, tables, bounded):
+    job = demo_job(small(tmp_path, algorithm=tables), print)
+    check_bound_choice(job)
+    assert job.experiments == (job,)
+    assert job.plan.algorithm.bounded is bounded

@@ -220,7 +220,7 @@ def test_sums_that_could_be_subtracted_stop_before_anyone_pays_for_the_next(
     assert len(noise_levels(client)) == 1
     with monkeypatch.context() as hostile, raises(QuorumError):
         hostile.setattr("server.classification.secure_aggregation._first_sum", lambda _: None)
-        hostile.setattr("server.secure_aggregation.unmasked_sums", lambda _: {})
+        hostile.setattr("server.secure_aggregation.first_sums", lambda _: {})
         hostile.setattr("server.classification.secure_aggregation.size_settings", first_sizes)
         run_without(root, job, "b", seed=1)
     refusals = events(server_run(root, job, 1), key="members")

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import pickle
 import shutil
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
+import fedkd
 from fedkd._utils import registry, remote_files
 from fedkd._utils.cache.keys import digest
 from fedkd._utils.cache.texts import cached_results, read_results
@@ -21,6 +22,9 @@ from fedkd.data.types.storage import load_dataset, write_dataset
 from fedkd.errors import DataError
 from fedkd.models.teachers.callable import CallableTeacher
 from tests.errors import raises
+from tests.runtime.toy import toy, with_student
+
+SECURE = {"clients.count": 3, "privacy.secure_aggregation": True}
 
 
 @pytest.fixture
@@ -141,3 +145,55 @@ def test_stored_images_travel_by_path_unless_their_file_was_replaced(worker, tmp
         np.testing.assert_array_equal(copied.to_array((64, 64, 3)), pixels[[4, 1]])
         with raises(DataError, code="file_changed"):
             pickle.loads(payload)
+
+
+@pytest.fixture
+def listed(worker, monkeypatch):
+    """Run Ray's client requests on two nodes in turn, and count the files that each has listed."""
+    counts = []
+
+    def list_versions(*arguments, original=remote_files.list_versions):
+        versions = original(*arguments)
+        counts[-1] += len(versions)
+        return versions
+
+    def run_tasks(tasks):
+        for task in tasks:
+            counts.append(0)
+            payload = serialize_task(task)
+            with worker(f"node-{len(counts) % 2}/slot"):
+                local = pickle.loads(payload)
+                local.fetch_files()
+                reply = local.run()
+                publish(*local.writes)
+            yield reply
+
+    monkeypatch.setattr("ray.put", lambda data: data)
+    monkeypatch.setattr(remote_files, "list_versions", list_versions)
+    monkeypatch.setattr("fedkd.app.engines.inline.run_tasks", run_tasks)
+    monkeypatch.setattr("fedkd.app.experiment.runner.start_workers", lambda _: nullcontext())
+    return counts
+
+
+def test_requests_on_other_nodes_list_no_earlier_rounds(listed, tmp_path):
+    def last_round(rounds):
+        fedkd.run(toy(tmp_path, "fd", rounds=rounds, epochs=1), SECURE | {"run.backend": "ray"})
+        return max(listed[-20:])
+
+    assert 0 < last_round(5) <= last_round(3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "settings"),
+    [("sharpen", {"epochs": 1}), ("consensus", {"rounds": 3}), ("anchored", {"rounds": 2})],
+)
+def test_clients_on_other_nodes_leave_the_same_files(listed, tmp_path, name, settings):
+    def run(backend):
+        scenario = with_student(tmp_path / backend, name, **settings)
+        (seed,) = fedkd.run(scenario, SECURE | {"run.backend": backend}).seeds
+        files = {p.relative_to(seed.root) for p in seed.clients.rglob("*") if p.is_file()}
+        return files, (seed.root / "student/model.safetensors").read_bytes()
+
+    assert run("inline") == run("ray")
+    assert listed

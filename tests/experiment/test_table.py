@@ -13,6 +13,7 @@ import pytest
 
 import fedkd
 from fedkd._utils.files import read_json
+from fedkd.app.report.summary_text import describe_client_means
 from fedkd.app.sweep.page import print_sweep_table
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import ArgumentError, ScenarioError
@@ -63,6 +64,7 @@ def test_columns_are_the_scores_of_the_saved_models(mixed, history, name, has_st
         expected[0] = accuracies(run, [run.root / "student"])[0, 1]
     if model_dir:
         expected[1:] = accuracies(run, left_models(run, model_dir)).mean(axis=0)
+        np.testing.assert_allclose(mixed.experiment(name).client_metrics.mean(), expected[1:])
     np.testing.assert_allclose(mixed.table.loc[name, COLUMNS], expected)
     np.testing.assert_allclose(mixed.metrics.accuracy.get(name, np.nan), expected[0])
     curve = mixed.history[mixed.history.name == name]
@@ -74,6 +76,25 @@ def test_columns_are_the_scores_of_the_saved_models(mixed, history, name, has_st
     np.testing.assert_allclose(
         [stored[c]["mean"] if stored[c] else np.nan for c in COLUMNS], expected
     )
+
+
+def test_metrics_name_each_mean_over_clients_as_such(mixed):
+    accuracy = mixed.metrics.accuracy
+    table = mixed.table
+    np.testing.assert_allclose(accuracy.reindex(table.index), table.student_accuracy)
+    np.testing.assert_allclose(
+        accuracy.reindex("clients/" + table.index), table.client_all_accuracy
+    )
+    rows = describe_client_means(accuracy.index).details["rows"]
+    assert set(rows) == {"clients/local-only", "clients/fedmd", "clients/fd", "clients/mine"}
+
+
+def test_upload_is_all_that_clients_sent_except_for_evaluation(mixed):
+    (run,) = mixed.experiment("fedmd").seeds
+    sent = [record for record in run.records("wire") if record.get("direction") == "up"]
+    training = [r for r in sent if "/test/" not in r["request"] and "evaluat" not in r["request"]]
+    assert len(training) < len(sent)
+    assert mixed.table.upload["fedmd"] == sum(record["bytes"] for record in training)
 
 
 def test_terminal_and_report_show_the_table(mixed, capsys):

@@ -165,7 +165,7 @@ def test_result_has_both_kinds_of_model_and_says_what_the_student_learned_from(t
     pages = [file.read_text("utf-8") for file in (result.report, run.root / "student/README.md")]
     for text in (*pages, str(result), str(fedkd.plan(with_student(tmp_path), changes))):
         assert "the soft labels of 'sharpen'" in " ".join(unescape(text).split())
-    with raises(DataError, code="custom_algorithm"):
+    with raises(DataError, code="no_attack"):
         audit_run(run.root)
 
 

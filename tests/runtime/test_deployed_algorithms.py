@@ -486,3 +486,12 @@ def test_job_names_only_a_module_factory_that_is_registered(root, monkeypatch):
     fedkd.register(lambda num_features: nn.Linear(num_features, 2), "net")
     run = run_job(root, submit(root, *settings, "student.factory=net"))
     assert type(fedkd.load_student(run.root).module_) is nn.Linear
+
+
+def test_deployed_client_syncs_a_pinned_input_to_disk(root, monkeypatch):
+    server = Server(root)
+    synced = []
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(os.fstat(descriptor).st_ino))
+    server.send(1, 1)
+    (pin,) = server.client.glob("state/*/*/inputs/1/term/term.json")
+    assert pin.stat().st_ino in synced

@@ -19,6 +19,7 @@ DATA = {
     "table": (pd.DataFrame(X, columns=list("abcd")), Y),
     "ordinal": (X, pd.Series(pd.cut(X[:, 0], [-9, -0.5, 0.5, 9], labels=["low", "mid", "high"]))),
     "continuous": (X, X[:, 0] + 0.1 * X[:, 1]),
+    "codes": (X, Y.astype(int).astype(str)),  # They must not come back as integers.
     "texts": ([f"a {'good' if y else 'bad'} film of {i}" for i, y in enumerate(Y)], Y),
     "tensors": (X.reshape(-1, 2, 2), Y),
 }
@@ -44,6 +45,7 @@ def fit(folder, data, algorithm, overrides=None, **arguments):
     ("data", "algorithm", "teachers"),
     [
         *((data, {"name": "fd"}, None) for data in ("table", "ordinal", "continuous", "texts")),
+        ("codes", {"name": "fd"}, None),
         ("table", {"name": "fd"}, network),
         ("table", {"name": "fedproto", "dim": 128}, None),
         ("table", {"name": "fedproto"}, network),

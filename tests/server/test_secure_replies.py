@@ -12,6 +12,7 @@ from fedkd.errors import QuorumError, ReleaseError
 from fedkd.federation.privacy.secure_aggregation.masking import public_key
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.run_directory import RunDirectory
+from server import secure_aggregation
 from server.classification.secure_aggregation import eligible_members
 from server.secure_aggregation import MaskedStore
 from server.secure_protocol import parse_keys, parse_messages
@@ -82,3 +83,25 @@ def test_malformed_masked_arrays_are_rejected(tmp_path, width, dtype, key):
     release = Release("masked", {"masked": np.zeros((2, width), dtype)}, public.id, "", (0, 2))
     with raises(ReleaseError, key=f"masked.{key}"):
         MaskedStore(tmp_path, public, "", 3).check("a", release, (0, 2))
+
+
+def test_members_of_the_first_sum_are_found_without_listing_the_others(tmp_path, monkeypatch):
+    for name, clients in [("a-noisy", "a"), ("exact", "ab"), ("votes", "b")]:
+        summary = {"clients": list(clients), "noisy": name != "exact"}
+        secure_aggregation.record_unmasked(tmp_path / "secure" / name, summary)
+    monkeypatch.setattr(type(tmp_path), "glob", None)
+    assert list(eligible_members(RunDirectory(tmp_path), dict.fromkeys("abc", 1))) == ["a", "b"]
+
+
+def test_sum_that_was_opened_just_before_a_crash_still_binds_its_members(tmp_path, monkeypatch):
+    def write_and_crash(*arguments):
+        write_json(*arguments)
+        raise KeyboardInterrupt
+
+    record = secure_aggregation.record_unmasked
+    record(tmp_path / "secure/votes", {"clients": ["a"], "noisy": True})
+    monkeypatch.setattr(secure_aggregation, "write_json", write_and_crash)
+    with pytest.raises(KeyboardInterrupt):
+        record(tmp_path / "secure/exact", {"clients": ["a", "b"]})
+    with raises(QuorumError, code="secagg_members_missing", value=["b"]):
+        eligible_members(RunDirectory(tmp_path), {"a": 1})

@@ -248,7 +248,7 @@ def test_every_experiment_and_baseline_is_cross_validated(tmp_path):
         assert (
             sum(row["support"] for row in result.per_class[name].values()) == 120
         )  # 30 are public
-    assert 0 < results.metrics.accuracy["local-only"] <= 1
+    assert 0 < results.metrics.accuracy["clients/local-only"] <= 1
     assert results.table.loc[list(result.methods)].notna().all(axis=None)
     for name in result.methods:
         assert "out-of-fold" in (result.folder.student(name) / "README.md").read_text()

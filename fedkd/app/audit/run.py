@@ -132,7 +132,7 @@ def audit_run(
         log: Called with each seed's directory before it is audited.
 
     Raises:
-        DataError: If no seed has completed, or the algorithm is a custom one.
+        DataError: If no seed has completed, or the audit has no attack on the algorithm.
     """
     results = []
     folders = find_seeds(run)
@@ -140,9 +140,9 @@ def audit_run(
         check_writable(folder.root, is_dir=True)
         folder.require_student()
         stored = read_result(folder)
-        if name := stored.plugin or stored.custom_algorithm:
+        if stored.is_plugin or stored.trains_in_steps:
             message = "The audit has no attack on the steps of the algorithm $value."
-            raise DataError(message, value=name, code="custom_algorithm")
+            raise DataError(message, value=stored.algorithm_name, code="no_attack")
         log(str(folder.root))
         result = audit_seed(folder, max_samples, num_seeds=len(folders))
         write_json(folder.root / AUDIT_FILE, result.to_dict())

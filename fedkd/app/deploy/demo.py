@@ -17,12 +17,13 @@ from fedkd.app.deploy.approval.decisions import approve_job, receive_job, review
 from fedkd.app.deploy.layout import check_deployable
 from fedkd.app.deploy.settings import CLIENT_FILE, read_client_settings
 from fedkd.app.deploy.submit import JobClient
-from fedkd.app.experiment.prepare import prepare_run
+from fedkd.app.experiment.prepare import prepare_run, row_names
 from fedkd.app.scenario.bound import lacks_bound_choice
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.load import read_scenario
 from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import PolicyError
+from fedkd.federation.algorithm import AlgorithmSpec
 from fedkd.federation.privacy.allow_list import DEFAULT_ENTRIES, DEFAULTS
 from fedkd.federation.privacy.policy import POLICY_FILE
 from fedkd.federation.protocol.client_config import read_client_config
@@ -113,6 +114,20 @@ def demo_policy(
     return {**budget, **consents}
 
 
+def demo_job(scenario: AnyScenario, log: LogFunction) -> AnyScenario:
+    """Return a scenario's first experiment and seed as a job, and log what that leaves out."""
+    first, *others = scenario.experiments
+    changes: dict[str, object] = {"seeds": scenario.seeds[:1]}
+    if isinstance(first, Scenario):
+        changes["baseline"] = ()
+        if others:
+            log(f"A job is one experiment, so the demo runs only {', '.join(row_names(first))}.")
+    if lacks_bound_choice(first):  # All clients are this machine's, as in a simulation.
+        table = first.algorithm[0].model_dump(exclude_unset=True) if first.algorithm else {}
+        changes["algorithm"] = (AlgorithmSpec.model_validate(table | {"bounded": False}),)
+    return first.model_copy(update=changes)
+
+
 def run_demo(
     root: Path, file: Path | None, log: LogFunction, *, allow_without_dp: bool = False
 ) -> Path:
@@ -130,13 +145,8 @@ def run_demo(
     overrides = [] if file else [DEMO_PRIVACY]
     output = f"run.output_dir={root / 'data'}"
     file = file or Path("no-public-data")
-    scenario = read_scenario(file, [*overrides, output])
-    if lacks_bound_choice(scenario):  # All clients are this machine's, as in a simulation.
-        scenario = read_scenario(file, [*overrides, output, "algorithm.bounded=false"])
+    scenario = demo_job(read_scenario(file, [*overrides, output]), log)
     server = root / "server"
-    scenario = scenario.experiments[0].model_copy(update={"seeds": scenario.seeds[:1]})
-    if isinstance(scenario, Scenario):
-        scenario = scenario.model_copy(update={"baseline": ()})
     get_task(scenario).check(scenario, deployed=True)
     if not (allow_without_dp or scenario.plan.privacy.epsilon):
         raise _no_consent()

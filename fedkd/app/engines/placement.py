@@ -26,7 +26,7 @@ from fedkd.federation.privacy.policy import POLICY_FILE
 from fedkd.federation.protocol.client_config import read_client_config
 from fedkd.federation.protocol.messages import REQUEST, parse_request
 from fedkd.federation.requests import SEND, STEP
-from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.run_directory import GROWING_CLIENT_DIRS, RunDirectory
 from fedkd.models import MODELS, is_deep
 from fedkd.models.spec import ModelSpec
 
@@ -155,7 +155,8 @@ def client_task_options(
     else:
         model = scenario.teacher.for_client(index, names[index]).settings
     key = repr((name, model, hash_directory(state, "private.jsonl", POLICY_FILE)))
-    files = {"reads": [folder.public], "writes": [state]}
+    growing = [state / directory for directory in GROWING_CLIENT_DIRS]
+    files = {"reads": [folder.public], "writes": [state], "on_demand": growing}
     return {"name": name, "role": role, "model": model, "key": key, **files}
 
 

@@ -35,7 +35,7 @@ from fedkd._utils.mapped_files import reduce_mapped
 from fedkd._utils.offload import OFFLOAD, Embed
 from fedkd._utils.progress import disable_progress
 from fedkd._utils.registry import load_plugins
-from fedkd._utils.remote_files import MIRROR, Mirror, fetch, publish, wait_for
+from fedkd._utils.remote_files import MIRROR, Mirror, publish, wait_for
 from fedkd._utils.runtime import current_runtime
 from fedkd._utils.session import open_session
 from fedkd.app.engines.tasks import Task
@@ -171,10 +171,7 @@ def execute(task_id: str, driver: DriverInfo, plugins: tuple[str, ...], payload:
             session.classes.update(task.classes)
             OFFLOAD.set(partial(_embed_on_gpu, driver, task_id, cache) if offloads else None)
             os.environ[CACHE_VARIABLE] = cache if cache in ("", "off") else str(_load_path(cache))
-            for path in task.writes:
-                fetch(path)
-            for path in task.reads:
-                fetch(path, read_only=True)
+            task.fetch_files()
             with heartbeats(partial(driver.service.beat.remote, task_id, node)):
                 result = task.run()
                 with ACTIVITY.busy():

@@ -14,6 +14,7 @@ from itertools import starmap
 from pathlib import Path
 from typing import Any, Generic, Literal, Protocol, TypeVar
 
+from fedkd._utils.remote_files import fetch, fetch_on_demand
 from fedkd._utils.runtime import RUNTIME, RuntimeConfig
 from fedkd._utils.session import current_session
 from fedkd._utils.user_code import RunFunctions
@@ -38,6 +39,8 @@ class Task(Generic[Result]):
             not be modified in place.
         writes: Files and directories to copy to the worker and back. Cached stages and
             checkpoints copy their own files.
+        on_demand: Directories within ``writes`` that grow with every round. Only the parts that the
+            function passes to ``fetch`` are copied to the worker and back.
         timeout: Seconds without activity after which a worker is killed. The result is then None.
         key: Tasks with equal keys do not overlap on Ray, so that they can share cached stages.
         runtime: Hardware settings, by default those of the code that creates the task.
@@ -52,11 +55,21 @@ class Task(Generic[Result]):
     model: Mapping[str, Any] = field(default_factory=dict)
     reads: Sequence[Path] = ()
     writes: Sequence[Path] = ()
+    on_demand: Sequence[Path] = ()
     timeout: float = math.inf
     key: Hashable = None
     runtime: RuntimeConfig | None = field(default_factory=RUNTIME.get)
     modules: RunFunctions = field(default_factory=lambda: current_session().modules)
     classes: Mapping[str, type] = field(default_factory=lambda: current_session().classes)
+
+    def fetch_files(self) -> None:
+        """Update this node's copies of ``reads`` and ``writes``, unless it is the driver's."""
+        for path in self.on_demand:
+            fetch_on_demand(path)
+        for path in self.writes:
+            fetch(path)
+        for path in self.reads:
+            fetch(path, read_only=True)
 
     def run(self) -> Result:
         """Call the function in this process."""

@@ -23,11 +23,12 @@ from fedkd.app.report.comparison import (
 )
 from fedkd.app.report.history import history_frame, load_history
 from fedkd.app.report.parts import render_template
-from fedkd.app.report.results import check_positive_class, read_result
+from fedkd.app.report.results import CLIENTS_PREFIX, check_positive_class, read_result
 from fedkd.app.report.sections.leakage import describe_leakage, describe_scope
 from fedkd.app.report.seed_warnings import merge_warnings, warning_code, with_codes
 from fedkd.app.report.sites import sites_frame, summarize_sites
 from fedkd.app.report.sites_text import describe_folds, site_findings, site_headline, site_warnings
+from fedkd.app.report.summary import LOCAL_BASELINE
 from fedkd.app.scenario.settings import read_scenario_values
 from fedkd.app.tasks.task_type import TaskType, task_from_results, task_from_student
 from fedkd.errors import ArgumentError, ModelError, Notice, closest
@@ -54,9 +55,10 @@ class RunResults:
         reused_seeds: Seeds whose students come from an earlier run of the same configuration.
         fit_warnings: The warnings in terms of the arguments of ``fit``, if it started the run.
         student: The student of the first method and seed. ``load_student`` loads the others.
-        client_models: The model that each client gets back in the first seed, by name: the student,
-            personalized on the client's data and in its teacher's architecture. Each is trained
-            when you first look it up, and is as private as that data.
+        client_models: The model that each client gets back in the first seed, by name. If the
+            algorithm leaves one there, as FedMD and FD do, it is the one that ``table`` scores.
+            Otherwise it is the student, personalized on the client's data and in its teacher's
+            architecture when you first look it up. Each is as private as that data.
     """
 
     folder: Path
@@ -128,6 +130,7 @@ class RunResults:
         and ``client_all_accuracy`` average the models that a row leaves at the clients, on each
         one's own and on all test data. NaN means that there is no such model. The other columns are
         ``rounds``, the ``upload`` and ``download`` of all clients in bytes, and ``epsilon``.
+        The bytes leave out the messages that only evaluate models.
         """
         import pandas as pd  # noqa: PLC0415  # slow to import
 
@@ -176,14 +179,17 @@ class RunResults:
         frame = pd.DataFrame.from_dict(rows, orient="index", dtype=float)
         frame = frame.rename_axis(["model", "seed"]).dropna(axis="columns", how="all")
         epsilons = {row.name: row.epsilon for row in summary.models}
-        return self._labeled(frame.assign(epsilon=[epsilons[name] for name, _ in rows]))
+        frame = frame.assign(epsilon=[epsilons[name] for name, _ in rows])
+        renamed = {LOCAL_BASELINE: CLIENTS_PREFIX + LOCAL_BASELINE}
+        return self._labeled(frame.rename(index=renamed, level="model"))
 
     @property
     def metrics(self) -> pd.DataFrame:
         """A DataFrame with all metrics of every model, averaged over the seeds.
 
-        A row with the name of a method or an algorithm is always its student. The models that it
-        left at the clients are the row "clients/NAME". To compare algorithms, use ``table``.
+        A row with the name of a method or an algorithm is always its student. The mean over the
+        models that it left at the clients is the row "clients/NAME", as in "clients/local-only".
+        To compare algorithms, use ``table``.
         """
         return self.seed_metrics.groupby("model", sort=False).mean()
 

@@ -32,7 +32,7 @@ from fedkd.app.scenario.settings import read_scenario_values
 from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.app.tasks.task_type import TaskType, check_execution, check_resumable, get_task
 from fedkd.callbacks import Callback, CallbackList
-from fedkd.federation.run_directory import RunDirectory, lock_run_directory
+from fedkd.federation.run_directory import MODEL_DIR, RunDirectory, lock_run_directory
 
 _NO_CALLBACK = Callback()
 
@@ -220,7 +220,7 @@ def run_other_experiments(
 def _simulate(grid_factory: GridFactory, folder: RunDirectory, seed: int) -> None:
     config: UserConfig = {"seed": seed, "run-folder": str(folder.root.resolve())}
     apps.server_app()(grid_factory(folder, config), Context(1, 1, {}, RecordDict(), dict(config)))
-    for model in folder.client_models().values():
+    for model in folder.find_client_models([MODEL_DIR]).values():
         from fedkd.models.modules.snapshots import finish_snapshot  # noqa: PLC0415  # slow import
 
         finish_snapshot(model)

@@ -27,15 +27,17 @@ from fedkd.data.types.base import Inputs
 from fedkd.errors import Notice
 from fedkd.federation.progress import RoundObserver, observe
 from fedkd.federation.releases.steps import ClippedSums
-from fedkd.federation.run_directory import MODEL_DIR, PERSONALIZED_LINK, RunDirectory
+from fedkd.federation.run_directory import (
+    FIRST_TEACHER_DIR,
+    KEPT_MODEL_DIRS,
+    MODEL_DIR,
+    RunDirectory,
+)
 from fedkd.federation.schedule import Step
 from fedkd.metrics.client_accuracy import client_accuracies, mean_over_clients
 from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import fork_rng, single_thread
-from fedkd.models.serialization import METADATA_FILE
 from fedkd.models.training.trainer import predict_logits
-
-_FIRST_TEACHER = "teacher"  # in a client's directory
 
 
 def score_rounds(
@@ -84,7 +86,7 @@ class RoundScorer(RoundObserver):
         """Learn how many rounds there can be, and whether they leave models at the clients."""
         self._max_rounds = max((step.round for step in steps if _trains(step)), default=0)
         if any(step.changes_teacher for step in steps):
-            self._model_dirs = (MODEL_DIR, PERSONALIZED_LINK, _FIRST_TEACHER)
+            self._model_dirs = KEPT_MODEL_DIRS
         elif any(step.keeps_state for step in steps):
             self._model_dirs = (MODEL_DIR,)
 
@@ -111,8 +113,8 @@ class RoundScorer(RoundObserver):
         final = self._test.score_clients(self._model_dirs)
         if not final:
             return
-        has_teachers = _FIRST_TEACHER in self._model_dirs
-        alone = self._test.score_clients([_FIRST_TEACHER]) if has_teachers else {}
+        has_teachers = FIRST_TEACHER_DIR in self._model_dirs
+        alone = self._test.score_clients([FIRST_TEACHER_DIR]) if has_teachers else {}
         write_json(self._folder.client_scores, {"final": final, "alone": alone})
         unscored = [name for name in self._test.clients if name not in final]
         if unscored:
@@ -207,12 +209,7 @@ class _TestSet:
         """Score each client's model in the first of ``model_dirs`` that it has, if any."""
         if not (self._exists and model_dirs):
             return {}
-        models = {}
-        for name, index in self.clients.items():
-            candidates = (self._folder.client(index) / directory for directory in model_dirs)
-            path = next((path for path in candidates if (path / METADATA_FILE).is_file()), None)
-            if path is not None:
-                models[name] = path.resolve()
+        models = self._folder.find_client_models(model_dirs)
         new = [name for name, path in models.items() if path not in self._scores]
         tasks = [self._prediction_task(name, models[name]) for name in new]
         for name, y_pred in zip(new, run_tasks(tasks), strict=True):

@@ -27,7 +27,8 @@ from fedkd.app.report.terminal.table import WIDTH, format_table, print_notes
 
 LEGEND = (
     "Test accuracy of the shared model (student), and mean accuracy of the clients’ models on "
-    "their own and on all test data. A dash means that there is no such model."
+    "their own and on all test data. A dash means that there is no such model. Upload and "
+    "download leave out the messages that only evaluate models."
 )
 HEADER = (
     "Name",

@@ -68,8 +68,9 @@ class SeedResult:
         num_augmented: Number of the ``num_transfer`` samples that augmentation derived from others.
         calibration: The temperature of each student, and the sources of it and of the class prior.
         has_teachers: False if students learned from a classifier fitted to the clients' statistics.
-        custom_algorithm: The algorithm's name, if its own steps did all the learning.
-        plugin: The algorithm's name, if it does not ship with fedkd.
+        algorithm_name: The name of the planned algorithm. ``algorithm`` is the one that ran.
+        trains_in_steps: Whether its own steps did all the learning, without the runtime's teachers.
+        is_plugin: Whether it does not ship with fedkd.
         statistics_share: Under DP, the fraction of the budget that a generator's statistics kept.
             The rest went to private votes.
         positive: Index of the students' positive class, if there are two classes.
@@ -108,8 +109,9 @@ class SeedResult:
     num_augmented: int = 0
     calibration: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     has_teachers: bool = True
-    custom_algorithm: str = ""
-    plugin: str = ""
+    algorithm_name: str = ""
+    trains_in_steps: bool = False
+    is_plugin: bool = False
     statistics_share: float = 1.0
     positive: int = 1
     unread_steps: Mapping[str, Sequence[str]] = field(default_factory=dict)
@@ -173,8 +175,8 @@ class SeedResult:
     @property
     def algorithm(self) -> str:
         """The name of the algorithm that ran, which the clients' policies can have changed."""
-        if name := self.plugin or self.custom_algorithm:
-            return name
+        if self.is_plugin or self.trains_in_steps:
+            return self.algorithm_name
         if self.has_private_rounds:
             return "votes"
         if not self.has_teachers:
@@ -188,7 +190,7 @@ class SeedResult:
         """The number of rounds in which teachers predicted or records voted, but at least 1."""
         if self.has_private_rounds:
             return BudgetSplit.read(self.folder.budget_split).num_rounds or 1
-        if self.custom_algorithm:
+        if self.trains_in_steps:
             return len(list(self.folder.root.glob(f"{ROUNDS_DIR}/*/steps"))) or 1
         return len([record for record in self.rounds if record.get("teachers") != "none"]) or 1
 
@@ -221,8 +223,8 @@ class SeedResult:
     @property
     def stand_in(self) -> str:
         """The students' training signal in place of teachers, if any, as a noun phrase."""
-        if self.custom_algorithm:
-            return f"the soft labels of {self.custom_algorithm!r}"
+        if self.trains_in_steps:
+            return f"the soft labels of {self.algorithm_name!r}"
         return "" if self.has_teachers else "the classifier fitted to the clients’ statistics"
 
     @property
@@ -379,6 +381,8 @@ def read_result(folder: RunDirectory) -> SeedResult:
             value=str(folder.result),
             hint="Run that seed again.",
         )
+    if name := values.get("custom_algorithm"):  # fedkd 0.5.0 had one field for all three.
+        values |= {"algorithm_name": name, "trains_in_steps": True, "is_plugin": True}
     return SeedResult(folder, **{name: values[name] for name in _STORED_FIELDS if name in values})
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
@@ -50,6 +50,7 @@ from fedkd.metrics.sharpness import CONTROL_PREFIX
 _MAX_NAMES = 10
 _MAX_COMPARED = 2  # further methods in the headline
 ECE_WARNING_THRESHOLD = 0.1
+_MEAN_TEACHER = "single-teacher"
 _RISK_METRICS = ("auroc", "brier", "predicted_observed", "calibration_slope")
 _REFERENCES = (*SHARED_BASELINES, SITE_EFFECT_BASELINE, MEAN_BASELINE)
 
@@ -136,7 +137,7 @@ def local_baseline(summary: Summary) -> SummaryRow | None:
         known = ([value for value in values if value is not None] for values in seeds)
         metrics[name] = aggregate_seeds([fmean(values) if values else None for values in known])
     epsilon = max(teacher.epsilon for teacher in teachers)
-    return SummaryRow("single-teacher", False, metrics, {}, {}, epsilon)
+    return SummaryRow(_MEAN_TEACHER, False, metrics, {}, {}, epsilon)
 
 
 def _agreement_sentences(summary: Summary, student: SummaryRow) -> tuple[str, ...]:
@@ -302,19 +303,35 @@ def print_results(config_folder: Path) -> None:
         notes += _caveats(summary)
     elif summary.sites:
         print_sites(summary.sites)
-        print_table(("all sites", *overview_header(summary)[1:]), overview_rows(results, summary))
+        _print_scores(("all sites", *overview_header(summary)[1:]), overview_rows(results, summary))
         notes += describe_charged_rounds(results, summary)
         notes += _caveats(summary)
     elif is_comparison and summary.primary_metric == "accuracy":
         notes += _caveats(summary)
     else:
-        print_table(overview_header(summary), overview_rows(results, summary))
+        _print_scores(overview_header(summary), overview_rows(results, summary))
         notes += describe_charged_rounds(results, summary)
         notes += _caveats(summary)
     if not is_comparison:
         notes += _describe_own_accuracy(summary)
     notes += describe_kept_rounds(results)
     print_notes("", *notes, *describe_leakage(results), *describe_outliers(results))
+
+
+def describe_client_means(names: Iterable[str]) -> str:
+    """Say which of a table's rows average the clients' models, or return "" if none does."""
+    baselines = (LOCAL_BASELINE, CLIENT_MODELS, _MEAN_TEACHER)
+    means = [name for name in names if name in baselines or name.startswith(CLIENTS_PREFIX)]
+    if not means:
+        return ""
+    text = f"{join_words(means)}: mean over the clients’ models. Other rows score one model."
+    return Notice(text, code="client_means", rows=means)
+
+
+def _print_scores(header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+    print_table(header, rows)
+    if note := describe_client_means(name for name, *_ in rows):
+        print_notes("", note)
 
 
 def _describe_own_accuracy(summary: Summary) -> Iterator[Notice]:
@@ -343,7 +360,7 @@ def print_metrics(summary: Summary) -> None:
     for row in rows:
         scores = (format_interval(row.metrics[n].interval, m.decimals) for n, m in shown)
         lines.append([row.name, *scores, format_epsilon(row.epsilon)])
-    print_table(["", *(metric.short_name or metric.title for _, metric in shown), "ε"], lines)
+    _print_scores(["", *(metric.short_name or metric.title for _, metric in shown), "ε"], lines)
 
 
 def _print_requested(summary: Summary) -> None:

@@ -32,6 +32,7 @@ from fedkd.errors import ArgumentError
 
 INPUTS_SUFFIX = ".inputs"
 _HEADER_SIZE = 64  # holds the type's name, and keeps the arrays after it aligned
+_MIN_ARROW_BYTES = 2**16  # Python parses a smaller file before Arrow has started its reader.
 _MIN_CACHED_BYTES = 2**20
 _MAX_CACHED_BYTES = 2**27
 _TABLE_HEADER = b"coded table".ljust(_HEADER_SIZE)
@@ -87,11 +88,11 @@ def load_dataset(path: Path, *, missing_ok: bool = False) -> StoredDataset:
 
 
 def _read_annotations(path: Path) -> dict[str, list[Any]] | None:
-    """Read a file of keys with Arrow, leaving the keys out. Return None for any other file."""
+    """Read a large file of keys with Arrow, leaving the keys out. Return None for any other."""
     with suppress(OSError, ValueError), path.open("rb") as file:  # `read_rows` reports damage.
         names = tuple(json.loads(file.readline()))
-        if "key" in names:
-            stat = path.stat()
+        stat = path.stat()
+        if "key" in names and stat.st_size > _MIN_ARROW_BYTES:
             version = stat.st_ino, stat.st_mtime_ns, stat.st_ctime_ns, stat.st_size
             # A small file can be rewritten within one tick of the file system's clock.
             parse = _cached_annotations if stat.st_size > _MIN_CACHED_BYTES else _parse_annotations

@@ -284,6 +284,7 @@ class Ledger:
     _releases: set[Hashable] = field(default_factory=set)
     _offset: int = 0
     _inode: int = 0
+    _hasher: Any = field(default_factory=hashlib.sha256, compare=False)  # up to the offset
 
     @property
     def head(self) -> tuple[int, str]:
@@ -294,14 +295,26 @@ class Ledger:
         """Read newly appended entries, raising :class:`LedgerError` if the hash chain is broken."""
         stat = self.path.stat() if self.path.is_file() else None
         size, inode = (stat.st_size, stat.st_ino) if stat else (0, 0)
-        if self._offset and (size < self._offset or inode != self._inode):
+        if size < self._offset or (inode != self._inode and not self._has_same_prefix()):
             vars(self).update(vars(Ledger(self.path)))  # The file was replaced, so start over.
         self._inode = inode
         if size > self._offset:
-            for entry, offset in _read(self.path, self._offset, *self.head):
+            for entry, line in _read(self.path, self._offset, *self.head):
                 self._add(entry)
-                self._offset = offset
+                self._offset += len(line)
+                self._hasher.update(line)
         return self
+
+    def _has_same_prefix(self) -> bool:
+        """Whether the file still begins with the bytes that were verified.
+
+        Ray replaces it by a longer copy after each request on another node. Hashing those bytes is
+        far cheaper than parsing and verifying their entries again.
+        """
+        if not self._offset:
+            return True
+        with self.path.open("rb") as file:
+            return bool(hashlib.sha256(file.read(self._offset)).digest() == self._hasher.digest())
 
     @property
     def totals(self) -> Totals:
@@ -406,14 +419,15 @@ def iter_entries(path: Path) -> Iterator[LedgerEntry]:
         yield from filter(None, map(_parse, file))
 
 
-def _read(path: Path, offset: int, number: int, previous: str) -> Iterator[tuple[LedgerEntry, int]]:
-    """Yield verified entries from byte ``offset`` on, each with the offset of its end."""
+def _read(
+    path: Path, offset: int, number: int, previous: str
+) -> Iterator[tuple[LedgerEntry, bytes]]:
+    """Yield verified entries from byte ``offset`` on, each with its line."""
     if not path.is_file():
         return
     with path.open("rb") as file:
         file.seek(offset)
         for line in file:
-            offset += len(line)
             if not line.endswith(b"\n"):
                 return
             entry = _parse(line)
@@ -427,7 +441,7 @@ def _read(path: Path, offset: int, number: int, previous: str) -> Iterator[tuple
                 )
             number = entry["number"]
             previous = entry["hash"]
-            yield entry, offset
+            yield entry, line
 
 
 def _parse(line: bytes) -> LedgerEntry | None:

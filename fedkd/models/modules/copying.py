@@ -6,6 +6,7 @@ would therefore call the layer of the original, and its own layer would never be
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
@@ -34,7 +35,10 @@ def copy_module(module: ModuleT, shared: Sequence[Tensor] = ()) -> ModuleT:
     copies: dict[int, Any] = {id(tensor): tensor for tensor in shared}
     contents = _reachable(module)
     for value in contents.values():
-        if isinstance(value, nn.UninitializedBuffer):
+        if type(value) in (dict, OrderedDict, set) and not value:
+            # Each layer has a dozen of these for hooks, which would take most of `deepcopy`'s time.
+            copies[id(value)] = type(value)()
+        elif isinstance(value, nn.UninitializedBuffer):
             copies[id(value)] = nn.UninitializedBuffer()
         elif isinstance(value, Tensor) and not value.is_leaf:
             copies[id(value)] = value.detach().clone()

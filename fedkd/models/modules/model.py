@@ -45,6 +45,7 @@ from fedkd.models.serialization import (
     read_weights,
     read_weights_header,
     save_classifier,
+    write_classifier_metadata,
     write_weights,
 )
 from fedkd.models.shallow import DenseNetwork
@@ -316,14 +317,24 @@ class FactoryClassifier(ModuleClassifier):
             )
         return logits
 
-    def save(self, folder: Path, class_names: Sequence[str], *, with_outputs: bool = True) -> None:
-        """Save the class names, every tensor even if layers share it, and any recorded outputs."""
+    def save(self, folder: Path, class_names: Sequence[str], *, is_snapshot: bool = False) -> None:
+        """Save the class names, every tensor even if layers share it, and any recorded outputs.
+
+        A snapshot between two steps has neither those outputs nor a model card.
+        """
         weights = {name: tensor.clone() for name, tensor in self.weights.items()}
-        values = {"format": self.format.model_dump(), "layers": self.layer_types}
-        save_classifier(self, folder, class_names, "module", None, factory=self.factory, **values)
+        values = {
+            "factory": self.factory,
+            "format": self.format.model_dump(),
+            "layers": self.layer_types,
+        }
+        if is_snapshot:
+            write_classifier_metadata(folder, class_names, "module", values)
+        else:
+            save_classifier(self, folder, class_names, "module", None, **values)
         # The header is no part of the architecture hash. Clients also drop it from the weights that
         # they receive in a round, so a coordinator cannot use it to make them fail.
-        outputs = self.record_outputs() if with_outputs else None
+        outputs = None if is_snapshot else self.record_outputs()
         write_weights(folder, weights, {OUTPUTS_KEY: outputs} if outputs else None)
 
     def restore(self, weights: dict[str, Tensor], layer_types: list[str]) -> None:

@@ -60,7 +60,7 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
     worst = max_unmasked_epsilon(
         entry for result in results for entry in read_jsonl(result.folder.root / LEDGER_FILE)
     )
-    has_custom_labels = results[0].custom_algorithm and "student" in results[0].hashes
+    has_custom_labels = results[0].trains_in_steps and "student" in results[0].hashes
     is_one_of_several = len(results[0].listed_algorithms) > 1
     subject = f"For {results[0].row_names[0]}, clients" if is_one_of_several else "Clients"
     return (

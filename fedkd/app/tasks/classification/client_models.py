@@ -4,10 +4,15 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from functools import cached_property
+from pathlib import Path
 
 from fedkd._utils.files import read_arrays
+from fedkd.app.scenario.settings import read_scenario_values
 from fedkd.app.tasks.classification.sites import Site, score_client_models
+from fedkd.data.bins import Bins
+from fedkd.data.labels import LabelSpec
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.distillation.personalize import fit_personalized
 from fedkd.errors import Notice, rescope_error_key
@@ -42,10 +47,7 @@ class ClientModels(Mapping[str, TrainedClassifier]):
             raise KeyError(f"{name!r} is not one of the clients {list(self)}.")
         if name not in self._loaded:
             saved = self._saved.get(name)
-            if saved:
-                self._loaded[name] = TrainedClassifier.load(saved, self._folder.cache.root)
-            else:
-                self._loaded[name] = self._personalize(name)
+            self._loaded[name] = self._load(saved) if saved else self._personalize(name)
         return self._loaded[name]
 
     def __contains__(self, name: object) -> bool:
@@ -70,7 +72,7 @@ class ClientModels(Mapping[str, TrainedClassifier]):
         folder = self._folder
         truth = read_arrays(folder.test_labels) if self and folder.test_labels.is_file() else {}
         if not len(truth.get("test", ())):
-            return {} if self._saved else score_client_models(folder)  # out of fold, with `data.cv`
+            return score_client_models(folder)  # out of fold, with `data.cv`
         inputs = folder.public_inputs("test")
         scores = {}
         for name, index in self._indices.items():
@@ -83,6 +85,17 @@ class ClientModels(Mapping[str, TrainedClassifier]):
     @cached_property
     def _student(self) -> TrainedClassifier:
         return TrainedClassifier.load(self._folder.root / "student", self._folder.cache.root)
+
+    def _load(self, saved: Path) -> TrainedClassifier:
+        """Load a model to predict the user's own labels. Its client knew only the class names."""
+        folder = self._folder
+        settings = read_scenario_values(folder.scenario)
+        labels = LabelSpec(
+            settings.get("data", {}).get("label_column", "label"),
+            original=settings.get("labels", {}).get("original", {}),
+        )
+        model = TrainedClassifier.load(saved, folder.cache.root)
+        return replace(model, labels=labels, bins=Bins.load(folder.root / "student"))
 
     def _personalize(self, name: str) -> TrainedClassifier:
         student = self._student

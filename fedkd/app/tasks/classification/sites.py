@@ -313,7 +313,7 @@ def _personalize_all(
 ) -> list[Outcomes]:
     """Personalize each site, given its rows of ``pooled`` and its own model's predictions.
 
-    ``saved`` has the models that a custom algorithm left at clients, which they keep instead.
+    ``saved`` has the models that the algorithm left at clients, which they keep instead.
     """
     student = load_classifier(student_dir, folder.cache.root)
     probs = Site.predict(student, pooled.inputs)
