@@ -81,9 +81,12 @@ def _released_contents(context: AnyContext) -> Sequence[str]:
     plan = context.plan
     steps = plan.schedule(context.manifest.class_names, context.transfer.inputs)
     sums = {step.name: step.release.content for step in steps if isinstance(step.release, Sums)}
-    is_weighted = isinstance(plan, Plan) and plan.has_teachers and plan.instance_weights
+    is_weighted = False
+    if isinstance(plan, Plan) and plan.teacher_requests is not None:
+        has_odds = plan.instance_weights and plan.privacy.any_client_allows("instance_weights")
+        is_weighted = has_odds or plan.teacher_requests.masks_bias
     entries = context.folder.records("ledger")
-    return released_contents(entries, sums, has_instance_weights=is_weighted)
+    return released_contents(entries, sums, has_client_weights=is_weighted)
 
 
 def _warnings_of_other_experiments(result: SeedResult) -> list[Notice]:

@@ -121,7 +121,7 @@ class DocumentQueries(TopicAlgorithm, RepeatedDistillation):
             individual=True,
             required=not index,
             trains=True,
-            consent=("codistillation",) if index else ("predictions",),
+            consent=("codistillation" if index else "predictions", "topic_summary"),
         )
 
     def _output_steps(self, training: Step, rows: range) -> Iterator[Step]:

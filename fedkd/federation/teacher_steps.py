@@ -14,7 +14,7 @@ from fedkd.federation.releases.predictions import Bias, Probabilities
 from fedkd.federation.releases.replies import (
     CodistillationMetrics,
     Evaluation,
-    TrainingMetrics,
+    TrainingReceipt,
     check_scores,
 )
 from fedkd.federation.releases.steps import Outputs, Scalars, TeacherProbabilities
@@ -72,8 +72,8 @@ def teacher_steps(
     yield step(
         TRAIN,
         compute=teacher_functions.train,
-        release=Scalars(TrainingMetrics),
-        reveals=TrainingMetrics.reveals,
+        release=Scalars(TrainingReceipt),
+        reveals=TrainingReceipt.reveals,
         trains=True,
         consent=("predictions",),
     )
@@ -82,7 +82,7 @@ def teacher_steps(
         compute=predict or teacher_functions.predict_queries,
         release=TeacherProbabilities(rows),
         reveals=Probabilities.reveals,
-        consent=("predictions",),
+        consent=("predictions", "bias") if requests.masks_bias else ("predictions",),
     )
     if count := requests.num_bias_inputs:
         processing = f"{requests.bias_estimator} over {count} random inputs"

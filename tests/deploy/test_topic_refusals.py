@@ -181,7 +181,10 @@ def test_student_with_more_topics_than_public_documents_is_rejected(tmp_path: Pa
 
 def test_consent_to_predictions_does_not_release_private_words(topic_deployment: Path) -> None:
     client = topic_deployment / "clients" / "client-0"
-    set_policy(client, "allow = ['predictions']")
+    set_policy(client, "allow = ['predictions', 'word_counts']")
+    with raises(PolicyError, key="allow.topic_summary"):
+        approve(client)
+    set_policy(client, "allow = ['predictions', 'topic_summary']")
     with raises(PolicyError, key="allow.word_counts"):
         approve(client)
     approve(client, submit(topic_deployment, "topics.vocabulary.strategy=public"))

@@ -83,6 +83,7 @@ def test_default_run_sends_more(tmp_path):
 @pytest.mark.parametrize("extra", [[], ["instance_weights"]])
 def test_summary_counts_instance_weights_as_statistics(tmp_path, secure, extra):
     privacy = {"allow": [*ROUNDS, *extra], "secure_aggregation": secure}
+    privacy["override"] = [{"clients": [0], "min_train_samples": 2}]
     folder = run(skewed(tmp_path, data=PUBLIC, privacy=privacy))
     assert len(anchoring_clients(folder)) == 4
     assert read_result(folder).contents == ["probabilities", *["statistics"] * len(extra)]
@@ -144,6 +145,18 @@ def test_no_earlier_list_gains_rounds():
         ({"data.transfer": None}, "exact_statistics"),
         ({"method": "lelp", "teacher.hidden_size": 64}, "embeddings"),
         ({"method.0.weights": "bias"}, "bias"),
+        (
+            {
+                "method.0.weights": "bias",
+                "privacy.secure_aggregation": True,
+                "algorithm": {"name": "one-shot", "rounds": None},
+            },
+            "bias",
+        ),
+        (
+            {"privacy.allow": ["predictions"], "privacy.override": [{"clients": [0], **ONLY}]},
+            ROUNDS[1],
+        ),
         ({"aggregation.instance_weights": "open-set"}, "instance_weights"),
         ({"clients.evaluate_student": True}, "student_evaluation"),
         ({"algorithm.name": "consensus"}, "codistillation"),

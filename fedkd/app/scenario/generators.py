@@ -14,7 +14,7 @@ from fedkd.generators import GENERATORS, GeneratorKind
 from fedkd.models.spec import ModelSpec, TeacherSpec
 
 _ENCODER_KEYS = ("model", "name", "max_length", "image_size", "dtype")
-_INPUT_TYPE_OF_MODEL = {"mlp": "table", "cnn": "image", "backbone": "image"}
+_INPUT_TYPE_OF_MODEL = {"mlp": "table", "sklearn": "table", "cnn": "image", "backbone": "image"}
 
 
 def input_type(data: DataConfig, student: ModelSpec) -> str:

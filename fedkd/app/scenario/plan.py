@@ -180,7 +180,11 @@ def _teacher_requests(draft: Draft[ClassificationTables]) -> TeacherRequests | N
         must_be_independent=bool(protocol.key_for_independent_teachers(tables)),
     )
     if draft.privacy.secure_aggregation:  # Clients apply their own weights, and send nothing else.
-        return replace(requests, predicts_test=tables.data.has_test_set)
+        return replace(
+            requests,
+            predicts_test=tables.data.has_test_set,
+            masks_bias=methods[0].weights == "bias",
+        )
     has_baselines = tables.run.has_baselines and tables.data.has_test_set
     return replace(
         requests,

@@ -10,7 +10,7 @@ from fedkd.app.scenario.experiments import position, renumber_tables
 from fedkd.errors import PolicyError, ScenarioError
 from fedkd.federation.multi_round import count_rounds
 from fedkd.federation.plan import Plan
-from fedkd.federation.privacy.allow_list import UNVALIDATED_ROUNDS
+from fedkd.federation.privacy.allow_list import UNVALIDATED_ROUNDS, VALIDATED_ROUNDS
 from fedkd.methods import needs_bias, parse_methods
 from fedkd.models.base import SCHEDULE_KEYS
 
@@ -198,7 +198,11 @@ def _check_optional_releases(scenario: Scenario) -> None:
     if scenario.server is not None and scenario.server.pretrain_teachers:
         needs["server.pretrain_teachers"] = "pretraining"
     for key, entry in needs.items():
-        if not plan.privacy.any_client_allows(entry):
+        is_allowed = plan.privacy.any_client_allows(entry)
+        if entry == UNVALIDATED_ROUNDS and not plan.skips_validation:
+            # Only the shared list can turn validation off, since all clients follow one schedule.
+            is_allowed = all(map(plan.privacy.any_client_allows, VALIDATED_ROUNDS))
+        if not is_allowed:
             other = (
                 " (or 'anchored_rounds' and 'validation')" if entry == UNVALIDATED_ROUNDS else ""
             )

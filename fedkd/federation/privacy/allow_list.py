@@ -28,6 +28,7 @@ DEFAULT_ENTRIES = (
     "embeddings",
     "test_metrics",
     "word_counts",
+    "topic_summary",
     NOISY_STATISTICS,
 )
 # The entries that belong to no single algorithm.

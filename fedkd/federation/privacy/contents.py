@@ -14,7 +14,7 @@ def released_contents(
     entries: Iterable[Mapping[str, Any]],
     sums: Mapping[str, Content],
     *,
-    has_instance_weights: bool = False,
+    has_client_weights: bool = False,
 ) -> list[Content]:
     """Return the kinds of content that left the clients, apart from names, sizes and receipts.
 
@@ -22,7 +22,7 @@ def released_contents(
         entries: The entries of a ledger.
         sums: The declared content of an algorithm's ``Sums``, by the name of their step. Any other
             sum counts as statistics.
-        has_instance_weights: Whether clients weigh their predictions by statistics of their data.
+        has_client_weights: Whether clients weigh their predictions by statistics of their data.
             Under secure aggregation, these weights are inside the masked array.
 
     Example:
@@ -40,7 +40,7 @@ def released_contents(
             found.add(release.content)
             # An array with its own description is an extra, such as the class frequencies.
             extras = {name for name, spec in release.specs.items() if spec.reveals}
-            is_weighted = has_instance_weights and "masked" in entry["arrays"]
+            is_weighted = has_client_weights and "masked" in entry["arrays"]
             if is_weighted or extras & entry["arrays"].keys():
                 found.add("statistics")
         elif entry["arrays"]:

@@ -162,8 +162,8 @@ def disclaimers(
     elif None in units:
         lines.append(
             "Without a privacy guarantee, a teacher's predictions can reveal its class "
-            "distribution and, if it overfits, allow membership inference. Metrics on local test "
-            "sets are sent without noise."
+            "distribution and, if it overfits, allow membership inference. Any metrics on local "
+            "test sets have no DP either."
         )
     if None in units and privacy is not None and privacy.statistics:
         lines.append("Statistics over a few samples can reveal those samples.")

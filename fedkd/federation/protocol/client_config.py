@@ -65,6 +65,7 @@ class TeacherRequests:
         evaluates: Whether they report their scores on their own test data.
         bias_estimator: Whether the bias vector averages probabilities or argmax predictions.
         weights_by_size: Whether the method weights each teacher by its number of samples.
+        masks_bias: Whether clients weigh their masked predictions by their own bias vectors.
         must_be_independent: Whether a setting only applies to teachers that have learned from their
             own data alone, so that an algorithm must not skip them.
     """
@@ -76,6 +77,7 @@ class TeacherRequests:
     bias_estimator: Literal["mean", "argmax"] = "mean"
     weights_by_size: bool = True
     must_be_independent: bool = False
+    masks_bias: bool = False
 
     @property
     def follow_up_steps(self) -> dict[str, FollowUp]:

@@ -74,6 +74,7 @@ class TrainingMetrics(ScalarReply):
 class TrainingReceipt(TrainingMetrics):
     """Confirms that a model is trained, with nothing but the client's public size."""
 
+    reveals = "confirmation that the teacher is trained, with the number of private samples"
     private_fields = frozenset()
 
 

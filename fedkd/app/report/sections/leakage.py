@@ -93,16 +93,13 @@ def describe_contents(results: Sequence[SeedResult]) -> Iterator[Notice]:
             "and model type."
         )
         yield Notice(text, code="released", contents=list(contents), rows=names)
-    exact = [
-        run
-        for run in map(results[0].experiment, results[0].row_names)
-        if list(run.contents) == ["probabilities"] and not seed_guarantee(run.folder).unit
-    ]
-    if exact:
-        risk = "they can reveal a client’s classes, and who is in its data"
-        if any(run.num_rounds > 1 for run in exact):
-            risk = "in rounds, they can reveal as much as a model update"
-        yield Notice(f"Probabilities are no privacy guarantee: {risk}.", code="probabilities_leak")
+    runs = map(results[0].experiment, groups.get(("probabilities",), ()))
+    if any(seed_guarantee(run.folder).unit is None for run in runs):
+        text = (
+            "Probabilities are no privacy guarantee. They can reveal a client’s classes and, in "
+            "rounds, as much as a model update."
+        )
+        yield Notice(text, code="probabilities_leak")
     if results[0].has_drafted_schema:
         text = "The schema, which all parties see, was drafted from private rows."
         yield Notice(text, code="schema_from_private_rows")
