@@ -254,6 +254,11 @@ class TrainableModel(ModelConfig):
         return False
 
     @property
+    def is_refining(self) -> bool:
+        """Whether :meth:`for_refinement` has changed these settings."""
+        return False
+
+    @property
     def is_deep(self) -> bool:
         """Whether it trains a deep network, which makes training it again for baselines opt-in."""
         return self.is_fine_tuned
@@ -292,6 +297,14 @@ class TrainableModel(ModelConfig):
         settings = self.model_copy(update={"epochs": None, "max_steps": None})
         settings._phase_epochs = epochs
         return settings
+
+    def for_refinement(self) -> Self:
+        """Return settings for a small correction to a trained student, as in anchored rounds.
+
+        Most models need no others. A fine-tuned transformer takes fewer and smaller steps without
+        dropout, because the noise of its usual training is larger than a round's correction.
+        """
+        return self
 
     def changed_keys(self, keys: Iterable[str]) -> list[str]:
         """Return those of ``keys`` whose values differ from the defaults.

@@ -63,6 +63,7 @@ class StudentSetup:
         calibration_set: Labeled data on which the calibration is refined, if any.
         init_from: Directory of a saved classifier to warm-start from, if any.
         is_continued: Whether that is the student of the method's own rounds.
+        only_calibrates: Whether the targets are that student's own predictions, recalibrated.
         cache_dir: Directory for caching expensive features, such as embeddings.
         device: Device to move the student to. By default, the model chooses.
         positive: Index of the positive class, for the decision rules.
@@ -78,6 +79,7 @@ class StudentSetup:
     calibration_set: Samples | None = None
     init_from: Path | None = None
     is_continued: bool = False
+    only_calibrates: bool = False
     cache_dir: Path | None = None
     device: str | torch.device | None = None
     positive: int = 1
@@ -94,14 +96,15 @@ class StudentSetup:
 
     def for_round(self) -> StudentSetup:
         """Return a copy with the short, fixed schedule of anchored rounds, unless one is set."""
-        if self.model.changed_keys(SCHEDULE_KEYS):
-            return self
-        if self.model.is_fine_tuned:
+        model = self.model.for_refinement() if self.init_from else self.model
+        if model.changed_keys(SCHEDULE_KEYS):
+            return replace(self, model=model)
+        if model.is_fine_tuned:
             # One pass suffices, if it makes the model's minimum number of steps. Unlike a fixed
             # number of steps, it also keeps the model's own warmup.
-            return replace(self, model=self.model.with_default_epochs(1))
+            return replace(self, model=model.with_default_epochs(1))
         num_steps = ROUND_STEPS if self.init_from else 2 * ROUND_STEPS
-        return replace(self, model=self.model.with_steps(num_steps))
+        return replace(self, model=model.with_steps(num_steps))
 
     def build(self, layout: OutputLayout = DEFAULT_LAYOUT) -> Classifier:
         """Initialize a student with the output heads in ``layout``, or load a warm start."""

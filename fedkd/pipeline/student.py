@@ -201,10 +201,16 @@ def train_student(
     scores = score_candidates(method, predictions, space, setup)
     tuned = candidates[int(np.argmin(scores)) if scores else 0]
     targets = checked_targets(tuned, predictions, space)
-    student, history = fit_student(tuned, targets, predictions, space, setup)
+    # Calibration reaches such targets by itself, so fine-tuning on them would only add noise.
+    is_trained = setup.only_calibrates and setup.model.is_refining and tuned.calibration != "none"
+    if is_trained:
+        student = setup.build()
+        history = History(val_loss=(), best_epoch=0, num_train=0, num_val=0)
+    else:
+        student, history = fit_student(tuned, targets, predictions, space, setup)
     if len(candidates) > 1:
         student = _match_confidence(student, targets, predictions, setup)
-    if history.best_epoch or history.head_fitted:
+    if is_trained or history.best_epoch or history.head_fitted:
         notes = _missed_classes(student, targets, predictions, space, setup)
         history = replace(history, warnings=(*history.warnings, *notes))
     trained = TrainedStudent(

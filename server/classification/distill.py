@@ -71,6 +71,7 @@ class StudentTrainer:
         test: Texts of the public test set.
         init_from: Directory of a saved classifier to warm-start from, if any.
         is_continued: Whether that is the student of the method's own rounds.
+        only_calibrates: Whether the targets are that student's own predictions, recalibrated.
         calibration_set: Labeled data on which the calibration is refined, if any.
         previous_round: Directory of the previous round, whose students are trained further.
         fit_inputs: Samples to fit the featurizer on, if ``transfer`` is only this round's subset.
@@ -90,6 +91,7 @@ class StudentTrainer:
     test: Sequence[str]
     init_from: Path | None = None
     is_continued: bool = False
+    only_calibrates: bool = False
     calibration_set: Samples | None = None
     previous_round: RunDirectory | None = None
     fit_inputs: Sequence[Any] | None = None
@@ -123,6 +125,7 @@ class StudentTrainer:
             calibration_set=self.calibration_set,
             init_from=self.init_from,
             is_continued=self.is_continued,
+            only_calibrates=self.only_calibrates,
             cache_dir=self.folder.cache.root,
             positive=self.positive,
             features=self._inputs,

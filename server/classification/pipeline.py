@@ -153,7 +153,9 @@ class RoundAggregate:
             targets = shrink_small_teachers(self._views, self._replies, queries, settings)
         else:
             targets = {key: view.with_soft_labels(soft_labels) for key, view in self._views.items()}
+        trainer = self._trainer
         if rounds is not None and rounds.history:
+            trainer = replace(trainer, only_calibrates=rounds.only_calibrates)
             kept = rounds.history[rounds.best].student.folder
         inherited = None
         if parent is not None and (kept is None or settings.skips_validation):
@@ -173,7 +175,7 @@ class RoundAggregate:
 
         start = kept or inherited or start_from_prototypes(setup, queries)
         positive = self._positive()
-        students = self._trainer.train(methods, targets, spaces, positive=positive, start=start)
+        students = trainer.train(methods, targets, spaces, positive=positive, start=start)
         if rounds is not None:
             write_array(collector.folder.soft_labels, rounds.soft_labels)
 

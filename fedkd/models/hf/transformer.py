@@ -12,7 +12,7 @@ from types import SimpleNamespace
 from typing import Any, Literal, Self
 
 import torch
-from pydantic import Field, model_validator
+from pydantic import Field, PrivateAttr, model_validator
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
@@ -63,6 +63,10 @@ HEAD_LEARNING_RATE = 5e-4  # of the new output layer on pretrained weights
 MAX_LEARNING_RATE = 5e-4
 WARMUP_RATIO = 0.1
 FINE_TUNING_EPOCHS = 4
+# Adam's steps do not shrink with the gradient, so at the full rate a trained student ends a round
+# further from its targets than it began. See benchmarks/reports/fine_tuning.md.
+REFINING_LR_SCALE = 0.3
+MIN_REFINING_STEPS = 30
 
 
 class Transformer(TrainableModel):
@@ -83,7 +87,8 @@ class Transformer(TrainableModel):
     learning_rate: LearningRate | None = Field(  # type: ignore[assignment]
         None,
         description="Learning rate of the body or LoRA. The default is 5e-4, or for full "
-        "fine-tuning 5e-5 × 768 / the checkpoint's hidden size, if that is lower.",
+        "fine-tuning 5e-5 × 768 / the checkpoint's hidden size, if that is lower. Anchored rounds "
+        "continue from a fine-tuned student at 0.3 times this rate.",
     )
     min_steps: int | None = Field(
         None,
@@ -123,6 +128,7 @@ class Transformer(TrainableModel):
     eval_batch_size: PositiveInt | None = Field(
         None, description="Batch size of inference. Defaults to the training microbatch."
     )
+    _is_refining: bool = PrivateAttr(False)
 
     @model_validator(mode="before")
     @classmethod
@@ -153,6 +159,11 @@ class Transformer(TrainableModel):
         return self.name is not None
 
     @property
+    def is_refining(self) -> bool:
+        """Whether these settings come from :meth:`for_refinement`."""
+        return self._is_refining
+
+    @property
     def peak_learning_rate(self) -> float:
         """The value of ``learning_rate``, or by default one that suits the checkpoint's width."""
         if self.learning_rate is not None:
@@ -175,7 +186,23 @@ class Transformer(TrainableModel):
         """The value of ``min_steps``. By default, only fine-tuning has a minimum."""
         if self.min_steps is not None:
             return self.min_steps
+        if self.is_refining:
+            return min(super().required_steps, MIN_REFINING_STEPS)
         return super().required_steps if self.is_fine_tuned else 0
+
+    def for_refinement(self) -> Self:
+        """Return settings with a lower learning rate and no dropout, if ``name`` is set.
+
+        Example:
+            >>> Transformer(name="any", learning_rate=1.0).for_refinement().peak_learning_rate
+            0.3
+        """
+        if self.is_refining or not self.is_fine_tuned:
+            return self
+        rate = REFINING_LR_SCALE * self.peak_learning_rate
+        settings = self.model_copy(update={"learning_rate": rate})
+        settings._is_refining = True
+        return settings
 
     def with_epochs(self, epochs: int) -> Self:
         """Return settings for a phase of at most ``epochs`` epochs, whatever ``min_steps`` is."""

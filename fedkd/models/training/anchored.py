@@ -18,7 +18,7 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn import functional
 
 from fedkd._utils.arrays import Float64Array, Int64Array, softmax
@@ -35,27 +35,16 @@ from fedkd.models.inputs import ModelInputs, Subset, take_rows
 from fedkd.models.runtime import module_device, use_hardware
 from fedkd.models.shallow import ShallowModel
 from fedkd.models.training.linear import fit_linear
-from fedkd.models.training.minibatches import MinibatchLoop, training_step
+from fedkd.models.training.minibatches import MinibatchLoop, train_without_noise, training_step
 from fedkd.models.training.trainer import LossFunction, predict_logits
 
 PRIVATE_WEIGHT = 3.0
 PRIVATE_BATCH_FRACTION = 0.25
+REFINING_PRIVATE_FRACTION = 0.5  # Smaller steps need fewer queries to hold the teacher in place.
 NUM_STEPS = 120
 MIN_FINE_TUNING_STEPS = 30
 WARMUP_STEPS = 5  # The first steps of Adam move every weight, and the server sums all such errors.
 DAMPING = 1e-3  # added to the curvature of a Newton step, which vanishes for a confident student
-
-
-def _train_without_noise(module: nn.Module) -> None:
-    """Turn off dropout and batch statistics, which the anchor's probabilities do not have.
-
-    They would move every teacher away from the student in the same way, and the server sums that.
-    """
-    for child in module.modules():
-        # Neither cuDNN's backward pass nor gradient checkpointing runs in evaluation mode.
-        is_checkpointed = bool(getattr(child, "gradient_checkpointing", False))
-        uses_cudnn = isinstance(child, nn.RNNBase) and module_device(child).type == "cuda"
-        child.training = uses_cudnn or is_checkpointed
 
 
 @dataclass(frozen=True)
@@ -87,7 +76,14 @@ class AnchoredTask:
             Probabilities at ``ANCHOR_TEMPERATURE``, shape (num_queries, num_classes).
         """
         inputs = self._featurize(student)
-        anchor = predict_logits(student, self._queries(inputs))
+        settings = settings.for_refinement()
+        if settings.is_refining:  # Its few steps read only some queries, so the rest are skipped.
+            drawn = np.unique(self._batches(inputs, settings))
+            drawn = drawn[drawn < len(self.queries)]
+            anchor = np.zeros((len(self.queries), student.num_classes))
+            anchor[drawn] = predict_logits(student, Subset(inputs, drawn))
+        else:
+            anchor = predict_logits(student, self._queries(inputs))
         self._fit(student, inputs, settings, anchor, offsets=None)
         return softmax(predict_logits(student, self._queries(inputs)), ANCHOR_TEMPERATURE)
 
@@ -242,19 +238,36 @@ class AnchoredTask:
         loss: Callable[[float], LossFunction],
     ) -> None:
         """Take steps on batches that always mix queries and private samples in one proportion."""
-        num_private = math.ceil(PRIVATE_BATCH_FRACTION * settings.batch_size)
-        num_queries = max(1, settings.batch_size - num_private)
-        mixed = loss(num_private / (num_private + num_queries))
+        batches = self._batches(inputs, settings)
+        mixed = loss(float(np.mean(batches[0] >= len(self.queries))))
         optimizer = MinibatchLoop(model, inputs, mixed, settings, np.arange(len(inputs))).optimizer
-        rng = make_rng(self.seed, "", 0, "batches")
-        _train_without_noise(model.module)
+        # Dropout would move every teacher away from the student alike, and the server sums that.
+        train_without_noise(model.module)
+        for step, batch in enumerate(track(batches, "anchored teacher")):
+            warmup = min(1, (step + 1) / WARMUP_STEPS)
+            optimizer.scale_lr(warmup * (1 + math.cos(math.pi * step / len(batches))) / 2)
+            training_step(model, inputs, mixed, batch, optimizer, step_config=settings.step_config)
+
+    def _batches(self, inputs: ModelInputs, settings: TrainableModel) -> list[Int64Array]:
+        """Return each step's indices into ``inputs``: some queries, then some private samples."""
+        fraction = REFINING_PRIVATE_FRACTION if settings.is_refining else PRIVATE_BATCH_FRACTION
+        num_private = math.ceil(fraction * settings.batch_size)
+        sizes = max(1, settings.batch_size - num_private), num_private
         num_steps = settings.max_steps or NUM_STEPS
         if settings.is_fine_tuned and not settings.max_steps:  # one pass over the private samples
             num_steps = max(MIN_FINE_TUNING_STEPS, math.ceil(len(self.labels) / num_private))
-        for step in track(range(num_steps), "anchored teacher"):
-            warmup = min(1, (step + 1) / WARMUP_STEPS)
-            optimizer.scale_lr(warmup * (1 + math.cos(math.pi * step / num_steps)) / 2)
-            queries = rng.integers(len(self.queries), size=num_queries)
-            private = rng.integers(len(self.queries), len(inputs), size=num_private)
-            batch = np.concatenate([queries, private])
-            training_step(model, inputs, mixed, batch, optimizer, step_config=settings.step_config)
+        rng = make_rng(self.seed, "", 0, "batches")
+        parts = list(zip(np.split(np.arange(len(inputs)), [len(self.queries)]), sizes, strict=True))
+        lengths = inputs.lengths
+        if lengths is None or not settings.is_fine_tuned:
+            return [
+                np.concatenate([rows[rng.integers(len(rows), size=size)] for rows, size in parts])
+                for _ in range(num_steps)
+            ]
+        # In a single pass, sampling with replacement would miss a third of the texts. Texts of
+        # similar length share a batch, or nearly half of its tokens would be padding.
+        columns = []
+        for rows, size in parts:
+            drawn = np.resize(rng.permutation(rows), num_steps * size)
+            columns.append(drawn[np.argsort(lengths[drawn], kind="stable")].reshape(-1, size))
+        return list(rng.permutation(np.hstack(columns)))

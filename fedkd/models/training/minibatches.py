@@ -9,7 +9,7 @@ from itertools import islice
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.progress import Progress
@@ -26,7 +26,7 @@ from fedkd.models.inputs import (
     prefetch,
     training_batches,
 )
-from fedkd.models.runtime import autocast, classifier_option, unwrap
+from fedkd.models.runtime import autocast, classifier_option, module_device, unwrap
 from fedkd.models.training.checkpoints import Checkpoint, copy_weights
 from fedkd.models.training.optimizer import Optimizer
 
@@ -111,6 +111,8 @@ class MinibatchLoop:
                 if len(losses) > last_allowed_epoch:  # early stopping
                     break
                 module.train()
+                if settings.is_refining:
+                    train_without_noise(module)
                 torch.clear_autocast_cache()  # Older PyTorch caches no-grad casts of the weights.
                 status = f"epoch {step // self.epoch_steps + 1}, validation loss {losses[-1]:.4f}"
                 batches = training_batches(self.indices, lengths, settings.batch_size, rng)
@@ -121,7 +123,10 @@ class MinibatchLoop:
                     bar.advance(postfix="" if settings.max_steps else status)
                 if not settings.max_steps or step == self.steps:
                     losses.append(evaluate())
-                    if losses[-1] < losses[best] or settings.max_steps:
+                    # A few validation samples cannot show a small gain. Returning to the initial
+                    # weights would waste the round, which the clients can judge better.
+                    must_move = settings.is_refining and not best and math.isfinite(losses[-1])
+                    if losses[-1] < losses[best] or settings.max_steps or must_move:
                         best = len(losses) - 1
                         weights = copy_weights(module)
                     elif not math.isfinite(losses[-1]):
@@ -152,6 +157,15 @@ class MinibatchLoop:
         )
         if settings.cosine_decay or settings.max_steps:
             self.optimizer.cosine_anneal(index + 1, self.steps)
+
+
+def train_without_noise(module: nn.Module) -> None:
+    """Prepare to train without dropout and batch statistics, which predictions do not have."""
+    for child in module.modules():
+        # Neither cuDNN's backward pass nor gradient checkpointing runs in evaluation mode.
+        is_checkpointed = bool(getattr(child, "gradient_checkpointing", False))
+        uses_cudnn = isinstance(child, nn.RNNBase) and module_device(child).type == "cuda"
+        child.training = uses_cudnn or is_checkpointed
 
 
 def last_gain(losses: Sequence[float]) -> int:
