@@ -49,6 +49,7 @@ FROZEN = {"teacher": MINILM, "student": MINILM}
 ONLY_PROBABILITIES = {"privacy": {"allow": ["predictions", "unvalidated_rounds"]}}
 CASES: dict[str, tuple[str, dict[str, Any]]] = {
     "pooled": ("Pooled fine-tuning", {}),
+    "pooled-fixed": ("Pooled, without early stopping", {}),
     "alone": ("Mean site alone", {}),
     "one-shot": ("One-shot", {"algorithm": [{"name": "one-shot"}]}),
     "rounds": ("Rounds (default)", {}),
@@ -99,11 +100,14 @@ def score(model: Classifier, test: pd.DataFrame, run: RunDirectory) -> Record:
     }
 
 
-def train_on_labels(run: RunDirectory, seed: int, *, pooled: bool) -> list[Classifier]:
+def train_on_labels(run: RunDirectory, seed: int, case: str) -> list[Classifier]:
     """Fine-tune one model on all private texts, or one on those of each site."""
     private = read_private_data(run, NUM_CLIENTS)
-    owners = np.zeros(len(private)) if pooled else np.array(private.domain)
-    recipe = OwnModel(Transformer(name=MINILM["name"]), len(run.read_manifest().class_names), seed)
+    owners = np.array(private.domain) if case == "alone" else np.zeros(len(private))
+    model = Transformer(name=MINILM["name"])
+    if case == "pooled-fixed":  # Early stopping has only 30 texts, and can keep a poor epoch.
+        model = model.without_validation(len(private))
+    recipe = OwnModel(model, len(run.read_manifest().class_names), seed)
     return [recipe.fit(private.select(np.flatnonzero(owners == i))) for i in np.unique(owners)]
 
 
@@ -117,8 +121,8 @@ def measure(dataset: str, seed: int, case: str) -> Record:
         _, sizes = np.unique(read_private_data(run, NUM_CLIENTS).domain, return_counts=True)
         record: Record = {"sizes": sizes.tolist()}
         start = process_time()
-        if case in ("pooled", "alone"):
-            models = train_on_labels(run, seed, pooled=case == "pooled")
+        if case in ("pooled", "pooled-fixed", "alone"):
+            models = train_on_labels(run, seed, case)
         else:
             run_scenario(scenario)
             models = [load_classifier(run.student("knot"))]
