@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from pathlib import Path
 
 from fedkd._utils.files import atomic_open, read_json_or_none, write_json
@@ -70,14 +71,19 @@ def input_hash(client: Client, slot: Input) -> str:
     return str(received["sha256"])
 
 
-def load_input(client: Client, slot: Input) -> Values | ReceivedStudent:
-    """Return a received input as a step gets it. Arrays are read-only."""
+def load_input(
+    client: Client, slot: Input, scope: ExitStack | None = None
+) -> Values | ReceivedStudent:
+    """Return a received input as a step gets it. Arrays are read-only.
+
+    A student that the step uses stays on its device until ``scope`` closes.
+    """
     folder = _download(client, slot).folder
     if slot.shapes is not None:
         return slot.decode((folder / _ARRAYS_FILE).read_bytes())
     sha256 = input_hash(client, slot)
     return ReceivedStudent(
-        _student_settings(client), sha256, folder / STUDENT_DIR, client.cache_dir
+        _student_settings(client), sha256, folder / STUDENT_DIR, client.cache_dir, scope
     )
 
 

@@ -199,7 +199,8 @@ class LocalSite:
             message = "This client must first take the step $value."
             raise ReleaseError(message, key="step", value=step.after, code="out_of_order")
         if step.check:
-            step.check(**self._load_inputs())
+            with self._scope:
+                step.check(**self._load_inputs())
 
     def outputs(self) -> Arrays:
         """Like :meth:`values` for a step that ``has_outputs``, but return its arrays by name."""
@@ -228,8 +229,9 @@ class LocalSite:
         def compute() -> None:
             values = self._compute()
             if "model" in vars(self):  # The step has used it, perhaps in its own training loop.
-                check_divergence(self.model.classifier.module)
-                self.model.save(self._folder / MODEL_DIR)
+                with self._scope:  # If the step has only read its labels, it is loaded here.
+                    check_divergence(self.model.classifier.module)
+                    self.model.save(self._folder / MODEL_DIR)
             write_array(file, values)
 
         if not file.is_file():
@@ -253,7 +255,8 @@ class LocalSite:
         weigh = self._weigh(inputs)
         empty = inputs[:0]  # Slicing a table takes longer than all else that a record needs.
         failure = None
-        with flush_denormals():  # The server's inputs could make them slow for one record.
+        # The server's inputs could cause denormals, and so make one record slow.
+        with flush_denormals(), self._scope:
             for row, label in enumerate(data.labels.tolist()):
                 try:
                     own = empty if self.step.num_query_weights else inputs[row : row + 1]
@@ -282,7 +285,8 @@ class LocalSite:
         return self._query_weights.of(features)
 
     def _load_inputs(self) -> dict[str, object]:
-        return {name: load_input(self.client, slot) for name, slot in self.step.inputs.items()}
+        slots = self.step.inputs.items()
+        return {name: load_input(self.client, slot, self._scope) for name, slot in slots}
 
     def _bind_inputs(self) -> Callable[[object], Any]:
         assert self.step.compute is not None, "the schedule requires it"

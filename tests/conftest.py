@@ -22,6 +22,7 @@ from fedkd._utils.arrays import Float64Array
 from fedkd._utils.garbage_collection import tune_gc
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.generators.base import DEFAULT_PERTURBATION
+from tests.gpu import isolation
 from tests.subprocess_site import seeded_secrets
 
 if TYPE_CHECKING:
@@ -78,6 +79,7 @@ LONGEST_FILES = (
     "tests/models/test_onnx_export.py",
     "tests/sweep/test_run.py",
     "tests/training/test_hardware.py",
+    "tests/gpu/",
     "tests/system/",
     "tests/deploy/",
     "tests/topics/",
@@ -124,6 +126,15 @@ def pytest_runtest_call(item):
     seed_global_generators()
     with seeded_secrets.seeded(item.name):
         return (yield)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call(pyfuncitem):
+    """Replace the call of a test that is marked ``gpu`` with its outcome in a child process."""
+    if not isolation.is_delegated(pyfuncitem):
+        return None
+    isolation.report_outcome(pyfuncitem)
+    return True
 
 
 @pytest.fixture(scope="session")

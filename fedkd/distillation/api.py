@@ -66,6 +66,7 @@ from fedkd.models import TrainableModel
 from fedkd.models.coverage import TextUse, check_coverage, save_reference
 from fedkd.models.determinism import fork_rng
 from fedkd.models.modules.adapter import ModuleClassifier
+from fedkd.models.runtime import choose_device
 from fedkd.models.serialization import save_calibration
 from fedkd.models.standalone import make_standalone
 from fedkd.models.subclass_head import LAYOUT_FILE
@@ -210,6 +211,7 @@ def distill(
         batch_size: Number of samples per optimizer step.
         seed: Seed of shuffling, dropout and a built-in student's initial weights.
         device: Device to train a module or ``transformer`` on. Other students train on the CPU.
+            Your module then returns to the device that it came from.
         progress: Whether to show progress bars for slow steps.
         options: Keys of the method's ``[[method]]`` table, such as ``temperature`` and ``weights``,
             and of the ``[aggregation]`` table, such as ``prior_strength`` and ``robust``.
@@ -300,10 +302,8 @@ def distill(
         )
         queries = Queries(_generator_inputs(generator, transfer, samples), generator)
         roles = StudentSamples.of(len(inputs) - num_generated, num_generated)
-        setup = StudentSetup(
-            config, len(classes), samples, student_seed(seed), roles, device=device
-        )
-        with rescope_error_key("model", "student"):
+        setup = StudentSetup(config, len(classes), samples, student_seed(seed), roles)
+        with rescope_error_key("model", "student"), choose_device(device):
             trained, notices = _train(
                 Replies(ensemble), queries, settings, setup, respond=follow_up
             )
@@ -319,7 +319,8 @@ def distill(
         method=trained.method,
         calibration=trained.calibration,
     )
-    _warn([*notices, *trained.warnings, *_check_trained(trained, result, samples)])
+    with choose_device(device):
+        _warn([*notices, *trained.warnings, *_check_trained(trained, result, samples)])
     return result
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
@@ -55,12 +56,17 @@ class ReceivedStudent:
     sha256: str
     _folder: Path
     _cache_dir: Path
+    _scope: ExitStack | None = None
 
     def load(self) -> Classifier:
-        """Return a new copy, which the step may train."""
+        """Return a new copy, which the step may train. It is on its device until the step ends."""
         from fedkd.models.classifier import load_classifier  # noqa: PLC0415  # imports PyTorch
+        from fedkd.models.runtime import keep_on_device  # noqa: PLC0415
 
-        return load_classifier(self._folder, self._cache_dir)
+        classifier = load_classifier(self._folder, self._cache_dir)
+        if self._scope is not None:
+            self._scope.enter_context(keep_on_device(classifier))
+        return classifier
 
     def logits(self, inputs: Inputs) -> Float64Array:
         """Return the logits of any ``inputs``, shape (num_samples, num_classes)."""

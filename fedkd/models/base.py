@@ -55,7 +55,11 @@ MIN_OPEN_SET_EPOCHS = 8
 
 
 class Classifier(Protocol):
-    """A classifier, consisting of a featurizer and a PyTorch module."""
+    """A classifier, consisting of a featurizer and a PyTorch module.
+
+    To use a GPU, build the module on the CPU and set the class attribute ``uses_device = True``.
+    It is then on ``run.device`` while it computes, and :meth:`logits` must move its batch there.
+    """
 
     @property
     def num_classes(self) -> int:

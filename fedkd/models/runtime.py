@@ -12,19 +12,21 @@ import os
 import re
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextvars import ContextVar
 from typing import Any
 
 import torch
 
 from fedkd._utils.cache.stages import USED_DEVICES
 from fedkd._utils.heartbeat import ACTIVITY
-from fedkd._utils.runtime import (
-    current_runtime,
-)
+from fedkd._utils.runtime import current_runtime, default_device
 from fedkd.errors import FedkdError, ModelError
 from fedkd.models.base import Classifier
+from fedkd.models.device import module_device, on_device
 
 MIN_PARALLEL_PARAMETERS = 1_000_000  # smaller models gain too little to pay for synchronization
+
+_chosen_device: ContextVar[torch.device | None] = ContextVar("chosen_device", default=None)
 
 
 def num_threads() -> int:
@@ -45,10 +47,56 @@ def describe_device(device: torch.device) -> str:
 
 
 @contextmanager
-def use_hardware(module: torch.nn.Module, memory_key: str) -> Iterator[None]:
+def choose_device(device: str | torch.device | None) -> Iterator[None]:
+    """Make all classifiers in the block compute on ``device``. None leaves the choice to them."""
+    token = _chosen_device.set(None if device is None else torch.device(device))
+    try:
+        yield
+    finally:
+        _chosen_device.reset(token)
+
+
+def compute_device(classifier: Classifier) -> torch.device:
+    """Return ``run.device`` if a classifier sets ``uses_device``, or else where its module is."""
+    chosen = _chosen_device.get()
+    if chosen is not None:
+        return chosen
+    if classifier_option(classifier, "uses_device"):
+        return default_device()
+    return module_device(classifier.module)
+
+
+@contextmanager
+def keep_on_device(classifier: Classifier) -> Iterator[None]:
+    """Keep a classifier on its device for several computations, which would each move it."""
+    with ExitStack() as stack:
+        with explain_out_of_memory("model"):
+            stack.enter_context(on_device(classifier.module, compute_device(classifier)))
+        yield
+
+
+@contextmanager
+def computing(classifier: Classifier, memory_key: str) -> Iterator[torch.device]:
+    """Like :func:`use_hardware`, for a classifier on the device that it computes on."""
+    with use_hardware(classifier.module, memory_key, compute_device(classifier)) as device:
+        yield device
+
+
+@contextmanager
+def use_hardware(
+    module: torch.nn.Module, memory_key: str, device: torch.device | None = None
+) -> Iterator[torch.device]:
     """Run a module with the active settings, blaming ``memory_key`` if memory runs out.
 
     A large module gets ``run.threads`` threads, even inside ``single_thread``.
+
+    Args:
+        module: The module.
+        memory_key: The setting that lowers the memory of the computation.
+        device: The device to move it to until the block ends. By default, it stays where it is.
+
+    Yields:
+        The device that the module is on.
     """
     layers = (layer for layer in module.modules() if "Embedding" not in type(layer).__name__)
     weights = [p for layer in layers for p in layer.parameters(recurse=False)]
@@ -60,8 +108,11 @@ def use_hardware(module: torch.nn.Module, memory_key: str) -> Iterator[None]:
             os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
             undo.callback(torch.set_deterministic_debug_mode, torch.get_deterministic_debug_mode())
             torch.set_deterministic_debug_mode("error")
-        yield
-    USED_DEVICES.get(set()).update(map(describe_device, {p.device for p in module.parameters()}))
+        with explain_out_of_memory("model"):  # No batch size helps if the weights do not fit.
+            device = undo.enter_context(on_device(module, device or module_device(module)))
+        yield device
+        used = {weight.device for weight in module.parameters()}
+    USED_DEVICES.get(set()).update(map(describe_device, used))
 
 
 @contextmanager
@@ -108,9 +159,3 @@ def unwrap(classifier: Classifier) -> Classifier:
 def classifier_option(classifier: Classifier, name: str) -> Any:
     """Return an attribute that the ``Classifier`` protocol does not require, or None."""
     return getattr(unwrap(classifier), name, None)
-
-
-def module_device(module: torch.nn.Module) -> torch.device:
-    """Return the device of a module's parameters, or the CPU if it has none."""
-    first = next(module.parameters(), None)
-    return torch.device("cpu") if first is None else first.device

@@ -27,12 +27,13 @@ from fedkd.models.base import Classifier, TrainableModel
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
 from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import fork_rng
+from fedkd.models.device import module_device
 from fedkd.models.head import capture_inputs, output_layer, pool_features
 from fedkd.models.inputs import ModelInputs, eval_batches, prefetch, take_rows, training_batches
 from fedkd.models.modules.model import FactoryClassifier, LinearHeadClassifier, ModuleModel
 from fedkd.models.modules.snapshots import load_snapshot
 from fedkd.models.prediction_head import Head, swap_head
-from fedkd.models.runtime import autocast_to, classifier_option, module_device, use_hardware
+from fedkd.models.runtime import autocast_to, classifier_option, keep_on_device, use_hardware
 from fedkd.models.serialization import README_FILE
 from fedkd.models.training import embeddings, trainer
 from fedkd.models.training.divergence import check_divergence
@@ -60,7 +61,8 @@ class ClientModel:
         seed: Seed for new weights, batches and dropout. Each training call draws other ones.
         queries: The transfer set, which then determines the preprocessing, or no samples.
         cache_dir: Directory for the features of frozen encoders.
-        scope: Stays open until the step ends, to apply the run's hardware settings to your loop.
+        scope: Stays open until the step ends. Until then, the model is on ``run.device``, and the
+            run's other hardware settings apply to your loop.
         simulation_id: Identifies a simulated run, whose steps pass on your own module more cheaply.
 
     Example:
@@ -90,15 +92,10 @@ class ClientModel:
     @cached_property
     def classifier(self) -> Classifier:
         """The featurizer and the PyTorch ``module``."""
-        if self.folder.is_dir():
-            return self._load()
-        return self.settings.build(
-            len(self.class_names),
-            seed=self.seed,
-            public_inputs=self.queries or self._inputs,
-            fit_inputs=self._inputs,
-            cache_dir=self.cache_dir,
-        )
+        classifier = self._load() if self.folder.is_dir() else self._build()
+        if self.scope is not None:
+            self.scope.enter_context(keep_on_device(classifier))
+        return classifier
 
     @property
     def labels(self) -> Int64Array:
@@ -323,6 +320,15 @@ class ClientModel:
         """Whether this is a later step of a simulation, with the user's own module."""
         is_own = isinstance(self.settings, ModuleModel)
         return is_own and self.simulation_id is not None and self.folder.is_dir()
+
+    def _build(self) -> Classifier:
+        return self.settings.build(
+            len(self.class_names),
+            seed=self.seed,
+            public_inputs=self.queries or self._inputs,
+            fit_inputs=self._inputs,
+            cache_dir=self.cache_dir,
+        )
 
     def _load(self) -> Classifier:
         if self._uses_snapshots:

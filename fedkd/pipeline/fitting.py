@@ -28,6 +28,7 @@ from fedkd.models.base import SCHEDULE_KEYS
 from fedkd.models.determinism import fork_rng, single_thread
 from fedkd.models.inputs import ModelInputs, Subset
 from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
+from fedkd.models.runtime import compute_device
 from fedkd.models.shallow import ShallowModel
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training.calibration import (
@@ -65,7 +66,6 @@ class StudentSetup:
         is_continued: Whether that is the student of the method's own rounds.
         only_calibrates: Whether the targets are that student's own predictions, recalibrated.
         cache_dir: Directory for caching expensive features, such as embeddings.
-        device: Device to move the student to. By default, the model chooses.
         positive: Index of the positive class, for the decision rules.
         features: Datasets that are already featurized, by name. Training adds to it.
     """
@@ -81,7 +81,6 @@ class StudentSetup:
     is_continued: bool = False
     only_calibrates: bool = False
     cache_dir: Path | None = None
-    device: str | torch.device | None = None
     positive: int = 1
     features: dict[str, ModelInputs] = field(default_factory=dict, repr=False)
 
@@ -166,9 +165,7 @@ def fit_student(
     """
     title = f"{stage} {method.key}"
     student = setup.build(targets.layout)
-    if setup.device is not None:
-        student.module.to(setup.device)
-    device = next(student.module.parameters()).device
+    device = compute_device(student)
     targets = targets.to(device)
     result = student
     if targets.layout != DEFAULT_LAYOUT:

@@ -108,3 +108,23 @@ def test_request_gets_the_resources_of_the_model_that_it_runs(tmp_path):
         metadata = SimpleNamespace(message_type=message_type)
         message = SimpleNamespace(metadata=metadata, content=request_content(fields))
         assert client_task_options(scenario, folder, ["a"], 0, message)["role"] == role
+
+
+@pytest.mark.parametrize(
+    ("teacher", "student", "expected"),
+    [
+        ("bow", "bow", [0, 0, 0]),
+        ("bow", "transformer", [1, 1, 1]),
+        ("transformer", "bow", [0, 0.5, 0.5]),
+        ("transformer", "transformer", [1, 0.5, 0.5]),
+    ],
+)
+def test_every_step_that_runs_a_deep_model_reserves_a_gpu(teacher, student, expected, tmp_path):
+    folder = prepare_run(small(tmp_path), 0)  # Only its schedule is read.
+    scenario = small(tmp_path, public=True, teacher={"model": teacher}, student={"model": student})
+    run = ExecutionConfig(resources=TABLES)
+    for step, share in zip((VALIDATION, TEACHING, "local_evaluation"), expected, strict=True):
+        content = request_content(StepRequest(step, 1).fields)
+        message = SimpleNamespace(metadata=SimpleNamespace(message_type=STEP), content=content)
+        task = client_task_options(scenario, folder, ["a"], 0, message)
+        assert ray_request(run, task["role"], task["model"], has_gpus=True)["GPU"].amount == share

@@ -15,7 +15,7 @@ from fedkd.losses import (
 )
 from fedkd.losses.subclass.assignment import SubclassConfig, subclass_conditionals
 from tests.errors import raises
-from tests.second_device import SECOND, SecondDevice
+from tests.gpu.device import CUDA
 
 X = torch.randn(4, 2, 3, generator=torch.Generator().manual_seed(0))
 P, COST = X.softmax(dim=2), cost_matrix([0, 1, 3], power=2)
@@ -71,16 +71,22 @@ def test_error_names_the_invalid_argument(function, key, values):
 
 
 @pytest.mark.parametrize(("function", "options"), CALLS)
-def test_loss_is_independent_of_device_and_autocast(function, options):
+def test_loss_is_independent_of_autocast(function, options):
     arguments = VALID[function] | options
     expected = function(**arguments)
     with torch.autocast("cpu"):
         assert function(**arguments) == expected
-    with SecondDevice():
-        moved = {key: arguments[key].to(SECOND) for key in arguments.keys() & {"logits", "mean"}}
-        loss = function(**arguments | moved)
-        assert loss.device == SECOND
-        assert float(loss) == pytest.approx(float(expected), abs=1e-4)
+
+
+@pytest.mark.gpu
+@pytest.mark.parametrize(("function", "options"), CALLS)
+def test_loss_is_independent_of_device(function, options):
+    arguments = VALID[function] | options
+    expected = function(**arguments)
+    moved = {key: arguments[key].to(CUDA) for key in arguments.keys() & {"logits", "mean"}}
+    loss = function(**arguments | moved)
+    assert loss.device == CUDA
+    assert float(loss) == pytest.approx(float(expected), abs=1e-4)
 
 
 @pytest.mark.parametrize(("function", "options"), CALLS)

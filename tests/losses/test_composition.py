@@ -21,7 +21,7 @@ from fedkd.losses import (
 )
 from fedkd.models.modules.adapter import ModuleClassifier
 from tests.errors import raises
-from tests.second_device import SECOND, SecondDevice
+from tests.gpu.device import CUDA
 
 LOGITS, OTHER = torch.randn(2, 5, 4, generator=torch.Generator().manual_seed(0))
 PROBS = OTHER.softmax(dim=1)
@@ -80,7 +80,7 @@ class NoHostAccess(TorchDispatchMode):
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
         assert func is not torch.ops.aten._local_scalar_dense.default
         result = func(*args, **(kwargs or {}))
-        assert not (func is torch.ops.aten._to_copy.default and args[0].is_meta and result.is_cpu)
+        assert not (func is torch.ops.aten._to_copy.default and args[0].is_cuda and result.is_cpu)
         return result
 
 
@@ -122,13 +122,13 @@ def test_loss_accepts_meta_tensors(name):
 
 
 @pytest.mark.parametrize("name", TRACEABLE)
+@pytest.mark.gpu
 def test_unchecked_loss_stays_on_the_device_and_reads_no_value(name):
     with NoHostAccess():
         expected = TRACEABLE[name](LOGITS, PROBS)
-    with SecondDevice():
-        with NoHostAccess():
-            actual = TRACEABLE[name](LOGITS.to(SECOND), PROBS.to(SECOND))
-        assert float(actual) == pytest.approx(float(expected))
+    with NoHostAccess():
+        actual = TRACEABLE[name](LOGITS.to(CUDA), PROBS.to(CUDA))
+    assert float(actual) == pytest.approx(float(expected))
 
 
 @pytest.mark.parametrize(

@@ -25,8 +25,8 @@ from fedkd.models.inputs import VectorInputs
 from fedkd.models.tabular.mlp import MLP, MLPClassifier
 from fedkd.pipeline.fitting import StudentSetup, fit_student
 from fedkd.pipeline.student import student_seed
+from tests.gpu.device import as_default_device, comparable_devices
 from tests.methods.extra import extra
-from tests.second_device import SECOND, SecondDevice, SecondDeviceError
 
 from .follow_ups import write_follow_ups
 
@@ -103,36 +103,26 @@ def weights(
 
 @pytest.mark.parametrize("name", ALL_METHODS)
 @pytest.mark.slow
+@pytest.mark.gpu
+@comparable_devices()
 def test_mlp_student_training_matches_across_devices(
     name: str, weights: Callable[..., list[np.ndarray]]
 ) -> None:
     on_cpu = weights(ALL_METHODS[name], DeviceMLP(hidden_sizes=(8,), **SHORT))
-    with SecondDevice():
-        on_device = weights(
-            ALL_METHODS[name], DeviceMLP(hidden_sizes=(8,), place=SECOND.type, **SHORT)
-        )
+    on_device = weights(ALL_METHODS[name], DeviceMLP(hidden_sizes=(8,), place="cuda", **SHORT))
     # Two steps change a weight by about 0.02.
     for one, other in zip(on_cpu, on_device, strict=True):
         np.testing.assert_allclose(one, other, atol=1e-3)
 
 
+@pytest.mark.gpu
+@comparable_devices()
 def test_transformer_student_training_matches_across_devices(
-    weights: Callable[..., list[np.ndarray]], monkeypatch: pytest.MonkeyPatch
+    weights: Callable[..., list[np.ndarray]],
 ) -> None:
     on_cpu = weights(KNOT(objective="sum"), TRANSFORMER)
-    monkeypatch.setattr("fedkd.models.hf.transformer.default_device", lambda: SECOND)
-    with SecondDevice():
+    with as_default_device() as passes:
         on_device = weights(KNOT(objective="sum"), TRANSFORMER)
+    assert passes["LayerNorm", "cuda"]
     for one, other in zip(on_cpu, on_device, strict=True):
         np.testing.assert_allclose(one, other, atol=1e-3)
-
-
-def test_simulated_device_rejects_mixed_device_operations() -> None:
-    with SecondDevice():
-        on_cpu, on_device = torch.ones(2), torch.ones(2).to(SECOND)
-        assert float((on_device * 2 + torch.tensor(1.0)).sum()) == 6
-        assert on_device[torch.tensor([0])].device == SECOND
-        with pytest.raises(SecondDeviceError):
-            on_cpu + on_device
-        with pytest.raises(SecondDeviceError):
-            on_cpu[torch.tensor([0]).to(SECOND)]

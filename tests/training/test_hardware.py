@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pickle
 
 import numpy as np
 import pytest
@@ -25,8 +26,8 @@ from fedkd.topics.model.network import build_network
 from fedkd.topics.model.settings import TrainingSettings
 from fedkd.topics.model.training import train_network
 from tests.errors import raises
+from tests.gpu.device import CUDA, as_default_device, comparable_devices
 from tests.models.conftest import LABELS, make, sentences
-from tests.second_device import SECOND, SecondDevice
 from tests.system.small import run, small
 from tests.topics.synthetic import NUM_TOPICS, VOCAB_SIZE, make_architecture, make_documents
 
@@ -107,10 +108,14 @@ def test_out_of_memory_names_the_setting(tiny_bert, tmp_path, monkeypatch):
         run(small(tmp_path, public=True))
 
 
-def test_gradient_checkpointing_recomputes_the_same_gradients(tiny_bert):
-    built, losses = train(tiny_bert, gradient_checkpointing=True)
+@pytest.mark.parametrize("lora_rank", [None, 2])
+def test_gradient_checkpointing_recomputes_the_same_gradients(lora_rank, tiny_bert):
+    built, losses = train(tiny_bert, gradient_checkpointing=True, lora_rank=lora_rank)
     assert built.module.is_activation_checkpointing
-    np.testing.assert_allclose(losses, train(tiny_bert)[1], atol=1e-5)
+    np.testing.assert_allclose(losses, train(tiny_bert, lora_rank=lora_rank)[1], atol=1e-5)
+    assert all(p.grad is not None for p in built.module.parameters() if p.requires_grad)
+    copy = pickle.loads(pickle.dumps(built))
+    np.testing.assert_allclose(*(trainer.predict_proba(m, TEXTS) for m in (built, copy)), atol=1e-6)
 
 
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
@@ -132,7 +137,9 @@ def test_lora_keeps_frozen_weights_in_half_precision(dtype, tiny_bert, tmp_path)
     np.testing.assert_allclose(frozen.predict_raw(TEXTS)[1], probs, atol=tolerance)
 
 
-def test_topic_distillation_matches_across_devices(monkeypatch):
+@pytest.mark.gpu
+@comparable_devices()
+def test_topic_distillation_matches_across_devices():
     documents, devices = make_documents().select(np.arange(20)), set()
     latent, covered = torch.ones(20, NUM_TOPICS), torch.ones(NUM_TOPICS, dtype=torch.bool)
     targets = TopicTargets(torch.ones(20, VOCAB_SIZE) / VOCAB_SIZE, latent, latent, covered)
@@ -146,7 +153,6 @@ def test_topic_distillation_matches_across_devices(monkeypatch):
 
     expected = perplexity()
     devices.clear()
-    monkeypatch.setattr("fedkd.topics.model.network.default_device", lambda: SECOND)
-    with SecondDevice():
+    with as_default_device():
         assert perplexity() == pytest.approx(expected, rel=1e-3)
-    assert devices == {SECOND}
+    assert devices == {CUDA}

@@ -25,9 +25,11 @@ from fedkd.errors import EngineError, ScenarioError, closest
 from fedkd.federation.privacy.policy import POLICY_FILE
 from fedkd.federation.protocol.client_config import read_client_config
 from fedkd.federation.protocol.messages import REQUEST, parse_request
+from fedkd.federation.releases import EVALUATION
 from fedkd.federation.requests import SEND, STEP
 from fedkd.federation.run_directory import GROWING_CLIENT_DIRS, RunDirectory
-from fedkd.models import MODELS, is_deep
+from fedkd.federation.statistic_steps import LOCAL_EVALUATION
+from fedkd.models import MODELS
 from fedkd.models.spec import ModelSpec
 
 _RAY_UNITS = {"CPU": ("num_cpus", 1.0), "GPU": ("num_gpus", 1.0), "memory": ("memory_gb", 1e9)}
@@ -67,6 +69,20 @@ def detect_resources() -> MachineResources:
     )
 
 
+def needs_gpu(model: Mapping[str, Any]) -> bool:
+    """Tell whether a model computes on its task's GPU. A frozen encoder has tasks of its own."""
+    model_class = MODELS.find(model.get("model", "bow"))
+    is_cpu_only = model_class is not None and model_class.cpu_only
+    return not is_cpu_only and frozen_encoder(ModelSpec(**model)) is None
+
+
+def reserving_model(
+    models: Sequence[tuple[Role, Mapping[str, Any]]],
+) -> tuple[Role, Mapping[str, Any]]:
+    """Of the models that one task runs, return the first that needs a GPU, or else the first."""
+    return next(((role, model) for role, model in models if needs_gpu(model)), models[0])
+
+
 def ray_request(
     run: ExecutionConfig, role: Role, model: Mapping[str, Any], *, has_gpus: bool
 ) -> dict[str, Demand]:
@@ -80,9 +96,7 @@ def ray_request(
         model: Type and settings of the model that the task runs.
         has_gpus: Whether the cluster has GPUs, which ``run.device = "auto"`` then uses.
     """
-    model_class = MODELS.find(model.get("model", "bow"))
-    is_cpu_only = model_class is not None and model_class.cpu_only
-    uses_gpu = _wants_gpu(run, has_gpus=has_gpus) and not is_cpu_only
+    uses_gpu = _wants_gpu(run, has_gpus=has_gpus) and needs_gpu(model)
     request = _configured(run, role, model, uses_gpu=uses_gpu)
     if frozen_encoder(ModelSpec(**model)):
         request["GPU"] = Demand(request["GPU"].key, 0, 0)
@@ -146,33 +160,33 @@ def client_task_options(
     """
     name = f"seed {folder.root.name}, {names[index]}"
     state = folder.client(index)
-    role = "teacher"
-    if isinstance(scenario, TopicScenario):
-        model = TOPIC_MODEL
-    elif _runs_student(scenario, state, message):
-        role = "student"
-        model = scenario.student.settings
-    else:
-        model = scenario.teacher.for_client(index, names[index]).settings
+    models: list[tuple[Role, Mapping[str, Any]]] = [("teacher", TOPIC_MODEL)]
+    if not isinstance(scenario, TopicScenario):
+        teacher = scenario.teacher.for_client(index, names[index])
+        settings = {"teacher": teacher.settings, "student": scenario.student.settings}
+        models = [(role, settings[role]) for role in _roles(state, message)]
+    role, model = reserving_model(models)
     key = repr((name, model, hash_directory(state, "private.jsonl", POLICY_FILE)))
     growing = [state / directory for directory in GROWING_CLIENT_DIRS]
     files = {"reads": [folder.public], "writes": [state], "on_demand": growing}
     return {"name": name, "role": role, "model": model, "key": key, **files}
 
 
-def _runs_student(scenario: Scenario, client_dir: Path, message: Message) -> bool:
-    """Tell whether a request's main work is the student's, as when a head corrects a deep one."""
+def _roles(client_dir: Path, message: Message) -> tuple[Role, ...]:
+    """Return the models that a request can run, starting with the one that does the main work."""
     message_type = message.metadata.message_type
-    if message_type == SEND:
-        return "structure" in message.content.config_records[REQUEST]
+    if message_type == SEND and "structure" in message.content.config_records[REQUEST]:
+        return ("student",)
     if message_type != STEP:
-        return False
-    config = read_client_config(client_dir)
-    step = job_schedule(config).kinds.get(str(parse_request(message.content)["step"]))
-    if step is None:  # A statistic runs no student.
-        return False
-    is_small_teacher = is_deep(scenario.student) and frozen_encoder(config.teacher) is not None
-    return step.uses_student and (is_small_teacher or not (step.trains or step.keeps_state))
+        return ("teacher",)
+    name = str(parse_request(message.content)["step"])
+    if name in (LOCAL_EVALUATION.name, EVALUATION):  # The runtime adds these to any schedule.
+        return ("teacher", "student")
+    step = job_schedule(read_client_config(client_dir)).kinds.get(name)
+    if step is None or not step.uses_student:
+        return ("teacher",)
+    runs_teacher = step.trains or step.keeps_state or step.on_teacher
+    return ("teacher", "student") if runs_teacher else ("student",)
 
 
 def find_shortage(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import io
 import itertools
 import os
@@ -131,10 +130,13 @@ class GpuWorker:
 
 
 def _release_gpu() -> bool:
-    """Free unused memory for other slots of the GPU, and tell whether CUDA still works."""
+    """Free unused memory for other slots of the GPU, and tell whether CUDA still works.
+
+    This collects no garbage, which takes longer than a small task. Models have left the GPU by now,
+    and a worker that runs out of memory is replaced.
+    """
     torch = sys.modules.get("torch")
     if torch is not None and torch.cuda.is_initialized():
-        gc.collect()
         try:
             torch.cuda.synchronize()
             torch.cuda.empty_cache()

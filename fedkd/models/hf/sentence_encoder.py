@@ -267,8 +267,7 @@ class SentenceEncoder:
             }
             return indices, self.network(batch)["sentence_embedding"]
 
-        with use_hardware(self.network, "model.max_length"), torch.no_grad(), autocast:
-            self.network.to(device)
+        with use_hardware(self.network, "model.max_length", device), torch.no_grad(), autocast:
             collect_rows(map(embed, track(batches, "Embedding texts")), vectors)
         return vectors
 

@@ -18,7 +18,6 @@ from torch import Tensor, nn
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import write_json
 from fedkd._utils.imports import import_optional, require
-from fedkd._utils.runtime import default_device
 from fedkd._utils.seeds import derive_seed
 from fedkd.config import PositiveInt
 from fedkd.data.types.text import TextPairs
@@ -49,7 +48,6 @@ from fedkd.models.hf.loading import (
 )
 from fedkd.models.hf.tokenization import TokenInputs, token_export_spec, tokenize, train_tokenizer
 from fedkd.models.pipeline import to_device
-from fedkd.models.runtime import explain_out_of_memory
 from fedkd.models.serialization import read_metadata, save_classifier
 
 HEAD_DIRS = POOLING_DIR, _, _ = "1_Pooling", "2_LayerNorm", "3_Dense"
@@ -296,9 +294,9 @@ class Transformer(TrainableModel):
             )
             with fork_rng(seed):
                 module = import_transformers().BertForSequenceClassification(config)
-        module = prepare_module(module, recompute=self.gradient_checkpointing)
         if self.lora_rank is not None:
             module = add_lora_adapters(module, self.lora_rank, seed)
+        module = prepare_module(module, recompute=self.gradient_checkpointing)
         microbatch = math.ceil(self.batch_size / self.num_microbatches)
         return TransformerClassifier(
             num_classes,
@@ -334,7 +332,7 @@ class Transformer(TrainableModel):
 
 
 def prepare_module(module: Any, *, recompute: bool) -> Any:
-    """Move a model to ``run.device``, and enable gradient checkpointing if ``recompute`` is set."""
+    """Switch to evaluation mode, and enable gradient checkpointing if ``recompute`` is set."""
     if recompute:
         backbone = getattr(module, "backbone", module)
         if not backbone.supports_gradient_checkpointing:
@@ -343,8 +341,9 @@ def prepare_module(module: Any, *, recompute: bool) -> Any:
             )
         module.config.use_cache = False
         backbone.activation_checkpointing_enable({"use_reentrant": False})
-    with explain_out_of_memory("model.name"):
-        return module.eval().to(default_device())
+        # Transformers adds a hook that cannot be pickled. Only reentrant checkpointing needs it.
+        backbone.disable_input_require_grads()
+    return module.eval()
 
 
 def disable_head_dropout(module: Any) -> None:
@@ -399,6 +398,8 @@ def load_with_new_head(folder: Path, name: str, config: Any, dtype: torch.dtype)
 @dataclass(frozen=True)
 class TransformerClassifier:
     """A Transformers sequence classifier and its tokenizer, run on the GPU if available."""
+
+    uses_device = True
 
     num_classes: int
     tokenizer: Any

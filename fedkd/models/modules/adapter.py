@@ -18,9 +18,9 @@ from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd._utils.files import write_json
 from fedkd.errors import ArgumentError, ArgumentTypeError
 from fedkd.models.determinism import fork_rng
+from fedkd.models.device import module_device
 from fedkd.models.inputs import LazyRows
 from fedkd.models.modules.copying import copy_module, isolated
-from fedkd.models.runtime import module_device
 from fedkd.models.serialization import METADATA_FILE, WEIGHTS_FILE
 from fedkd.models.training.trainer import EVAL_BATCH_SIZE
 
@@ -212,6 +212,8 @@ class ModuleClassifier:
 
 class IsolatedClassifier(ModuleClassifier):
     """A module that remembers nothing from one batch to the next."""
+
+    uses_device = True
 
     def logits(self, inputs: RawInputs, indices: Int64Array) -> Tensor:
         """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 from torch import Tensor, nn
 
 from fedkd.models.determinism import fork_rng
-from fedkd.models.runtime import module_device
+from fedkd.models.device import module_device
 
 ModuleT = TypeVar("ModuleT", bound=nn.Module)
 MAX_COPIED_WEIGHTS = 2**20  # per parameter, since a large one is too slow to copy for each record

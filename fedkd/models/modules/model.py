@@ -25,6 +25,7 @@ from fedkd.data.types.base import Inputs
 from fedkd.errors import ArgumentError, ModelError, Notice, ScenarioError, StructuredError
 from fedkd.models.base import Classifier, Epochs, LearningRate, StepConfig, TrainableModel
 from fedkd.models.determinism import fork_rng
+from fedkd.models.device import CPU, module_device, move
 from fedkd.models.head import capture_inputs, output_layer
 from fedkd.models.inputs import ModelInputs
 from fedkd.models.modules.adapter import (
@@ -39,7 +40,7 @@ from fedkd.models.modules.adapter import (
 from fedkd.models.modules.batches import BatchFormat
 from fedkd.models.modules.copying import copy_module, isolated
 from fedkd.models.modules.outputs import RecordedOutputs, report_changed_outputs
-from fedkd.models.runtime import module_device, unwrap
+from fedkd.models.runtime import keep_on_device, unwrap
 from fedkd.models.serialization import (
     read_metadata,
     read_weights,
@@ -126,17 +127,18 @@ class ModuleModel(TrainableModel):
             classifier = self.build(num_outputs, seed=0, public_inputs=samples)
             inputs = classifier.featurize(samples)
             rows = np.arange(len(samples))
-            classifier.logits(inputs, rows)
-            eval_logits(classifier.module, inputs.batch(rows), "forward")
-            check_registered(classifier.module, classifier.format.example(), "forward")
-            trial = "of saving and loading"
-            self._check_reloading(classifier)
-            if step := self.step_config.training_step:
-                trial = "call with `(module, inputs, loss_fn)`"
-                key = f"{key}.training_step"
-                name = short_name(str(self.training_step))
-                with fork_rng(0), torch.enable_grad():
-                    step(classifier, inputs, lambda logits, _: logits.mean(), rows)
+            with keep_on_device(classifier):
+                classifier.logits(inputs, rows)
+                eval_logits(classifier.module, inputs.batch(rows), "forward")
+                check_registered(classifier.module, classifier.format.example(), "forward")
+                trial = "of saving and loading"
+                self._check_reloading(classifier)
+                if step := self.step_config.training_step:
+                    trial = "call with `(module, inputs, loss_fn)`"
+                    key = f"{key}.training_step"
+                    name = short_name(str(self.training_step))
+                    with fork_rng(0), torch.enable_grad():
+                        step(classifier, inputs, lambda logits, _: logits.mean(), rows)
         except Exception as error:  # The user's code can raise anything.
             is_ours = isinstance(error, StructuredError)
             raise ScenarioError(
@@ -165,7 +167,9 @@ class ModuleModel(TrainableModel):
         loaded.restore(classifier.weights, classifier.layer_types)
         for batch in (example, *classifier.format.probes()):
             outputs = RecordedOutputs.record(module, [batch], portable=False)
-            if outputs and not outputs.matches(loaded.module, [batch]):
+            with keep_on_device(loaded):
+                is_restored = not outputs or outputs.matches(loaded.module, [batch])
+            if not is_restored:
                 raise ModelError(
                     "A new module with the same `state_dict` computes other outputs.",
                     code="unsaved_state",
@@ -184,7 +188,9 @@ class ModuleModel(TrainableModel):
             step = short_name(self.training_step)
             hint = f"Remove it, {other}"
             errors.append(ModelError(message, key="teacher.training_step", value=step, hint=hint))
-        if layers := find_row_mixing(classifier.module, classifier.format.example()):
+        with keep_on_device(classifier):
+            layers = find_row_mixing(classifier.module, classifier.format.example())
+        if layers:
             message = f"DP-SGD cannot train the $key {name!r}, which mixes samples in $value."
             hint = (
                 "Use GroupNorm or LayerNorm, freeze a pretrained BatchNorm that has running "
@@ -270,7 +276,8 @@ class ModuleModel(TrainableModel):
             ) from error
         module.eval()  # An overridden `train()` often returns None, so calls are never chained.
         head = find_head(module, example)  # This also initializes lazy layers.
-        parts = (num_classes, module.to(default_device()), self.factory, batches)
+        move(module, CPU)  # The factory may have put it on a GPU.
+        parts = (num_classes, module, self.factory, batches)
         return FactoryClassifier(*parts) if head is None else LinearHeadClassifier(*parts, head)
 
 
@@ -286,6 +293,8 @@ class _Computed:
 @dataclass(frozen=True)
 class FactoryClassifier(ModuleClassifier):
     """A module that reads a scenario's samples, and is saved with the name of its factory."""
+
+    uses_device = True
 
     factory: str
     format: BatchFormat
@@ -350,7 +359,8 @@ class FactoryClassifier(ModuleClassifier):
 
     def record_outputs(self) -> str | None:
         """Return the outputs on made-up inputs as JSON, or None if they are not repeatable."""
-        outputs = RecordedOutputs.record(self.module, self.format.probes(), portable=True)
+        with keep_on_device(self):
+            outputs = RecordedOutputs.record(self.module, self.format.probes(), portable=True)
         return outputs.model_dump_json() if outputs else None
 
     def check_outputs(self, recorded: str | None) -> None:
@@ -358,8 +368,9 @@ class FactoryClassifier(ModuleClassifier):
         if recorded is None:
             return
         outputs = RecordedOutputs.model_validate_json(recorded)
-        if not outputs.matches(self.module, self.format.probes()):
-            report_changed_outputs(short_name(self.factory))
+        with keep_on_device(self):
+            if not outputs.matches(self.module, self.format.probes()):
+                report_changed_outputs(short_name(self.factory))
 
     def __getstate__(self) -> dict[str, Any]:
         # A pickle only names the module's class, whose code and global variables can change too.
@@ -380,6 +391,7 @@ class LinearHeadClassifier(FactoryClassifier):
     def as_dense(self) -> DenseNetwork:
         """Return the head for DP training on the CPU. The layers before it stay frozen."""
         frozen = copy_module(nn.Sequential(self.module, self.head[0])).eval()
+        move(frozen, default_device())
         self.module.cpu()
 
         @torch.no_grad()

@@ -21,9 +21,9 @@ from torch import nn
 from fedkd._utils.arrays import Float64Array
 from fedkd.errors import ModelError
 from fedkd.models.determinism import fork_rng
+from fedkd.models.device import module_device
 from fedkd.models.modules.adapter import forward
 from fedkd.models.modules.copying import isolated
-from fedkd.models.runtime import module_device
 
 # Tolerances are fractions of the largest logit.
 LOCAL_TOLERANCE = 1e-5
@@ -120,8 +120,7 @@ def _logits(module: nn.Module, batches: Sequence[Any], *, seed: int) -> Float64A
     """Return the logits of all batches without autocast, shape (num_samples, num_classes)."""
     device = module_device(module)
     module.eval()
-    has_autocast = torch.amp.autocast_mode.is_autocast_available(device.type)
-    no_autocast = torch.autocast(device.type if has_autocast else "cpu", enabled=False)
+    no_autocast = torch.autocast(device.type, enabled=False)
     with _seeded(seed, device), no_autocast, torch.no_grad():
         logits = torch.cat([forward(module, batch, "forward").cpu() for batch in batches])
     return logits.double().numpy()

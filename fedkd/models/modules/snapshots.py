@@ -18,7 +18,6 @@ from typing import Any
 from torch import nn
 
 from fedkd._utils.cache.memory import SizedCache
-from fedkd._utils.runtime import default_device
 from fedkd.models.classifier import load_classifier
 from fedkd.models.modules.copying import copy_module
 from fedkd.models.modules.model import OUTPUTS_KEY, FactoryClassifier, LinearHeadClassifier
@@ -32,7 +31,7 @@ def load_snapshot(folder: Path, run_id: Hashable) -> FactoryClassifier:
     """Load the module in ``folder``, whose architecture stays the same for one ``run_id``."""
     if (folder / WEIGHTS_FILE).stat().st_size > MAX_TEMPLATE_BYTES:
         return _load(folder)
-    template = _templates(folder, run_id, default_device())
+    template = _templates(folder, run_id)
     parts: dict[str, Any] = {"module": template.module}
     if isinstance(template, LinearHeadClassifier):
         parts["head"] = template.head  # It must keep sharing the module's layers.

@@ -115,7 +115,8 @@ def _open_transformer(folder: Path, teacher: FrozenTeacher) -> PredictFunction:
             hint="Set `model` to 'encoder' or 'transformer' to train a classification head.",
             code="not_a_classifier",
         )
-    module = _load_on_device(folder, teacher, config)
+    module = _load(folder, teacher, config)
+    device = default_device() if _is_movable(teacher) else None
     text_config = module.config.get_text_config()
     if getattr(text_config, "pad_token_id", None) is None:
         text_config.pad_token_id = -1  # Decoders refuse batches without one, even unpadded ones.
@@ -124,7 +125,7 @@ def _open_transformer(folder: Path, teacher: FrozenTeacher) -> PredictFunction:
 
     def predict(texts: Sequence[str]) -> NamedProbs:
         logits = np.empty((len(texts), config.num_labels))
-        with use_hardware(module, "teacher.batch_size"), torch.no_grad():
+        with use_hardware(module, "teacher.batch_size", device), torch.no_grad():
             for rows, batch in unpadded_batches(tokenizer, texts, size, max_length=limit):
                 inputs = {key: torch.from_numpy(v).to(module.device) for key, v in batch.items()}
                 logits[rows] = module(**inputs).logits.float().cpu().numpy()
@@ -136,15 +137,20 @@ def _open_transformer(folder: Path, teacher: FrozenTeacher) -> PredictFunction:
     return predict
 
 
-def _load_on_device(folder: Path, teacher: FrozenTeacher, config: Any) -> Any:
-    """Load a Transformers classifier directly onto ``run.device``, in the teacher's precision."""
+def _is_movable(teacher: FrozenTeacher) -> bool:
+    """Tell whether it can rest on the CPU. Loading places quantized or split weights for good."""
+    return not (teacher.quantization or teacher.device_map)
+
+
+def _load(folder: Path, teacher: FrozenTeacher, config: Any) -> Any:
+    """Load a Transformers classifier in the teacher's precision."""
     device = default_device().type
     dtype = getattr(torch, teacher.dtype)
     options: dict[str, Any] = {}
-    if device != "cpu" or teacher.quantization:
-        use_device_map = device != "cpu" and teacher.device_map
-        options["device_map"] = teacher.device_map if use_device_map else device
+    if teacher.device_map and device != "cpu":
+        options["device_map"] = teacher.device_map
     if teacher.quantization:
+        options.setdefault("device_map", device)
         require("bitsandbytes")
         bits = {f"load_in_{teacher.quantization}": True, "bnb_4bit_compute_dtype": dtype}
         options["quantization_config"] = import_transformers().BitsAndBytesConfig(**bits)

@@ -30,9 +30,10 @@ from fedkd.data.types.embedded import Embedded
 from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
 from fedkd.models.bow.model import BowClassifier
 from fedkd.models.determinism import fork_rng
+from fedkd.models.device import module_device
 from fedkd.models.head import output_layer
 from fedkd.models.inputs import ModelInputs, Subset, take_rows
-from fedkd.models.runtime import module_device, use_hardware
+from fedkd.models.runtime import computing
 from fedkd.models.shallow import ShallowModel
 from fedkd.models.training.linear import fit_linear
 from fedkd.models.training.minibatches import MinibatchLoop, train_without_noise, training_step
@@ -184,8 +185,7 @@ class AnchoredTask:
             return self._loss(anchor, offsets, private_fraction)
 
         dropout_seed = derive_seed(self.seed, "", 0, "dropout")
-        device = module_device(model.module)
-        with use_hardware(model.module, "model.batch_size"), fork_rng(dropout_seed, device):
+        with computing(model, "model.batch_size") as device, fork_rng(dropout_seed, device):
             if not self._fit_linear(model, inputs, settings, loss):
                 self._fit_minibatches(model, inputs, settings.with_sgd(), loss)
 

@@ -30,7 +30,7 @@ from fedkd.models.inputs import (
     take_rows,
 )
 from fedkd.models.pipeline import collect_rows
-from fedkd.models.runtime import autocast, classifier_option, module_device, use_hardware
+from fedkd.models.runtime import autocast, classifier_option, computing
 from fedkd.models.shallow import ShallowModel
 from fedkd.models.training.divergence import check_divergence
 from fedkd.models.training.linear import fit_linear
@@ -145,9 +145,8 @@ def fit(
     if np.array_equal(indices, val_indices):
         message = f"With only {len(indices)} samples, early stopping uses the training set."
         warnings = (Notice(message, code="no_validation_set"),)
-    device = module_device(classifier.module)
     dropout_seed = derive_seed(seed, "", 0, "dropout")
-    with use_hardware(classifier.module, "model.batch_size"), fork_rng(dropout_seed, device):
+    with computing(classifier, "model.batch_size") as device, fork_rng(dropout_seed, device):
         if isinstance(settings, ShallowModel) and settings.uses_lbfgs:
             with torch.autocast("cpu", enabled=False):  # a line search needs precise losses
                 solution = fit_linear(
@@ -207,7 +206,7 @@ def fit_steps(
     """
     module = classifier.module
     dropout_seed = derive_seed(seed, "", 0, "dropout")
-    with use_hardware(module, "model.batch_size"), fork_rng(dropout_seed, module_device(module)):
+    with computing(classifier, "model.batch_size") as device, fork_rng(dropout_seed, device):
         loop = MinibatchLoop(classifier, inputs, loss, settings, np.arange(len(inputs)))
         loop.run(lambda: 0.0, seed, None)  # With `max_steps`, it keeps the last weights anyway.
     check_divergence(module.eval())
@@ -305,7 +304,7 @@ def evaluating(classifier: Classifier) -> Iterator[int]:
     size = classifier_option(classifier, "eval_batch_size")
     key = "model.eval_batch_size" if size else "model"
     classifier.module.eval()
-    with use_hardware(classifier.module, key), torch.no_grad():
+    with computing(classifier, key), torch.no_grad():
         yield size or EVAL_BATCH_SIZE
 
 

@@ -130,7 +130,7 @@ class BackboneModel(TrainableModel):
         if not self.fine_tune:
             return FrozenClassifier(head, backbone, cache_dir, self.dtype, self.eval_batch_size)
         vars(head.out)["needs_probe"] = True  # see trainer.fit
-        module = nn.Sequential(backbone, head).to(default_device())
+        module = nn.Sequential(backbone, head)
         size = self.eval_batch_size or EVAL_BATCH_SIZE
         return FineTunedClassifier(num_classes, module, backbone.shape, self.dtype, size)
 
@@ -231,7 +231,7 @@ class _Embedder:
     def embed(self, backbone: Backbone, images: Images) -> Float32Array:
         device = default_device()
         vectors = np.empty((len(images), backbone.dim), np.float32)
-        with use_hardware(backbone.to(device), "model.eval_batch_size"), torch.no_grad():
+        with use_hardware(backbone, "model.eval_batch_size", device), torch.no_grad():
             collect_rows(self._embed_batches(backbone, images, device), vectors)
         return vectors
 

@@ -78,6 +78,8 @@ class PixelInputs:
 class ImageClassifier:
     """A network that is trained end to end on images of ``shape`` (height, width, channels)."""
 
+    uses_device = True
+
     num_classes: int
     module: nn.Sequential
     shape: tuple[int, ...]

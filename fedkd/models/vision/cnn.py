@@ -93,7 +93,7 @@ class CNN(TrainableModel):
         area = math.prod(math.ceil(side / 2 ** len(self.channels)) for side in shape[:2])
         module.extend([nn.Flatten(), nn.Linear(area * widths[-1], self.hidden_size), nn.ReLU()])
         module.append(nn.Linear(self.hidden_size, num_classes))
-        return CNNClassifier(num_classes, module.eval().to(default_device()), tuple(shape))
+        return CNNClassifier(num_classes, module.eval(), tuple(shape))
 
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> CNNClassifier:

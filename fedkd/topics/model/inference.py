@@ -14,7 +14,7 @@ from fedkd._utils.arrays import BoolArray, Float64Array, FloatArray, softmax
 from fedkd.errors import DataError
 from fedkd.topics.model.inputs import DocumentInputs
 from fedkd.topics.model.lda import LDA, fold_in
-from fedkd.topics.model.network import TopicNetwork, check_documents, on_device
+from fedkd.topics.model.network import TopicNetwork, check_documents, use_network
 
 TopicModel = TopicNetwork | LDA
 BATCH_SIZE = 1024
@@ -29,7 +29,7 @@ def infer_posterior(
     """Return the posterior mean and log variance, each float64 of shape (num_docs, num_topics)."""
     check_documents(network, documents)
     network.eval()
-    with on_device(network) as device:
+    with use_network(network) as device:
         batches = documents.batches(BATCH_SIZE, network.beta.dtype, device)
         outputs = [torch.stack(network.encode(bags, vectors)).cpu() for _, bags, vectors in batches]
     mean, log_variance = torch.cat(outputs, dim=1).double().numpy()
@@ -98,7 +98,7 @@ def word_distributions(
     generator = torch.Generator().manual_seed(seed)
     dtype = network.beta.dtype
     words = np.empty((len(mean), network.config.vocab_size), np.float32)
-    with on_device(network) as device:
+    with use_network(network) as device:
         for start in range(0, len(mean), BATCH_SIZE):
             batch = slice(start, start + BATCH_SIZE)
             mu = torch.from_numpy(np.asarray(mean[batch])).to(dtype)

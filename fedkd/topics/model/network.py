@@ -8,8 +8,7 @@ CombinedTM (Bianchi et al., "Pre-training is a Hot Topic", ACL 2021) and ZeroSho
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from itertools import pairwise
 
@@ -173,19 +172,11 @@ def build_network(config: TopicArchitecture, seed: int) -> TopicNetwork:
         return TopicNetwork(config)
 
 
-@contextmanager
-def on_device(network: TopicNetwork) -> Iterator[torch.device]:
+def use_network(network: TopicNetwork) -> AbstractContextManager[torch.device]:
     """Move a network to ``run.device`` for the duration of the block, and yield that device."""
-    home = network.support.device
     device = default_device()
-    if device.type == "mps" and network.first_bias.dtype == torch.float64:  # unsupported
-        device = home
-    try:
-        with use_hardware(network, "model.batch_size"):
-            network.to(device)
-            yield device
-    finally:
-        network.to(home)
+    is_unsupported = device.type == "mps" and network.first_bias.dtype == torch.float64
+    return use_hardware(network, "model.batch_size", None if is_unsupported else device)
 
 
 def check_documents(network: TopicNetwork, documents: DocumentInputs) -> None:

@@ -20,8 +20,8 @@ from fedkd.topics.model.network import (
     ForwardOutput,
     TopicNetwork,
     check_documents,
-    on_device,
     reconstruction_loss,
+    use_network,
 )
 from fedkd.topics.model.settings import TrainingSettings
 
@@ -86,7 +86,7 @@ def train_network(
     size = count - count % batch
     epochs = max(settings.epochs, math.ceil(settings.min_steps * batch / size))
     rng = np.random.default_rng(seed)
-    with on_device(network) as device, fork_rng(seed, device), Progress(progress, epochs) as bar:
+    with use_network(network) as device, fork_rng(seed, device), Progress(progress, epochs) as bar:
         rate = settings.learning_rate
         fused = device.type in ("cpu", "cuda", "mps")
         optimizer = torch.optim.Adam(network.parameters(), rate, ADAM_BETAS, fused=fused)

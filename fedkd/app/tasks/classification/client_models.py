@@ -9,6 +9,8 @@ from functools import cached_property
 from pathlib import Path
 
 from fedkd._utils.files import read_arrays
+from fedkd._utils.progress import announce, track
+from fedkd._utils.runtime import default_device
 from fedkd.app.scenario.settings import read_scenario_values
 from fedkd.app.tasks.classification.sites import Site, score_client_models
 from fedkd.data.bins import Bins
@@ -19,12 +21,15 @@ from fedkd.errors import Notice, rescope_error_key
 from fedkd.federation.protocol.client_config import CLIENT_CONFIG_FILE
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.metrics.client_accuracy import client_accuracies
+from fedkd.models import is_deep
 from fedkd.models.determinism import single_thread
 from fedkd.models.training.trainer import predict_logits
 
 
 class ClientModels(Mapping[str, TrainedClassifier]):
     """Each simulated client's model by name. It is trained when it is first looked up.
+
+    That happens in the calling process, on its GPU if it has one, even if the run used Ray.
 
     Args:
         folder: The directory of one seed.
@@ -75,7 +80,7 @@ class ClientModels(Mapping[str, TrainedClassifier]):
             return score_client_models(folder)  # out of fold, with `data.cv`
         inputs = folder.public_inputs("test")
         scores = {}
-        for name, index in self._indices.items():
+        for name, index in track(self._indices.items(), "Client models"):
             with single_thread():
                 logits = predict_logits(self[name].model, inputs)
             is_correct = logits.argmax(axis=1) == truth["test"]
@@ -101,6 +106,8 @@ class ClientModels(Mapping[str, TrainedClassifier]):
         student = self._student
         client = self._folder.client(self._indices[name])
         site = Site.read(client, student.spec, self._folder.cache.root)
+        if is_deep(site.config.teacher):
+            announce(f"Training the model of {name} in this process, on {default_device()}.")
         with rescope_error_key("model", "teacher"):
             model, _ = fit_personalized(student, site.train, site.own_model, site.queries)
         if not model.blend.intercept:

@@ -26,6 +26,7 @@ from fedkd.federation._flower.serde import content_bytes
 from fedkd.models.base import Classifier, TrainableModel
 from fedkd.models.determinism import fork_rng
 from fedkd.models.inputs import Subset, training_batches
+from fedkd.models.runtime import keep_on_device
 from fedkd.models.training import minibatches, trainer
 from fedkd.models.training.optimizer import ProximalSGD
 
@@ -135,6 +136,10 @@ class FedAvgTrainer:
 
     def rounds(self, config: BaselineConfig, learning_rate: float) -> Iterator[dict[str, float]]:
         """Train from the initial weights, yielding the cumulative bytes after each aggregation."""
+        with keep_on_device(self.model):
+            yield from self._rounds(config, learning_rate)
+
+    def _rounds(self, config: BaselineConfig, learning_rate: float) -> Iterator[dict[str, float]]:
         module = self.model.module
         count = len(self.shards)
         module.load_state_dict(self.initial)

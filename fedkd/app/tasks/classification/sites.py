@@ -17,7 +17,8 @@ import numpy as np
 from fedkd._utils.arrays import AnyArray, Float64Array, FloatArray, Int64Array
 from fedkd._utils.files import read_arrays, write_arrays
 from fedkd._utils.seeds import teacher_seed
-from fedkd.app.engines.tasks import Task, run_tasks
+from fedkd.app.engines.placement import reserving_model
+from fedkd.app.engines.tasks import Role, Task, run_tasks
 from fedkd.app.report.results import SeedResult
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.bins import Bins
@@ -253,11 +254,15 @@ def predict_sites(scenario: Scenario, result: SeedResult) -> None:
     targets = read_test_targets(folder)
     scored = [site.with_test_target(targets.get(index)) for index, site in sites.items()]
     saved = folder.client_models()
+    models: list[tuple[Role, Mapping[str, Any]]] = [("student", scenario.student.settings)]
+    models += [("teacher", site.config.teacher.settings) for site in scored if site.own_model]
+    role, model = reserving_model(models)
     task = Task(
         _personalize_all,
         (list(zip(scored, rows.values(), files, strict=True)), pooled, folder, student, saved),
         name=f"seed {result.seed}, personalization",
-        model=scenario.student.settings,
+        role=role,
+        model=model,
         reads=[student, *files, *saved.values()],
     )
     (outcomes,) = run_tasks([task])

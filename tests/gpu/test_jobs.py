@@ -1,4 +1,4 @@
-"""Whole jobs on a simulated accelerator, which must give the predictions of the CPU."""
+"""Whole jobs on a GPU, which must give the predictions of the CPU and free its memory."""
 
 from __future__ import annotations
 
@@ -6,14 +6,13 @@ import numpy as np
 import pytest
 
 from fedkd._utils.files import read_arrays
-from fedkd.models.hf import sentence_encoder
-from fedkd.models.vision import backbone
 from tests.cache.tiny import TOPICS, complete, tiny, write_data
+from tests.gpu.device import as_default_device, comparable_devices, leaves_no_memory
 from tests.inputs.pictures import write_folder
 from tests.models.tiny_backbone import save_checkpoint
-from tests.second_device import SECOND, as_default_device
 from tests.tiny_bert import write_tiny_bert
 
+pytestmark = pytest.mark.gpu
 NUM_SAMPLES = 400  # The clients must hold out enough for anchored rounds.
 CNN = {"model": "cnn", "channels": [2], "hidden_size": 8, "max_steps": 2}
 COMMON = {"clients.count": 2, "algorithm.rounds": 2}
@@ -64,14 +63,6 @@ def frozen_backbone(folder):
     )
 
 
-@pytest.fixture(autouse=True)
-def unload_frozen_models():
-    """Keep weights on the simulated device away from other tests."""
-    yield
-    sentence_encoder._load_encoder.cache_clear()
-    backbone._shared_backbone.cache_clear()
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("job", "layer"),
@@ -82,13 +73,14 @@ def unload_frozen_models():
         pytest.param(frozen_backbone, "Conv2d", marks=pytest.mark.slow),
     ],
 )
+@comparable_devices()
 def test_job_with_rounds_matches_the_cpu(job, layer, tmp_path):
     changes = COMMON | job(tmp_path)
     on_cpu = complete(tiny(tmp_path, changes, {"run.output_dir": str(tmp_path / "cpu")}))
-    with as_default_device() as passes:
+    with as_default_device() as passes, leaves_no_memory():
         on_device = complete(tiny(tmp_path, changes))
 
-    assert passes[layer, SECOND.type] > 10 * passes[layer, "cpu"]  # Loading runs one sample there.
+    assert passes[layer, "cuda"] > 10 * passes[layer, "cpu"]  # Loading runs one sample there.
     assert "send" in {entry["kind"] for entry in on_device.records("ledger")}
     actual = read_arrays(on_device.predictions_file)
     for name, expected in read_arrays(on_cpu.predictions_file).items():
@@ -100,13 +92,13 @@ def test_job_with_rounds_matches_the_cpu(job, layer, tmp_path):
 def test_dp_sgd_keeps_the_convolutions_on_the_device(tmp_path):
     privacy = {"epsilon": 8.0, "mechanism": {"name": "dp-sgd", "steps": 2}}
     changes = images(tmp_path) | {"teacher": {"model": "cnn"}, "student": CNN, "privacy": privacy}
-    with as_default_device() as passes:
+    with as_default_device() as passes, leaves_no_memory():
         assert complete(tiny(tmp_path, NO_BOW, changes, public=True)).done
-    assert passes["Conv2d", SECOND.type] and not passes["Conv2d", "cpu"]
+    assert passes["Conv2d", "cuda"] and not passes["Conv2d", "cpu"]
 
 
 @pytest.mark.slow
 def test_neural_topic_models_run_their_rounds_on_the_device(tmp_path):
-    with as_default_device() as passes:
+    with as_default_device() as passes, leaves_no_memory():
         assert complete(tiny(tmp_path, TOPICS, COMMON)).done
-    assert passes["Linear", SECOND.type]
+    assert passes["Linear", "cuda"]

@@ -1,0 +1,94 @@
+"""A stand-in that gives CPU-only PyTorch a ``cuda`` device, for the rest of the process.
+
+It computes real values, rejects mixed devices, has its own random state and counts its memory. It
+cannot show which kernels exist, cuDNN's behavior, asynchronous errors or speed.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import hashlib
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+SOURCE = Path(__file__).with_suffix(".cpp")
+COMPILER = "g++"
+TOTAL_MEMORY = 2**33
+# These choose a backend themselves, instead of having a CPU kernel.
+COMPOSITE_OPERATORS = ("aten::copy_", "aten::convolution", "aten::convolution_backward")
+
+
+def missing_requirement() -> str | None:
+    """Name what this machine lacks to build the stand-in, if anything."""
+    import torch
+
+    if sys.platform != "linux" or not shutil.which(COMPILER):
+        return f"Linux with {COMPILER}"
+    if torch.backends.cuda.is_built():
+        return "a CPU-only build of PyTorch"
+    # The C++ interfaces that it implements change between releases.
+    pins = (SOURCE.parents[2] / "constraints.txt").read_text().split()
+    if f"torch=={torch.__version__.partition('+')[0]}" not in pins:
+        return "the version of PyTorch in constraints.txt"
+    return None
+
+
+def build() -> Path:
+    """Return the shared library, which is compiled once per source and installation of PyTorch."""
+    import torch
+
+    from fedkd._utils.files import file_lock
+
+    root = Path(torch.__file__).parent
+    key = hashlib.sha256(f"{SOURCE.read_text()} {root} {torch.__version__}".encode()).hexdigest()
+    library = SOURCE.with_name("__pycache__") / f"fake_cuda-{key[:16]}.so"
+    with file_lock(library.with_suffix(".lock")):
+        if not library.exists():
+            partial = library.with_suffix(".partial")
+            command = [COMPILER, "-std=c++20", "-w", "-shared", "-fPIC", SOURCE, "-o", partial]
+            command += [f"-I{root}/include", f"-L{root}/lib", f"-Wl,-rpath,{root}/lib"]
+            subprocess.check_call([*command, "-lc10", "-ltorch_cpu"])
+            partial.replace(library)
+    return library
+
+
+def install(path: str) -> None:
+    """Load the library that :func:`build` returned, and make ``torch.cuda`` describe it."""
+    assert "torch" not in sys.modules, "PyTorch looks for its backends only once"
+    library = ctypes.CDLL(path)
+    library.memory_allocated.restype = ctypes.c_long
+    import torch
+
+    has_kernel = torch._C._dispatch_has_kernel_for_dispatch_key
+    for name in torch._C._dispatch_get_all_op_names():
+        if name in COMPOSITE_OPERATORS or (name.startswith("aten::") and has_kernel(name, "CPU")):
+            library.register_operator(name.encode())
+
+    properties = SimpleNamespace(name="stand-in", major=8, minor=0, total_memory=TOTAL_MEMORY)
+    constants = {
+        **dict.fromkeys(["is_available", "is_initialized", "is_bf16_supported"], True),
+        **dict.fromkeys(["_lazy_init", "synchronize", "empty_cache", "set_device"]),
+        **dict.fromkeys(["current_device", "_exchange_device", "_maybe_exchange_device"], 0),
+        "device_count": 1,
+        "is_current_stream_capturing": False,
+        "get_device_properties": properties,
+        "mem_get_info": (TOTAL_MEMORY, TOTAL_MEMORY),
+    }
+    for name, value in constants.items():
+        setattr(torch.cuda, name, lambda *_, value=value, **__: value)
+    torch.cuda.memory_allocated = lambda device=None: library.memory_allocated()
+    torch.cuda.memory_reserved = torch.cuda.memory_allocated
+    generator = torch.ops.fake_cuda.generator()
+    torch.cuda.manual_seed = torch.cuda.manual_seed_all = generator.manual_seed
+    torch.cuda.get_rng_state = lambda device=None: generator.get_state()
+    torch.cuda.set_rng_state = lambda state, device=None: generator.set_state(state)
+
+    # Pickling and `deepcopy` create storages, which a CPU build refuses to do for CUDA.
+    def as_bytes(storage):
+        return torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)
+
+    torch.storage._to = lambda storage, device, _: as_bytes(storage).to(device).untyped_storage()
+    torch.UntypedStorage.clone = lambda storage: as_bytes(storage).clone().untyped_storage()
