@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Literal
@@ -73,8 +74,10 @@ def _compute(teacher: ClassifierClient, step: Step) -> dict[str, Any]:
     assert step.compute is not None, "the schedule requires it"
     for slot in step.inputs.values():
         input_hash(teacher.client, slot)  # It raises if the input has not arrived.
-    inputs = {name: load_input(teacher.client, slot) for name, slot in step.inputs.items()}
-    return dict(step.compute(_TeacherView(teacher, step), **inputs) or {})
+    with ExitStack() as scope:
+        slots = step.inputs.items()
+        inputs = {name: load_input(teacher.client, slot, scope) for name, slot in slots}
+        return dict(step.compute(_TeacherView(teacher, step), **inputs) or {})
 
 
 def _probabilities(teacher: ClassifierClient, step: Step) -> GenericArray:

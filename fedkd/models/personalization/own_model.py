@@ -143,7 +143,7 @@ class OwnModel:
         if is_embedded:
             samples = queries.concat([Embedded(model.featurize(data.inputs).values)])
         loss = trainer.TargetLoss(trainer.soft_label_loss(targets.astype(np.float32)), targets)
-        trainer.fit(model, samples, loss, settings, seed=self.seed)
+        trainer.fit(model, samples, loss, settings, seed=self.seed, progress="personalized model")
         return model
 
     def predict_out_of_fold(self, data: Samples, folds: Int64Array) -> Float64Array:
