@@ -27,7 +27,7 @@ ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "benchmarks" / "results" / "backends.json"
 POLL_SECONDS = 0.1
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
-FINE_TUNED = {"model": "transformer", "name": MINILM, "max_steps": 20}
+FINE_TUNED = {"model": "transformer", "name": MINILM, "max_steps": 10}
 COMMON = {
     "name": "backends",
     "clients": {"count": 4, "partition": {"by": "iid"}},

@@ -80,6 +80,7 @@ class OwnLoop(Algorithm):
 
     def run(self, federation):
         federation.sum("practice", 1)
+        return {}
 
 
 @pytest.fixture

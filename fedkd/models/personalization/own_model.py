@@ -112,7 +112,15 @@ class OwnModel:
             if not fit_single_class(model, data.label):
                 loss = trainer.hard_label_loss(data.label)
                 settings = config.for_client(len(data), self.num_classes)
-                trainer.fit(model, data.inputs, loss, settings, seed=self.seed, groups=data.group)
+                trainer.fit(
+                    model,
+                    data.inputs,
+                    loss,
+                    settings,
+                    seed=self.seed,
+                    progress="own model",
+                    groups=data.group,
+                )
         return model
 
     @single_thread()
