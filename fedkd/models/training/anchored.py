@@ -30,7 +30,6 @@ from fedkd.data.types.embedded import Embedded
 from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
 from fedkd.models.bow.model import BowClassifier
 from fedkd.models.determinism import fork_rng
-from fedkd.models.device import module_device
 from fedkd.models.head import output_layer
 from fedkd.models.inputs import ModelInputs, Subset, take_rows
 from fedkd.models.runtime import computing

@@ -20,13 +20,14 @@ from fedkd.models.base import (
     StepConfig,
     TrainableModel,
 )
+from fedkd.models.device import module_device
 from fedkd.models.head import output_layer
 from fedkd.models.inputs import (
     ModelInputs,
     prefetch,
     training_batches,
 )
-from fedkd.models.runtime import autocast, classifier_option, module_device, unwrap
+from fedkd.models.runtime import autocast, classifier_option, unwrap
 from fedkd.models.training.checkpoints import Checkpoint, copy_weights
 from fedkd.models.training.optimizer import Optimizer
 
