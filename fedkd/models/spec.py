@@ -51,3 +51,11 @@ class TeacherSpec(ModelSpec):
                 settings.pop("hidden_size", None)
             settings = apply_overrides(settings, [override], index, name)
         return ModelSpec(**settings)
+
+
+def teacher_tables(teacher: TeacherSpec) -> dict[str, ModelSpec]:
+    """Return the model of ``[teacher]``, and of each override, by its key."""
+    tables = {"teacher": teacher.settings}
+    for index, override in enumerate(teacher.override):
+        tables[f"teacher.override.{index}"] = teacher.settings | override.settings
+    return {key: ModelSpec(**settings) for key, settings in tables.items()}

@@ -48,7 +48,8 @@ def cnn(folder):
 
 def transformer(folder):
     return models(model="transformer", name=bert(folder), eval_batch_size=256) | {
-        "method": [{"name": "knot", "solver": "sinkhorn"}]
+        "data.transfer.from": "train",
+        "method": [{"name": "knot", "solver": "sinkhorn"}],
     }
 
 

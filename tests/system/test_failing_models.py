@@ -122,7 +122,8 @@ def test_using_a_tokenizer_that_ships_with_padding_keeps_the_architecture(
 @pytest.mark.slow
 def test_real_checkpoint_takes_its_rounds(tmp_path):
     model = {"model": "transformer", "name": from_hub(MINILM), "max_steps": 1, "max_length": 4}
-    data = {"source": "generated:moods", "max_samples": 260, "transfer": {"max_samples": 40}}
+    transfer = {"from": "transfer", "max_samples": 40}
+    data = {"source": "generated:moods", "max_samples": 260, "transfer": transfer}
     folder = run(skewed(tmp_path, data=data, clients={"count": 2}, teacher=model, student=model))
     assert teachers(folder, 1) == validators(folder, 1) == ["client-0", "client-1"]
     assert not events(folder, event="unusable reply")

@@ -24,6 +24,7 @@ from fedkd.federation.privacy.config import MechanismSpec, sends_only_statistics
 from fedkd.federation.protocol.client_config import FollowUp, Sampling, TeacherRequests
 from fedkd.methods import METHODS, Method, needs_bias, parse_methods
 from fedkd.models import is_deep
+from fedkd.models.spec import teacher_tables
 from fedkd.topics.method import distinct_queries, parse_topic_methods
 
 MAX_COMPARED_SITES = 100  # Each one trains several models.
@@ -136,7 +137,7 @@ def _choose_baselines(draft: Draft[ClassificationTables]) -> None:
     if is_deep(tables.student) and not tables.baseline:
         draft.trains_baselines = False
         draft.explain("supervised baselines", "are skipped", reason)
-    has_deep_teacher = any(map(is_deep, protocol.teacher_tables(tables.teacher).values()))
+    has_deep_teacher = any(map(is_deep, teacher_tables(tables.teacher).values()))
     if has_sites and has_deep_teacher and not is_requested:
         draft.compares_sites = False
         draft.explain("the sites' own models", "are skipped", reason)

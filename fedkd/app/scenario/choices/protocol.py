@@ -11,7 +11,7 @@ from fedkd.federation.privacy.allow_list import skips_validation
 from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.methods import parse_methods
 from fedkd.models import can_anchor
-from fedkd.models.spec import ModelSpec, TeacherSpec
+from fedkd.models.spec import TeacherSpec, teacher_tables
 
 _CANNOT_ANCHOR = "pretrained, or an estimator without a regressor that takes sample weights"
 
@@ -110,14 +110,6 @@ def key_for_independent_teachers(tables: ClassificationTables) -> str:
         "method.0.normalize_weights": not method.normalize_weights,
     }
     return next(filter(is_set.get, is_set), "")
-
-
-def teacher_tables(teacher: TeacherSpec) -> dict[str, ModelSpec]:
-    """Return the model of ``[teacher]``, and of each override, by its key."""
-    tables = {"teacher": teacher.settings}
-    for index, override in enumerate(teacher.override):
-        tables[f"teacher.override.{index}"] = teacher.settings | override.settings
-    return {key: ModelSpec(**settings) for key, settings in tables.items()}
 
 
 def _anchoring_by_table(teacher: TeacherSpec) -> dict[str, bool]:

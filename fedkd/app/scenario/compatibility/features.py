@@ -372,6 +372,20 @@ CLASS_SUM_STATISTIC = Feature(
     "class sums", keys("privacy.statistics.*.name", where=lambda name: name == CLASS_SUMS)
 )
 SYNTHETIC_EMBEDDINGS = Feature("synthetic embeddings", keys(_FROM, given=_has_synthetic_features))
+PSEUDO_TEXTS = Feature(
+    "pseudo-texts in place of public texts",
+    keys(
+        _FROM,
+        where=lambda origin: origin == "synthetic",
+        given=lambda settings: settings.get("data.transfer.generator") == "text",
+    ),
+)
+FINE_TUNING = Feature(
+    "fine-tuning without a pretrained teacher",
+    finders.fine_tuning_from_labels,
+    remedy="Provide unlabeled public texts in `data.transfer.source`, or use a frozen encoder: "
+    "`model = 'encoder'` for both teacher and student.",
+)
 NO_WORDS = Feature(
     "a transfer set without words",
     lambda settings: (

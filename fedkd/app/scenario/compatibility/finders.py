@@ -25,6 +25,8 @@ from fedkd.federation.privacy.secure_aggregation.terms import (
 from fedkd.federation.releases import CLASS_SUMS
 from fedkd.federation.releases.steps import StatisticSums
 from fedkd.methods import Method
+from fedkd.models import is_pretrained
+from fedkd.models.spec import teacher_tables
 
 
 def keys(
@@ -189,6 +191,26 @@ def missing_generator(settings: Settings) -> Iterator[Use]:
         is_possible = input_type(data, settings.scenario.main_model) == "table"
     if not is_possible:
         yield Use("data.input_type" if data.input_type else "", data.input_type)
+
+
+def fine_tuning_from_labels(settings: Settings) -> Iterator[Use]:
+    """Find the first fine-tuned transformer, unless a pretrained teacher brings more than labels.
+
+    A deployed client chooses its own teacher, which may be pretrained, so a job's student alone
+    does not count.
+    """
+    scenario = settings.scenario
+    if not isinstance(scenario, ClassificationTables):
+        return
+    models = teacher_tables(scenario.teacher)
+    if any(is_pretrained(spec.model) for spec in models.values()):
+        return
+    if not settings.deployed:
+        models = {"student": scenario.student, **models}
+    for key, spec in models.items():
+        if spec.model == "transformer" and spec.settings.get("name"):
+            yield Use(f"{key}.model", spec.model)
+            return
 
 
 def missing_server_source(settings: Settings) -> Iterator[Use]:

@@ -153,6 +153,12 @@ _SAMPLED = (
         "backbone that teachers and student share, and texts under DP a student that is a frozen "
         "encoder or a bag of words with the default `num_features`",
     ),
+    Rule(
+        f.FINE_TUNING,
+        f.PSEUDO_TEXTS,
+        "they have no word order, so fine-tuning on them can be less accurate than a frozen "
+        "encoder, and takes far longer",
+    ),
     Rule(f.TRANSFER_SOURCE, f.SAMPLED, "there is only one transfer set"),
     Rule(f.AUGMENTATION, f.SAMPLED, "clients download no samples", "Raise `max_samples` instead."),
     Rule(f.SAMPLED, f.ORACLE_SPLITTER, _NEEDS_REAL_SAMPLES),
