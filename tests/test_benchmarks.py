@@ -14,6 +14,7 @@ from benchmarks.evidence import REPORTS, read_results
 from benchmarks.quality import (
     adversaries,
     federated_topics,
+    fine_tuning,
     leakage,
     methods,
     statistic_attacks,
@@ -69,6 +70,10 @@ def test_method_pages_and_plots_match_the_committed_results(page):
 
 def test_leakage_page_matches_the_committed_results():
     assert leakage.PAGE.read_text("utf-8") == leakage.render() == round_leakage.render()
+
+
+def test_fine_tuning_page_matches_the_committed_results():
+    assert fine_tuning.PAGE.read_text("utf-8") == fine_tuning.render()
 
 
 def test_topic_page_matches_the_committed_results():
