@@ -125,6 +125,26 @@ def _steps() -> str:
     )
 
 
+def _backends() -> str:
+    """Tabulate Ray's times against the inline backend's."""
+    results = _read("backends")
+    rows = [
+        {
+            "Job": f"{job}, {clock} time",
+            "Inline s": times["inline"][key],
+            "Ray s": times["ray"][key],
+            "Ratio": f"{times['ray'][key] / times['inline'][key]:.2f}",
+        }
+        for job, times in results["jobs"].items()
+        for clock, key in (("CPU", "cpu_seconds"), ("wall", "wall_seconds"))
+    ]
+    machine = (
+        f"The machine has {results['cores']} cores. Other programs used "
+        f"{results['busy_percent']:.0f}% of them at the start."
+    )
+    return f"{table(rows, tuple(rows[0]))}\n\n{machine}"
+
+
 def _scaling() -> str:
     """Tabulate the large runs."""
     runs = _read("scale")
@@ -151,6 +171,7 @@ PARTS: dict[str, Callable[[], str]] = {
     "peers": _peers,
     "fit": _fit,
     "steps": _steps,
+    "backends": _backends,
     "scale": _scaling,
 }
 

@@ -167,7 +167,8 @@ def test_local_only_matches_centralized_only_with_one_client(tmp_path: Path, cou
         teacher={"epochs": 2},  # as the student, which is the centralized model
         run={"output_dir": str(tmp_path)},
     )
-    local, centralized = run_scenario(config).metrics.loc[names, "accuracy"]
+    rows = ["clients/local-only", "centralized"]
+    local, centralized = run_scenario(config).metrics.loc[rows, "accuracy"]
     assert local == centralized if count == 1 else local < centralized - 0.1
 
 

@@ -101,7 +101,7 @@ def voting(out, privacy):
     ("build", "privacy"),
     [
         (voting, {}),
-        (small_topics, {"allow": ["predictions", "word_counts"]}),
+        (small_topics, {"allow": ["predictions", "word_counts", "topic_summary"]}),
         (partial(small_topics, algorithm={"rounds": 2}), {}),
         (small_word_queries, {}),
         (partial(small_word_queries, clients={"count": 3}), SECURE),

@@ -64,7 +64,7 @@ COMMON_REPLIES = {
     "train.send": {"bytes"},
 }
 TRAINING_REPLIES = COMMON_REPLIES | {
-    "train": {"num_samples", "epochs"},
+    "train": {"num_samples"},
 }
 PLAIN_REPLIES = TRAINING_REPLIES | {
     "validation": VALIDATION_FIELDS,
@@ -272,7 +272,7 @@ def test_messages_about_public_samples_contain_only_expected_fields(record):
         ("down", "query.describe"): set(),
         ("up", "query.describe"): {"client", "num_samples", "label_id", "teacher", "steps"},
         ("down", "train"): {"trains"},
-        ("up", "train"): {"num_samples", "epochs"},
+        ("up", "train"): {"num_samples"},
         ("down", "predict_transfer"): {"start", "stop", "transfer_id"},
         ("down", "predict_test"): {"start", "stop", "transfer_id"},
         ("up", "predict_test"): {"probs", "log_odds", "class_prior"},
